@@ -1,15 +1,4 @@
-"""The recipes for threads, made with a `raftkv.Client`.
-
-    from raftkv.recipes.blocking import Semaphore
-    with Semaphore(client, "database", 5).permit() as permit:
-        ...
-
-Arguments, results and errors are the same as in `raftkv.recipes`, with one difference: a thread cannot be cancelled. So
-if a lock is lost, the body of its `with` block continues until it checks the lock (`check()`, `remaining()`, `lost`, a
-guarded write) or ends. The block raises LockLost at its end at the latest.
-
-Nearly every object here has a *twin*: the object of `raftkv.recipes` that does the work, in the client's thread.
-"""
+"""For threads: semaphores, locks, barriers, queues, counters, leader tasks, the registry and `follow`."""
 
 from __future__ import annotations
 
