@@ -26,15 +26,15 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftkv/v1/maintenance.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"\xb0\x01\n\x0c\x41larmRequest\x12\x33\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32#.raftkv.v1.AlarmRequest.AlarmAction\x12\x10\n\x08memberID\x18\x02 \x01(\x04\x12#\n\x05\x61larm\x18\x03 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\"4\n\x0b\x41larmAction\x12\x07\n\x03GET\x10\x00\x12\x0c\n\x08\x41\x43TIVATE\x10\x01\x12\x0e\n\nDEACTIVATE\x10\x02\"D\n\x0b\x41larmMember\x12\x10\n\x08memberID\x18\x01 \x01(\x04\x12#\n\x05\x61larm\x18\x02 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\"b\n\rAlarmResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06\x61larms\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.AlarmMember\"\x0f\n\rStatusRequest\"\xc1\x02\n\x0eStatusResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x62Size\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x11\n\traftIndex\x18\x05 \x01(\x04\x12\x10\n\x08raftTerm\x18\x06 \x01(\x04\x12\x18\n\x10raftAppliedIndex\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x13\n\x0b\x64\x62SizeInUse\x18\t \x01(\x03\x12\x11\n\tisLearner\x18\n \x01(\x08\x12\x16\n\x0estorageVersion\x18\x0b \x01(\t\x12\x13\n\x0b\x64\x62SizeQuota\x18\x0c \x01(\x03\x12/\n\rdowngradeInfo\x18\r \x01(\x0b\x32\x18.raftkv.v1.DowngradeInfo\"7\n\rDowngradeInfo\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x15\n\rtargetVersion\x18\x02 \x01(\t\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\r\n\x0bHashRequest\"G\n\x0cHashResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\"!\n\rHashKVRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"z\n\x0eHashKVResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\x12\x18\n\x10\x63ompact_revision\x18\x03 \x01(\x03\x12\x15\n\rhash_revision\x18\x04 \x01(\x03\"\x11\n\x0fSnapshotRequest\"u\n\x10SnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x17\n\x0fremaining_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x62lob\x18\x03 \x01(\x0c\x12\x0f\n\x07version\x18\x04 \x01(\t\"%\n\x11MoveLeaderRequest\x12\x10\n\x08targetID\x18\x01 \x01(\x04\"?\n\x12MoveLeaderResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\x99\x01\n\x10\x44owngradeRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.raftkv.v1.DowngradeRequest.DowngradeAction\x12\x0f\n\x07version\x18\x02 \x01(\t\"7\n\x0f\x44owngradeAction\x12\x0c\n\x08VALIDATE\x10\x00\x12\n\n\x06\x45NABLE\x10\x01\x12\n\n\x06\x43\x41NCEL\x10\x02\"O\n\x11\x44owngradeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t*/\n\tAlarmType\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07NOSPACE\x10\x01\x12\x0b\n\x07\x43ORRUPT\x10\x02\x32\xa5\x04\n\x0bMaintenance\x12:\n\x05\x41larm\x12\x17.raftkv.v1.AlarmRequest\x1a\x18.raftkv.v1.AlarmResponse\x12=\n\x06Status\x12\x18.raftkv.v1.StatusRequest\x1a\x19.raftkv.v1.StatusResponse\x12I\n\nDefragment\x12\x1c.raftkv.v1.DefragmentRequest\x1a\x1d.raftkv.v1.DefragmentResponse\x12\x37\n\x04Hash\x12\x16.raftkv.v1.HashRequest\x1a\x17.raftkv.v1.HashResponse\x12=\n\x06HashKV\x12\x18.raftkv.v1.HashKVRequest\x1a\x19.raftkv.v1.HashKVResponse\x12\x45\n\x08Snapshot\x12\x1a.raftkv.v1.SnapshotRequest\x1a\x1b.raftkv.v1.SnapshotResponse0\x01\x12I\n\nMoveLeader\x12\x1c.raftkv.v1.MoveLeaderRequest\x1a\x1d.raftkv.v1.MoveLeaderResponse\x12\x46\n\tDowngrade\x12\x1b.raftkv.v1.DowngradeRequest\x1a\x1c.raftkv.v1.DowngradeResponseP\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1braftkv/v1/maintenance.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"\xb0\x01\n\x0c\x41larmRequest\x12\x33\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32#.raftkv.v1.AlarmRequest.AlarmAction\x12\x10\n\x08memberID\x18\x02 \x01(\x04\x12#\n\x05\x61larm\x18\x03 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\"4\n\x0b\x41larmAction\x12\x07\n\x03GET\x10\x00\x12\x0c\n\x08\x41\x43TIVATE\x10\x01\x12\x0e\n\nDEACTIVATE\x10\x02\"D\n\x0b\x41larmMember\x12\x10\n\x08memberID\x18\x01 \x01(\x04\x12#\n\x05\x61larm\x18\x02 \x01(\x0e\x32\x14.raftkv.v1.AlarmType\"b\n\rAlarmResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06\x61larms\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.AlarmMember\"\x0f\n\rStatusRequest\"\xd3\x02\n\x0eStatusResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t\x12\x0e\n\x06\x64\x62Size\x18\x03 \x01(\x03\x12\x0e\n\x06leader\x18\x04 \x01(\x04\x12\x11\n\traftIndex\x18\x05 \x01(\x04\x12\x10\n\x08raftTerm\x18\x06 \x01(\x04\x12\x18\n\x10raftAppliedIndex\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x03(\t\x12\x13\n\x0b\x64\x62SizeInUse\x18\t \x01(\x03\x12\x11\n\tisLearner\x18\n \x01(\x08\x12\x16\n\x0estorageVersion\x18\x0b \x01(\t\x12\x13\n\x0b\x64\x62SizeQuota\x18\x0c \x01(\x03\x12/\n\rdowngradeInfo\x18\r \x01(\x0b\x32\x18.raftkv.v1.DowngradeInfo\x12\x10\n\x08\x65xposure\x18\x64 \x01(\t\"7\n\rDowngradeInfo\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x15\n\rtargetVersion\x18\x02 \x01(\t\"\x13\n\x11\x44\x65\x66ragmentRequest\"?\n\x12\x44\x65\x66ragmentResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\r\n\x0bHashRequest\"G\n\x0cHashResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\"!\n\rHashKVRequest\x12\x10\n\x08revision\x18\x01 \x01(\x03\"z\n\x0eHashKVResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0c\n\x04hash\x18\x02 \x01(\r\x12\x18\n\x10\x63ompact_revision\x18\x03 \x01(\x03\x12\x15\n\rhash_revision\x18\x04 \x01(\x03\"\x11\n\x0fSnapshotRequest\"u\n\x10SnapshotResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x17\n\x0fremaining_bytes\x18\x02 \x01(\x04\x12\x0c\n\x04\x62lob\x18\x03 \x01(\x0c\x12\x0f\n\x07version\x18\x04 \x01(\t\"%\n\x11MoveLeaderRequest\x12\x10\n\x08targetID\x18\x01 \x01(\x04\"?\n\x12MoveLeaderResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"\x99\x01\n\x10\x44owngradeRequest\x12;\n\x06\x61\x63tion\x18\x01 \x01(\x0e\x32+.raftkv.v1.DowngradeRequest.DowngradeAction\x12\x0f\n\x07version\x18\x02 \x01(\t\"7\n\x0f\x44owngradeAction\x12\x0c\n\x08VALIDATE\x10\x00\x12\n\n\x06\x45NABLE\x10\x01\x12\n\n\x06\x43\x41NCEL\x10\x02\"O\n\x11\x44owngradeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07version\x18\x02 \x01(\t*/\n\tAlarmType\x12\x08\n\x04NONE\x10\x00\x12\x0b\n\x07NOSPACE\x10\x01\x12\x0b\n\x07\x43ORRUPT\x10\x02\x32\xa5\x04\n\x0bMaintenance\x12:\n\x05\x41larm\x12\x17.raftkv.v1.AlarmRequest\x1a\x18.raftkv.v1.AlarmResponse\x12=\n\x06Status\x12\x18.raftkv.v1.StatusRequest\x1a\x19.raftkv.v1.StatusResponse\x12I\n\nDefragment\x12\x1c.raftkv.v1.DefragmentRequest\x1a\x1d.raftkv.v1.DefragmentResponse\x12\x37\n\x04Hash\x12\x16.raftkv.v1.HashRequest\x1a\x17.raftkv.v1.HashResponse\x12=\n\x06HashKV\x12\x18.raftkv.v1.HashKVRequest\x1a\x19.raftkv.v1.HashKVResponse\x12\x45\n\x08Snapshot\x12\x1a.raftkv.v1.SnapshotRequest\x1a\x1b.raftkv.v1.SnapshotResponse0\x01\x12I\n\nMoveLeader\x12\x1c.raftkv.v1.MoveLeaderRequest\x1a\x1d.raftkv.v1.MoveLeaderResponse\x12\x46\n\tDowngrade\x12\x1b.raftkv.v1.DowngradeRequest\x1a\x1c.raftkv.v1.DowngradeResponseP\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftkv.v1.maintenance_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_ALARMTYPE']._serialized_start=1625
-  _globals['_ALARMTYPE']._serialized_end=1672
+  _globals['_ALARMTYPE']._serialized_start=1643
+  _globals['_ALARMTYPE']._serialized_end=1690
   _globals['_ALARMREQUEST']._serialized_start=67
   _globals['_ALARMREQUEST']._serialized_end=243
   _globals['_ALARMREQUEST_ALARMACTION']._serialized_start=191
@@ -46,35 +46,35 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATUSREQUEST']._serialized_start=415
   _globals['_STATUSREQUEST']._serialized_end=430
   _globals['_STATUSRESPONSE']._serialized_start=433
-  _globals['_STATUSRESPONSE']._serialized_end=754
-  _globals['_DOWNGRADEINFO']._serialized_start=756
-  _globals['_DOWNGRADEINFO']._serialized_end=811
-  _globals['_DEFRAGMENTREQUEST']._serialized_start=813
-  _globals['_DEFRAGMENTREQUEST']._serialized_end=832
-  _globals['_DEFRAGMENTRESPONSE']._serialized_start=834
-  _globals['_DEFRAGMENTRESPONSE']._serialized_end=897
-  _globals['_HASHREQUEST']._serialized_start=899
-  _globals['_HASHREQUEST']._serialized_end=912
-  _globals['_HASHRESPONSE']._serialized_start=914
-  _globals['_HASHRESPONSE']._serialized_end=985
-  _globals['_HASHKVREQUEST']._serialized_start=987
-  _globals['_HASHKVREQUEST']._serialized_end=1020
-  _globals['_HASHKVRESPONSE']._serialized_start=1022
-  _globals['_HASHKVRESPONSE']._serialized_end=1144
-  _globals['_SNAPSHOTREQUEST']._serialized_start=1146
-  _globals['_SNAPSHOTREQUEST']._serialized_end=1163
-  _globals['_SNAPSHOTRESPONSE']._serialized_start=1165
-  _globals['_SNAPSHOTRESPONSE']._serialized_end=1282
-  _globals['_MOVELEADERREQUEST']._serialized_start=1284
-  _globals['_MOVELEADERREQUEST']._serialized_end=1321
-  _globals['_MOVELEADERRESPONSE']._serialized_start=1323
-  _globals['_MOVELEADERRESPONSE']._serialized_end=1386
-  _globals['_DOWNGRADEREQUEST']._serialized_start=1389
-  _globals['_DOWNGRADEREQUEST']._serialized_end=1542
-  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_start=1487
-  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_end=1542
-  _globals['_DOWNGRADERESPONSE']._serialized_start=1544
-  _globals['_DOWNGRADERESPONSE']._serialized_end=1623
-  _globals['_MAINTENANCE']._serialized_start=1675
-  _globals['_MAINTENANCE']._serialized_end=2224
+  _globals['_STATUSRESPONSE']._serialized_end=772
+  _globals['_DOWNGRADEINFO']._serialized_start=774
+  _globals['_DOWNGRADEINFO']._serialized_end=829
+  _globals['_DEFRAGMENTREQUEST']._serialized_start=831
+  _globals['_DEFRAGMENTREQUEST']._serialized_end=850
+  _globals['_DEFRAGMENTRESPONSE']._serialized_start=852
+  _globals['_DEFRAGMENTRESPONSE']._serialized_end=915
+  _globals['_HASHREQUEST']._serialized_start=917
+  _globals['_HASHREQUEST']._serialized_end=930
+  _globals['_HASHRESPONSE']._serialized_start=932
+  _globals['_HASHRESPONSE']._serialized_end=1003
+  _globals['_HASHKVREQUEST']._serialized_start=1005
+  _globals['_HASHKVREQUEST']._serialized_end=1038
+  _globals['_HASHKVRESPONSE']._serialized_start=1040
+  _globals['_HASHKVRESPONSE']._serialized_end=1162
+  _globals['_SNAPSHOTREQUEST']._serialized_start=1164
+  _globals['_SNAPSHOTREQUEST']._serialized_end=1181
+  _globals['_SNAPSHOTRESPONSE']._serialized_start=1183
+  _globals['_SNAPSHOTRESPONSE']._serialized_end=1300
+  _globals['_MOVELEADERREQUEST']._serialized_start=1302
+  _globals['_MOVELEADERREQUEST']._serialized_end=1339
+  _globals['_MOVELEADERRESPONSE']._serialized_start=1341
+  _globals['_MOVELEADERRESPONSE']._serialized_end=1404
+  _globals['_DOWNGRADEREQUEST']._serialized_start=1407
+  _globals['_DOWNGRADEREQUEST']._serialized_end=1560
+  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_start=1505
+  _globals['_DOWNGRADEREQUEST_DOWNGRADEACTION']._serialized_end=1560
+  _globals['_DOWNGRADERESPONSE']._serialized_start=1562
+  _globals['_DOWNGRADERESPONSE']._serialized_end=1641
+  _globals['_MAINTENANCE']._serialized_start=1693
+  _globals['_MAINTENANCE']._serialized_end=2242
 # @@protoc_insertion_point(module_scope)

@@ -7,6 +7,8 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
+from . import auth_pb2 as _auth_pb2
+from . import quota_pb2 as _quota_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -195,3 +197,134 @@ class SessionExpire(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SessionExpire: _TypeAlias = SessionExpire  # noqa: Y015
+
+@_typing.final
+class StoredUser(_message.Message):
+    """A user as the state stores it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    PASSWORD_HASH_FIELD_NUMBER: _builtins.int
+    TOKEN_KEY_FIELD_NUMBER: _builtins.int
+    ROLES_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    PASSWORD_REVISION_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    password_hash: _builtins.bytes
+    """By bcrypt; empty if only a certificate identifies the user."""
+    token_key: _builtins.bytes
+    """Signs the user's simple tokens. A new password comes with a new key."""
+    id: _builtins.int
+    """The auth revision that added the user."""
+    password_revision: _builtins.int
+    """The auth revision that set the password."""
+    @_builtins.property
+    def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        password_hash: _builtins.bytes = ...,
+        token_key: _builtins.bytes = ...,
+        roles: _abc.Iterable[_builtins.str] | None = ...,
+        id: _builtins.int = ...,
+        password_revision: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name", "password_hash", b"password_hash", "password_revision", b"password_revision", "roles", b"roles", "token_key", b"token_key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoredUser: _TypeAlias = StoredUser  # noqa: Y015
+
+@_typing.final
+class AuthChange(_message.Message):
+    """One change of users or roles. Passwords are hashed before they enter the log."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENABLE_FIELD_NUMBER: _builtins.int
+    DISABLE_FIELD_NUMBER: _builtins.int
+    USER_ADD_FIELD_NUMBER: _builtins.int
+    USER_DELETE_FIELD_NUMBER: _builtins.int
+    USER_CHANGE_PASSWORD_FIELD_NUMBER: _builtins.int
+    USER_GRANT_ROLE_FIELD_NUMBER: _builtins.int
+    USER_REVOKE_ROLE_FIELD_NUMBER: _builtins.int
+    ROLE_ADD_FIELD_NUMBER: _builtins.int
+    ROLE_DELETE_FIELD_NUMBER: _builtins.int
+    ROLE_GRANT_PERMISSION_FIELD_NUMBER: _builtins.int
+    ROLE_REVOKE_PERMISSION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def enable(self) -> _auth_pb2.AuthEnableRequest: ...
+    @_builtins.property
+    def disable(self) -> _auth_pb2.AuthDisableRequest: ...
+    @_builtins.property
+    def user_add(self) -> Global___StoredUser: ...
+    @_builtins.property
+    def user_delete(self) -> _auth_pb2.AuthUserDeleteRequest: ...
+    @_builtins.property
+    def user_change_password(self) -> Global___StoredUser: ...
+    @_builtins.property
+    def user_grant_role(self) -> _auth_pb2.AuthUserGrantRoleRequest: ...
+    @_builtins.property
+    def user_revoke_role(self) -> _auth_pb2.AuthUserRevokeRoleRequest: ...
+    @_builtins.property
+    def role_add(self) -> _auth_pb2.AuthRoleAddRequest: ...
+    @_builtins.property
+    def role_delete(self) -> _auth_pb2.AuthRoleDeleteRequest: ...
+    @_builtins.property
+    def role_grant_permission(self) -> _auth_pb2.AuthRoleGrantPermissionRequest: ...
+    @_builtins.property
+    def role_revoke_permission(self) -> _auth_pb2.AuthRoleRevokePermissionRequest: ...
+    def __init__(
+        self,
+        *,
+        enable: _auth_pb2.AuthEnableRequest | None = ...,
+        disable: _auth_pb2.AuthDisableRequest | None = ...,
+        user_add: Global___StoredUser | None = ...,
+        user_delete: _auth_pb2.AuthUserDeleteRequest | None = ...,
+        user_change_password: Global___StoredUser | None = ...,
+        user_grant_role: _auth_pb2.AuthUserGrantRoleRequest | None = ...,
+        user_revoke_role: _auth_pb2.AuthUserRevokeRoleRequest | None = ...,
+        role_add: _auth_pb2.AuthRoleAddRequest | None = ...,
+        role_delete: _auth_pb2.AuthRoleDeleteRequest | None = ...,
+        role_grant_permission: _auth_pb2.AuthRoleGrantPermissionRequest | None = ...,
+        role_revoke_permission: _auth_pb2.AuthRoleRevokePermissionRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "disable", b"disable", "enable", b"enable", "role_add", b"role_add", "role_delete", b"role_delete", "role_grant_permission", b"role_grant_permission", "role_revoke_permission", b"role_revoke_permission", "user_add", b"user_add", "user_change_password", b"user_change_password", "user_delete", b"user_delete", "user_grant_role", b"user_grant_role", "user_revoke_role", b"user_revoke_role"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "disable", b"disable", "enable", b"enable", "role_add", b"role_add", "role_delete", b"role_delete", "role_grant_permission", b"role_grant_permission", "role_revoke_permission", b"role_revoke_permission", "user_add", b"user_add", "user_change_password", b"user_change_password", "user_delete", b"user_delete", "user_grant_role", b"user_grant_role", "user_revoke_role", b"user_revoke_role"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["enable", "disable", "user_add", "user_delete", "user_change_password", "user_grant_role", "user_revoke_role", "role_add", "role_delete", "role_grant_permission", "role_revoke_permission"]  # noqa: Y015
+    _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
+
+Global___AuthChange: _TypeAlias = AuthChange  # noqa: Y015
+
+@_typing.final
+class StoredQuota(_message.Message):
+    """A quota as the state stores it."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUOTA_FIELD_NUMBER: _builtins.int
+    UNCOUNTED_FIELD_NUMBER: _builtins.int
+    uncounted: _builtins.bytes
+    """The keys from this one on are not counted yet; empty when all are."""
+    @_builtins.property
+    def quota(self) -> _quota_pb2.PrefixQuota: ...
+    def __init__(
+        self,
+        *,
+        quota: _quota_pb2.PrefixQuota | None = ...,
+        uncounted: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["quota", b"quota", "uncounted", b"uncounted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StoredQuota: _TypeAlias = StoredQuota  # noqa: Y015
