@@ -56,6 +56,7 @@ from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.space import SWEEP_CHANGES, Space
 from raftkv.server.errors import RequestTimeout, Stopping, TransferTimeout
+from raftkv.server.freshness import Freshness
 from raftkv.server.health.leader_probe import LeaderProbe
 from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
@@ -157,7 +158,8 @@ class Runtime:
         self._leader_seen: NodeId = 0  # the leader at the last event of consensus
         self._newcomers: dict[NodeId, tuple[str, ...]] = {}  # nodes that are not members yet, and their addresses
         self.store_check = StoreCheck(config, storage, self._raft, self.peers, self.on_peer_address)
-        self._read_probe = ReadProbe(config, self.node_id, self.read_for, WORK_EVERY * config.tick_ms / 1000)
+        self.freshness = Freshness(self.read_for)
+        self._read_probe = ReadProbe(config, self.node_id, self._probe_read, WORK_EVERY * config.tick_ms / 1000)
         self._slow = SlowLog(self._log)
         self._repeated = {
             kind: Repeated(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
@@ -734,6 +736,10 @@ class Runtime:
         self._update_health()
         if is_marked:
             self.on_wrong_state()
+
+    def _probe_read(self, probe: Waiter) -> None:
+        self.read_for(probe)
+        self.freshness.refresh()  # in the same round of heartbeats, so it costs no message
 
     def _update_health(self) -> None:
         lag = self._raft.commit - self.machine.applied_index

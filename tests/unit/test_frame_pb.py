@@ -119,9 +119,11 @@ def test_fields_of_our_own_start_at_100() -> None:
             "UnlockResponse.released",
             "Member.standing",
             "MemberAddRequest.name",
+            "RangeRequest.max_staleness_us",
+            "RangeResponse.age_us",
         ),
         100,
-    ) | {"Member.joining": 101}
+    ) | {"Member.joining": 101, "RangeRequest.min_revision": 101}
 
 
 def methods(service: ServiceDescriptor) -> set[str]:
