@@ -33,7 +33,7 @@ HEALTH_NAME = "grpc.health.v1.Health"
 class Services:
     """The running services of one node."""
 
-    def __init__(self, server: MethodServer, node: NodeApi) -> None:
+    def __init__(self, server: MethodServer, node: NodeApi, *more: Service) -> None:
         self.inflight = Inflight(node.config.inflight_requests_max, node.config.inflight_bytes_max)
         """The requests in progress, except operators' requests and long waits."""
         self._reads = BackgroundReads(node)
@@ -70,6 +70,7 @@ class Services:
             LockService(node, self._lock_queue).service(),
             election.service(),
             AuthService(node).service(),
+            *more,
         )
         for service in every:
             registry.add(server, service)
@@ -94,6 +95,6 @@ class Services:
         self._reads.close()
 
 
-def register(server: MethodServer, node: NodeApi) -> Services:
-    """Serve `node` on `server`, which must not have been started yet."""
-    return Services(server, node)
+def register(server: MethodServer, node: NodeApi, *more: Service) -> Services:
+    """Serve `node`, and `more` services, on `server`, which must not have been started yet."""
+    return Services(server, node, *more)
