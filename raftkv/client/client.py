@@ -84,7 +84,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         timeout: seconds for a call with all its retries, or a `Timeout`; None waits for ever.
         retry: how long to wait between attempts; None makes only one attempt.
         namespace: a prefix that is added to all keys and removed again from answers.
-        consistency: the default for reads: "linearizable", or "serializable" (fast, perhaps stale).
+        consistency: the default for reads: "linearizable"; "serializable" (fast, perhaps stale); or
+            "read-your-writes" (fast, and never older than what this client has written or read).
         routing: "leader" sends everything to the leader, and "any" sends each request to any member. "auto" sends
             linearizable reads and the writes of a session to the leader, because they can be repeated. (In a session,
             raftkv recognizes repeated writes. There is none without `retry`, or with etcd.) "auto" sends other requests
@@ -227,6 +228,11 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
     def namespace(self) -> bytes:
         """The prefix that is added to all keys of this client. The key of a `Guard` made by hand must include it."""
         return self._context.namespace.prefix
+
+    @property
+    def revision(self) -> int:
+        """The highest revision that this client or a clone has seen. Another client can use it as `min_revision`."""
+        return self._context.pool.revision
 
     def stats(self) -> ClientStats:
         """Counters since the client was created; clones share them."""

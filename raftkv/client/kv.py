@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, Literal, TypeAlias
 
 from raftkv._pb import kv_pb2
+from raftkv.client.calls.bounded_reads import age_of, read_within
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import ConditionFailed, FutureRevision, InvalidRequest, LockLost
@@ -48,7 +49,14 @@ class KV:
     _context: ClientContext
 
     async def get(
-        self, key: Text, *, revision: int = 0, serializable: bool | None = None, timeout: TimeoutArg = DEFAULT
+        self,
+        key: Text,
+        *,
+        revision: int = 0,
+        serializable: bool | None = None,
+        max_staleness: float | None = None,
+        min_revision: int = 0,
+        timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue | None:
         """Read one key, linearizably unless asked otherwise.
 
@@ -57,12 +65,16 @@ class KV:
             revision: read the store as of this revision; 0 is the latest one.
             serializable: True lets any node answer from its own data, which may be stale, even without a quorum; None
                 is the client's `consistency`.
+            max_staleness: lets a node answer from its own data, even without a quorum, if they are certainly at most
+                this many seconds old. `range` also returns their age.
+            min_revision: lets a node answer from its own data if they have reached this revision, for instance that
+                of a write. With `max_staleness`, both bounds hold.
             timeout: seconds for the whole call, retries included; None waits for ever.
         Returns:
             The item, or None if the key did not exist.
         Raises:
             Compacted: history before `.compact_revision` is gone.
-            FutureRevision: `revision` has not been written yet.
+            FutureRevision: `revision` or `min_revision` has not been written yet.
             Unavailable: nothing was read in time.
 
         Same as etcd v3 `Range` on one key.
@@ -75,7 +87,10 @@ class KV:
             )
         except ValueError as error:
             raise encoding_error(error) from None
-        response = await context.call(RANGE, request, purpose, timeout)
+        if max_staleness is not None or min_revision or context.consistency == "read-your-writes":
+            response = await read_within(context, request, serializable, max_staleness, min_revision, timeout)
+        else:
+            response = await context.call(RANGE, request, purpose, timeout)
         return context.namespace.item(response.kvs[0]) if response.kvs else None
 
     async def range(
@@ -94,6 +109,8 @@ class KV:
         min_create_revision: int = 0,
         max_create_revision: int = 0,
         serializable: bool | None = None,
+        max_staleness: float | None = None,
+        min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> RangeResult:
         """Read a range of keys with one request.
@@ -108,7 +125,7 @@ class KV:
             count_only: return only `.count`, without items.
             revision: as in `get`.
             min_mod_revision, max_mod_revision, min_create_revision, max_create_revision: inclusive filters; 0 is off.
-            serializable: as in `get`.
+            serializable, max_staleness, min_revision: as in `get`.
             timeout: as in `get`.
         Raises:
             Compacted, FutureRevision, Unavailable: as in `get`.
@@ -137,8 +154,11 @@ class KV:
             )
         except ValueError as error:
             raise encoding_error(error) from None
-        response = await context.call(RANGE, request, purpose, timeout)
-        return range_result(response, context.namespace, response.header.revision)
+        if max_staleness is not None or min_revision or context.consistency == "read-your-writes":
+            response = await read_within(context, request, serializable, max_staleness, min_revision, timeout)
+        else:
+            response = await context.call(RANGE, request, purpose, timeout)
+        return range_result(response, context.namespace, response.header.revision, age_of(request, response))
 
     async def scan(
         self,

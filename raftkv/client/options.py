@@ -9,10 +9,10 @@ from typing import Final, Literal, TypeAlias
 
 from raftkv.client.errors import ConfigError
 
-Consistency: TypeAlias = Literal["linearizable", "serializable"]  # of reads; a serializable one may be stale
+Consistency: TypeAlias = Literal["linearizable", "serializable", "read-your-writes"]  # of reads; see `AsyncClient`
 Routing: TypeAlias = Literal["auto", "leader", "any"]  # "auto" depends on the request; see `AsyncClient`
 
-CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "serializable")
+CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "serializable", "read-your-writes")
 ROUTINGS: Final[tuple[Routing, ...]] = ("auto", "leader", "any")
 
 

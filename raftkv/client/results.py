@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
 
 
@@ -44,6 +44,9 @@ class RangeResult:
     """Whether there are more keys than `limit`."""
     revision: int
     """The store's revision when this was read."""
+    age: float = field(default=0.0, compare=False, repr=False)
+    """The answer has every write that was acknowledged this many seconds before the call began. It is 0 for a
+    linearizable read, and infinite if it is not known, as for a serializable one."""
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.items)

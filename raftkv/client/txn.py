@@ -340,9 +340,9 @@ def _must_nest(request: kv_pb2.TxnRequest) -> bool:
     return bool(request.compare or request.failure)
 
 
-def range_result(response: kv_pb2.RangeResponse, namespace: Namespace, revision: int) -> RangeResult:
+def range_result(response: kv_pb2.RangeResponse, namespace: Namespace, revision: int, age: float = 0.0) -> RangeResult:
     """Convert a RangeResponse."""
-    return RangeResult(tuple(map(namespace.item, response.kvs)), response.count, response.more, revision)
+    return RangeResult(tuple(map(namespace.item, response.kvs)), response.count, response.more, revision, age)
 
 
 def put_result(response: kv_pb2.PutResponse, namespace: Namespace, revision: int) -> PutResult:

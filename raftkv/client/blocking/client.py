@@ -246,6 +246,11 @@ class Client(BlockingCoordination):
         """As `AsyncClient.state`."""
         return self._twin.state
 
+    @property
+    def revision(self) -> int:
+        """As `AsyncClient.revision`."""
+        return self._twin.revision
+
     def stats(self) -> ClientStats:
         """As `AsyncClient.stats`."""
         return self._twin.stats()
@@ -282,10 +287,26 @@ class Client(BlockingCoordination):
         return f"{type(self).__name__}({','.join(self.endpoints)!r})"
 
     def get(
-        self, key: Text, *, revision: int = 0, serializable: bool | None = None, timeout: TimeoutArg = DEFAULT
+        self,
+        key: Text,
+        *,
+        revision: int = 0,
+        serializable: bool | None = None,
+        max_staleness: float | None = None,
+        min_revision: int = 0,
+        timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue | None:
         """As `AsyncClient.get`."""
-        return self._call(self._twin.get(key, revision=revision, serializable=serializable, timeout=timeout))
+        return self._call(
+            self._twin.get(
+                key,
+                revision=revision,
+                serializable=serializable,
+                max_staleness=max_staleness,
+                min_revision=min_revision,
+                timeout=timeout,
+            )
+        )
 
     def range(
         self,
@@ -303,6 +324,8 @@ class Client(BlockingCoordination):
         min_create_revision: int = 0,
         max_create_revision: int = 0,
         serializable: bool | None = None,
+        max_staleness: float | None = None,
+        min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> RangeResult:
         """As `AsyncClient.range`."""
@@ -321,6 +344,8 @@ class Client(BlockingCoordination):
                 min_create_revision=min_create_revision,
                 max_create_revision=max_create_revision,
                 serializable=serializable,
+                max_staleness=max_staleness,
+                min_revision=min_revision,
                 timeout=timeout,
             )
         )

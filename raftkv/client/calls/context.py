@@ -49,9 +49,14 @@ class ClientContext:
             pipeline = pipeline_of(pool, Purpose.STALE_READ if purpose is Purpose.STALE_READ else Purpose.SESSION)
             if not pipeline.unsupported:
                 try:
-                    return await pipeline.call(method, method.serialize(request), limits, self.retry)
+                    response = await pipeline.call(method, method.serialize(request), limits, self.retry)
                 except SessionsUnsupported:
                     pool.calls -= 1  # `invoke` counts this call again
+                else:
+                    revision = response.header.revision  # the pipeline shows only some answers to the pool
+                    if revision > pool.revision:
+                        pool.revision = revision
+                    return response
         return await invoke(pool, method, request, purpose=purpose, timeout=limits, retry=self.retry)
 
     def read_purpose(self, serializable: bool | None) -> Purpose:

@@ -103,6 +103,7 @@ class Pool:
         self.failures = 0
         self.outcomes_unknown = 0
         self.cluster_id = 0  # from the first node that knows a leader; 0: not known yet
+        self.revision = 0  # the highest that an answer has named
         self._breakers_opened = 0
         self._leader_changes = 0
         self._routing: Final = routing
@@ -359,6 +360,7 @@ class Pool:
         """
         if endpoint.is_foreign:
             return
+        self.revision = max(self.revision, header.revision)
         member_id = header.member_id
         if member_id and member_id != endpoint.member_id:
             endpoint.member_id = member_id
