@@ -21,6 +21,7 @@ from raftkv.cli import completers, output
 from raftkv.cli.options import FORMATS, Duration
 from raftkv.cli.signals import run_until_signal
 from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.local.faults.kinds import KINDS
 
 if TYPE_CHECKING:
     from raftkv.local.layout import Topology
@@ -237,7 +238,7 @@ def status(directory: Path | None, form: str, watch: bool) -> None:
     if watch and form == "simple":
         screen = Screen()
         while True:
-            screen.show(table_lines(fetch_status(directory)))
+            screen.show(table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
             time.sleep(REFRESH_S)
     rows = fetch_status(directory)
     match form:
@@ -246,7 +247,7 @@ def status(directory: Path | None, form: str, watch: bool) -> None:
         case "table":
             output.print_table(COLUMN_NAMES, [[click.unstyle(cell) for cell in _cells(row)] for row in rows])
         case _:
-            for line in table_lines(rows):
+            for line in table_lines(rows) + _fault_lines(_fetch_faults(directory)):
                 click.echo(line)
 
 
@@ -324,7 +325,7 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
             click.echo(f"Error: {target}: not running", err=True)
             return 1
         click.echo(f"{past_tense} {', '.join(names)}")
-        if name in ("restart", "resume"):
+        if name in ("restart", "resume") and not _fetch_faults(directory):  # a fault may keep a node from catching up
             from raftkv.cli.catch_up_progress import show_until_done
 
             show_until_done(directory, names)
@@ -338,6 +339,7 @@ _add_process_command("stop", "stopped", "SIGTERM: the node hands over what it le
 _add_process_command("pause", "paused", "SIGSTOP: the process is frozen and keeps its connections.")
 _add_process_command("resume", "resumed", "SIGCONT: a paused process goes on.")
 _add_process_command("restart", "restarted", "Start nodes again on their data; stop them first if they run.")
+_add_process_command("power-cut", "cut the power of", "SIGKILL, and the last second's writes without a sync are lost.")
 
 
 @cluster.command()
@@ -445,6 +447,83 @@ def _resolve_directory(directory: Path | None) -> Path:
     return (directory or default_directory()).expanduser().absolute()
 
 
+# ---- faults ----
+
+
+def _add_fault_command(name: str) -> None:
+    """Add the command that begins a fault of this kind."""
+    kind = KINDS[name]
+
+    def command(target: str, directory: Path | None, amount: str | None = None) -> None:
+        from raftkv.local.control import ask
+        from raftkv.local.layout import command_text
+
+        directory = _resolve_directory(directory)
+        fault = ask(directory, "inject", kind=name, target=target, amount=amount)
+        click.echo(f"{_fault_lines([fault])[0]}; `{command_text('heal', directory)}` ends it")
+
+    help_text = f"{kind.help}\n\n"
+    if name == "cut":
+        help_text += "TARGET is FROM:TO, such as n1:n2, leader:all or all:n3."
+    elif kind.is_network:
+        help_text += "TARGET is n1,n2/n3,n4,n5 (between groups), n1 (between it and the others) or n1:n2 (one way)."
+    if kind.unit is not None:
+        help_text += f" AMOUNT is {kind.unit.expected}.  [default: {kind.default}]"
+        click.argument("amount", required=False)(command)
+    click.argument("target", shell_complete=completers.targets)(command)
+    # For a clock, -1h is an amount and no option.
+    settings = {"ignore_unknown_options": True, "help_option_names": ["--help"]} if name == "clock" else {}
+    cluster.command(name, help=help_text, short_help=kind.help, context_settings=settings)(_directory_option(command))
+
+
+for _name in KINDS:
+    _add_fault_command(_name)
+
+
+@cluster.command()
+@click.argument("number", type=int, required=False)
+@_directory_option
+def heal(number: int | None, directory: Path | None) -> None:
+    """End all faults, or the one with this number.
+
+    Killed and paused nodes stay as they are: see `restart` and `resume`.
+    """
+    from raftkv.local.control import ask
+
+    ended = ask(_resolve_directory(directory), "heal", id=number)
+    click.echo("\n".join(f"healed fault {fault['id']}: {fault['text']}" for fault in ended) or "no faults")
+
+
+@cluster.command("faults")
+@_directory_option
+@click.option(
+    "-o", "-w", "--output", "form", type=click.Choice(["simple", "json"]), default="simple", help="Form of the answer."
+)
+def list_faults(directory: Path | None, form: str) -> None:
+    """Show the faults that are active."""
+    from raftkv.local.control import ask
+
+    faults = ask(_resolve_directory(directory), "faults")
+    if form == "json":
+        output.print_json(faults)
+    else:
+        click.echo("\n".join(_fault_lines(faults)) or "no faults")
+
+
+def _fetch_faults(directory: Path) -> list[dict[str, Any]]:
+    """The active faults. A supervisor of an older version refuses the question, and has none."""
+    from raftkv.local.control import ask
+    from raftkv.local.errors import LocalClusterError
+
+    with contextlib.suppress(LocalClusterError):
+        return list(ask(directory, "faults"))
+    return []
+
+
+def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
+    return [output.style(f"fault {fault['id']}", fg="yellow") + f": {fault['text']}" for fault in faults]
+
+
 # ---- the table ----
 
 
@@ -513,5 +592,7 @@ async def _show_live_table(
     screen = Screen()
     while not down_requested.done():
         rows = await local_cluster.status()
-        screen.show(table_lines(rows), key=[f"{row.name} {row.process} {row.role} {row.pid}" for row in rows])
+        faults = _fault_lines([fault.as_dict() for fault in local_cluster.faults])
+        key = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
+        screen.show(table_lines(rows) + faults, key=key + faults)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
         UnknownNode,
         UpgradeFailed,
     )
+    from raftkv.local.faults.kinds import Fault
     from raftkv.local.status import NodeRow
     from raftkv.local.supervisor import AsyncLocalCluster
     from raftkv.local.upgrade import UpgradeStep
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 __all__ = [
     "AsyncLocalCluster",
     "ClusterRunning",
+    "Fault",
     "LocalCluster",
     "LocalClusterError",
     "NodeExited",
@@ -45,6 +47,7 @@ __all__ = [
 # The modules that define these names. `errors` defines all others.
 _MODULES = {
     "AsyncLocalCluster": "supervisor",
+    "Fault": "faults.kinds",
     "LocalCluster": "blocking",
     "NodeRow": "status",
     "UpgradeStep": "upgrade",

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from raftkv.local.errors import LocalClusterError
+from raftkv.local.faults.kinds import Fault
 from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
 from raftkv.local.status import NodeRow
@@ -154,6 +155,23 @@ class LocalCluster:
         nodes run it from now on.
         """
         return self._run(self._cluster.restart(target, wait=wait, timeout_s=timeout_s, command=command))
+
+    @property
+    def faults(self) -> tuple[Fault, ...]:
+        """The faults that are active, oldest first."""
+        return self._cluster.faults
+
+    def inject(self, kind: str, target: str, amount: str | float | None = None) -> Fault:
+        """Begin a fault, such as `inject("delay", "leader", "200ms")`. See `AsyncLocalCluster.inject`."""
+        return self._run(self._cluster.inject(kind, target, amount))
+
+    def heal(self, id: int | None = None) -> list[Fault]:
+        """End the fault with this id, or all faults, and return them. Killed and paused nodes stay as they are."""
+        return self._run(self._cluster.heal(id))
+
+    def power_cut(self, target: str) -> list[str]:
+        """Kill nodes a second from now, and undo what they wrote in that second without a sync."""
+        return self._run(self._cluster.power_cut(target))
 
     def upgrade(
         self,

@@ -126,6 +126,10 @@ class ControlServer:
         operation, target = request["op"], str(request.get("target", ""))
         if operation == "status":
             return [row.as_dict() for row in await cluster.status()]
+        if operation == "overview":
+            return cluster.overview()
+        if operation == "faults":
+            return [fault.as_dict() for fault in cluster.faults]
         if operation == "cancel-upgrade":
             return cluster.cancel_upgrade()
         if cluster.upgrading:
@@ -142,6 +146,12 @@ class ControlServer:
                     return await cluster.resume(target)
                 case "restart":
                     return await cluster.restart(target)
+                case "power-cut":
+                    return await cluster.power_cut(target)
+                case "inject":
+                    return (await cluster.inject(request["kind"], target, request.get("amount"))).as_dict()
+                case "heal":
+                    return [fault.as_dict() for fault in await cluster.heal(request.get("id"))]
         raise ValueError(f"op {operation!r}")
 
 

@@ -111,3 +111,10 @@ class TopologyMismatch(LocalClusterError):
             f"{directory} holds a cluster with {field} {stored}, not {wanted}: leave the option out to go on with it, "
             f"choose another --dir, or remove it with 'raftkv cluster down --remove'"
         )
+
+
+class FaultsActive(LocalClusterError):
+    """An upgrade was asked for while the cluster has faults. `remedy` is the command that ends them."""
+
+    def __init__(self, remedy: str) -> None:
+        super().__init__(f"the cluster has faults, and an upgrade needs every node in order; `{remedy}` first")

@@ -5,7 +5,7 @@ Elsewhere the node reads from a pipe that only the supervisor can write to, and 
 
 The supervisor names itself in an environment variable of the node (`RAFTKV_LIFELINE=parent=PID[,fd=N]`; N is the node's
 end of the pipe). `python -m raftkv` calls `attach` before anything else. So this module must load fast, and imports the
-standard library only.
+standard library only. The same variable names the socket for faults (`,faults=N`), which older versions ignore.
 """
 
 from __future__ import annotations
@@ -20,9 +20,16 @@ ENVIRONMENT_VARIABLE = "RAFTKV_LIFELINE"
 _PR_SET_PDEATHSIG = 1  # the option's number in Linux's <sys/prctl.h>
 
 
-def variable_value(parent: int, descriptor: int | None = None) -> str:
+def variable_value(parent: int, descriptor: int | None = None, faults: int | None = None) -> str:
     """The environment variable's value for a child of process `parent`. `descriptor` is the child's end of the pipe."""
-    return f"parent={parent}" if descriptor is None else f"parent={parent},fd={descriptor}"
+    fields = {"parent": parent, "fd": descriptor, "faults": faults}
+    return ",".join(f"{name}={value}" for name, value in fields.items() if value is not None)
+
+
+def fault_channel() -> int | None:
+    """The descriptor of the socket for `raftkv.injected`, if the supervisor has passed one. Call it before `attach`."""
+    descriptor = _fields(os.environ.get(ENVIRONMENT_VARIABLE, "")).get("faults")
+    return None if descriptor is None else int(descriptor)
 
 
 def attach(environment: MutableMapping[str, str] = os.environ) -> bool:
@@ -34,7 +41,7 @@ def attach(environment: MutableMapping[str, str] = os.environ) -> bool:
     value = environment.pop(ENVIRONMENT_VARIABLE, "")  # removed, so that children of this process do not inherit it
     if not value:
         return False
-    fields = dict(part.partition("=")[::2] for part in value.split(","))
+    fields = _fields(value)
     if sys.platform == "linux":
         import ctypes
 
@@ -45,6 +52,10 @@ def attach(environment: MutableMapping[str, str] = os.environ) -> bool:
     if os.getppid() != int(fields["parent"]):
         os._exit(0)
     return True
+
+
+def _fields(value: str) -> dict[str, str]:
+    return dict(part.partition("=")[::2] for part in value.split(","))
 
 
 def _kill_at_eof(descriptor: int) -> None:

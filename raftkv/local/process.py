@@ -20,6 +20,7 @@ from pathlib import Path
 
 from raftkv.local import lifeline
 from raftkv.local.errors import NodeExited
+from raftkv.local.faults.channel import FaultChannel
 from raftkv.private_files import make_directory, opener
 
 _POLL_S = 0.005  # pause between two looks at a process that should end or stop
@@ -42,6 +43,7 @@ class NodeProcess:
         self.command = tuple(command)
         self.log = log
         self.environment = environment or {}
+        self.fault_channel = FaultChannel()
         self.starts = 0  # how often `start` has started the process
         self.paused = False  # whether `pause` has stopped the process; `is_stopped` also notices other SIGSTOPs
         self._popen: subprocess.Popen[bytes] | None = None  # of the last start
@@ -69,16 +71,17 @@ class NodeProcess:
         make_directory(self.log.parent)
         read_end: int | None = None
         if sys.platform != "linux":
-            self._close_pipe()
+            self._close_descriptors()
             read_end, self._pipe = os.pipe()
+        faults = self.fault_channel.open()
         environment = {
             **os.environ,
             "PYTHONUNBUFFERED": "1",
             **self.environment,
-            lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid(), read_end),
+            lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid(), read_end, faults.fileno()),
         }
         try:
-            with open(self.log, "ab", opener=opener) as log:
+            with faults, open(self.log, "ab", opener=opener) as log:
                 self._log_offset = log.tell()
                 self._popen = subprocess.Popen(
                     self.command,
@@ -87,7 +90,7 @@ class NodeProcess:
                     stderr=log,
                     env=environment,
                     start_new_session=True,
-                    pass_fds=() if read_end is None else (read_end,),
+                    pass_fds=[each for each in (read_end, faults.fileno()) if each is not None],
                 )
         finally:
             if read_end is not None:
@@ -139,7 +142,7 @@ class NodeProcess:
             if time.monotonic() >= deadline:
                 return False
             await asyncio.sleep(_POLL_S)
-        self._close_pipe()
+        self._close_descriptors()
         return True
 
     def check_alive(self) -> None:
@@ -154,8 +157,6 @@ class NodeProcess:
 
         A paused process gets SIGKILL. Any other one gets SIGTERM, and SIGKILL if it still runs after `grace_s`.
         """
-        if not self.alive:
-            return
         self.kill() if self.is_stopped() else self.terminate()
         if not await self.wait_exit(grace_s):
             self.kill()
@@ -166,7 +167,7 @@ class NodeProcess:
         if self.kill():
             assert self._popen is not None
             self._popen.wait()
-        self._close_pipe()
+        self._close_descriptors()
 
     def is_stopped(self) -> bool:
         """Whether the process is stopped by SIGSTOP, from the supervisor or from another process."""
@@ -215,7 +216,8 @@ class NodeProcess:
             return ""
         return lines[-1].strip()[:length_max] if lines else ""
 
-    def _close_pipe(self) -> None:
+    def _close_descriptors(self) -> None:
+        self.fault_channel.close()
         if self._pipe is not None:
             os.close(self._pipe)
             self._pipe = None

@@ -24,6 +24,7 @@ _CHANNEL_OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
 )
+_NEEDS_USER = ("UNAUTHENTICATED", "PERMISSION_DENIED")
 _TEST_LEASE_TTL_S = 10  # of the lease that `Probe.write` grants; it expires if the revocation fails
 
 M = TypeVar("M", bound="Message")
@@ -31,6 +32,10 @@ M = TypeVar("M", bound="Message")
 
 class NoAnswer(LocalClusterError):
     """A node did not answer, or refused; the text is the reason."""
+
+
+class NotAllowed(NoAnswer):
+    """A node refused because authentication is enabled. The supervisor is no user."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -123,6 +128,16 @@ class Probe:
         revoked = lease_pb2.LeaseRevokeRequest(ID=granted.ID)
         await self._call("Lease/LeaseRevoke", revoked, lease_pb2.LeaseRevokeResponse, timeout_s)
 
+    async def clear_space_alarms(self, timeout_s: float) -> None:
+        """Deactivate the alarm NOSPACE of every member. Raises NoAnswer."""
+        from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest, AlarmResponse
+
+        active = await self._call("Maintenance/Alarm", AlarmRequest(action=AlarmRequest.GET), AlarmResponse, timeout_s)
+        for each in active.alarms:
+            if each.alarm == NOSPACE:
+                request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=each.memberID, alarm=NOSPACE)
+                await self._call("Maintenance/Alarm", request, AlarmResponse, timeout_s)
+
     async def _call(self, method: str, request: Message, answer: type[M], timeout_s: float) -> M:
         """Call a method, such as "Maintenance/Status", whose answer has the type `answer`. Raises NoAnswer."""
         import grpc
@@ -148,7 +163,9 @@ class Probe:
             if call.cancelled():
                 result.set_exception(NoAnswer("the connection was closed"))
             elif call.exception() is not None:
-                result.set_exception(NoAnswer(call.details() or call.code().name))
+                reason = call.details() or call.code().name
+                needs_user = call.code().name in _NEEDS_USER or reason.endswith("user name is empty")
+                result.set_exception(NotAllowed(reason) if needs_user else NoAnswer(reason))
             else:
                 result.set_result(call.result())
 

@@ -33,15 +33,18 @@ from raftkv.local import node_code, ports, supervisor_record
 from raftkv.local.errors import (
     ClusterRunning,
     ClusterUnreachable,
+    FaultsActive,
     LocalClusterError,
     NodeExited,
     NotReady,
     TopologyMismatch,
     UnknownNode,
 )
+from raftkv.local.faults.injector import Injector
+from raftkv.local.faults.kinds import Fault, make_fault
 from raftkv.local.layout import Layout, NodeSpec
 from raftkv.local.process import NodeProcess
-from raftkv.local.status import NodeRow, Probe, is_healthy, leader_of, make_rows, summary
+from raftkv.local.status import NoAnswer, NodeRow, NotAllowed, Probe, is_healthy, leader_of, make_rows, summary
 from raftkv.local.upgrade import NODE_TIMEOUT_S, StepCallback, Upgrade
 
 if TYPE_CHECKING:
@@ -52,6 +55,7 @@ NODES_DEFAULT = 5
 _POLL_S = 0.025  # pause between two looks at the nodes while something is awaited
 _STATUS_TIMEOUT_S = 0.5  # of one Status call
 _LEADER_TIMEOUT_S = 10.0  # how long `resolve` waits for a leader
+_DISK_CHECK_S = 0.5  # a node has noticed by then that its disk has space again
 _PORT_ATTEMPTS = 3  # how often `start` chooses ports, if other processes take the chosen ones
 _TEMPORARY_PREFIX = "raftkv-"  # of a temporary cluster's directory; this process's pid follows
 
@@ -99,6 +103,7 @@ class AsyncLocalCluster:
         self._layout: Layout | None = None  # None unless the cluster is started
         self._processes: dict[str, NodeProcess] = {}
         self._probes: dict[str, Probe] = {}  # by node name; each calls one node
+        self._injector: Injector | None = None  # None until the first fault
         self._reservation: ports.PortReservation | None = None  # of the nodes' ports
         self._lock: int | None = None  # descriptor of the locked file in the directory
         self._upgrading: asyncio.Task[Any] | None = None  # the task in which `upgrade` runs
@@ -217,7 +222,13 @@ class AsyncLocalCluster:
 
     async def status(self, *, timeout_s: float = _STATUS_TIMEOUT_S) -> list[NodeRow]:
         """The status of each node. A node that does not answer within `timeout_s` is shown as silent."""
-        statuses = await self._statuses(timeout_s)
+        return self._rows(await self._statuses(timeout_s))
+
+    def overview(self) -> dict[str, list[dict[str, Any]]]:
+        """`nodes` (as `status`, but each is silent) and `faults` as plain values. It is cheap: no node is called."""
+        return {"nodes": [row.as_dict() for row in self._rows({})], "faults": [each.as_dict() for each in self.faults]}
+
+    def _rows(self, statuses: dict[str, maintenance_pb2.StatusResponse | None]) -> list[NodeRow]:
         nodes = [
             (self._processes[node.name], self.layout.client(node), self.layout.peer(node)) for node in self.layout.nodes
         ]
@@ -258,10 +269,8 @@ class AsyncLocalCluster:
             raise LocalClusterError("no node is running")
 
         async def healthy() -> bool:
-            for process in watched:
-                process.check_alive()
             # First check that all nodes listen, because a plain connection costs a hundredth of a gRPC call.
-            if not all(await asyncio.gather(*(self._listens(process.name) for process in watched))):
+            if not await self._all_listen([process.name for process in watched]):
                 return False
             return is_healthy(await self._statuses(_STATUS_TIMEOUT_S, [process.name for process in watched]))
 
@@ -322,7 +331,7 @@ class AsyncLocalCluster:
 
         Args:
             wait: return only when all running nodes follow one leader. If no majority runs, there can be no leader, so
-                this returns at once.
+                this returns at once. While faults are active, it waits only until these nodes listen.
             command: what these nodes run from now on instead of `python -m raftkv node`. None keeps their command.
 
         Raises:
@@ -337,7 +346,9 @@ class AsyncLocalCluster:
                 self._processes[name] = self.new_process(name, command)
             self._probes[name].close()
             await self._processes[name].start_again()
-        if wait and self._majority_runs():
+        if wait and self.faults:
+            await self._wait("listening", lambda: self._all_listen(names), timeout_s)
+        elif wait and self._majority_runs():
             await self.wait_healthy(timeout_s=timeout_s)
         return names
 
@@ -364,6 +375,8 @@ class AsyncLocalCluster:
         """
         if self._upgrading is not None:
             raise LocalClusterError("an upgrade is under way already")
+        if self.faults:
+            raise FaultsActive(layouts.command_text("heal", self.directory))
         self._upgrading = asyncio.current_task()
         try:
             await Upgrade(self, command, gate_s, report).run()
@@ -378,6 +391,73 @@ class AsyncLocalCluster:
                 process.kill()
                 await process.wait_exit(5.0)
         return ended
+
+    # ---- faults ----
+
+    @property
+    def faults(self) -> tuple[Fault, ...]:
+        """The faults that are active, oldest first."""
+        return () if self._injector is None else self._injector.faults
+
+    async def inject(self, kind: str, target: str, amount: str | float | None = None) -> Fault:
+        """Begin a fault. It is in force on return, and lasts until `heal`, also if its nodes restart.
+
+        Args:
+            kind: partition, cut, delay, drop, reset, slow-disk, full-disk, clock or memory.
+            target: nodes as for `resolve`. For the network also "n1,n2/n3" (between groups) or "n1:n2" (one way).
+            amount: such as "200ms", "10%", "2x" or "64M", or a number. None takes the kind's default.
+        Raises:
+            LocalClusterError: an argument is wrong, or the nodes run a program that takes no faults.
+        """
+        fault = await make_fault(kind, target, amount, self.resolve)
+        injector = await self._injector_for(self.names if fault.links else fault.nodes)
+        return await injector.add(fault)
+
+    async def heal(self, id: int | None = None) -> list[Fault]:
+        """End the fault with this id, or all faults, and return them. Killed and paused nodes stay as they are.
+
+        The end of the last full disk also clears the alarm NOSPACE.
+
+        Raises:
+            LocalClusterError: there is no such fault; or the faults have ended, but the alarm stays.
+        """
+        ended = await (await self._injector_for(())).remove(id)
+        if "full-disk" in {fault.kind for fault in ended} - {fault.kind for fault in self.faults}:
+            await self._clear_space_alarms()
+        return ended
+
+    async def power_cut(self, target: str) -> list[str]:
+        """Kill nodes a second from now, and undo what they wrote in that second without a sync. Returns the nodes."""
+        names = [name for name in await self.resolve(target) if self._processes[name].alive]
+        await (await self._injector_for(names)).cut_power(names)
+        return names
+
+    async def _injector_for(self, names: Sequence[str]) -> Injector:
+        """The injector, if these nodes can take faults."""
+        for name in names:
+            channel = self._processes[name].fault_channel
+            # The library answers before its node listens.
+            if not channel.has_answered and await self._listens(name):
+                channel.deliver()
+                if not channel.has_answered:
+                    raise LocalClusterError(f"{name} runs an older raftkv or another program, which takes no faults")
+        self._injector = self._injector or Injector(self.layout, self.process)
+        return self._injector
+
+    async def _clear_space_alarms(self) -> None:
+        deadline = time.monotonic() + _LEADER_TIMEOUT_S
+        while True:
+            await asyncio.sleep(_DISK_CHECK_S)
+            try:
+                leader = await self._await_leader()
+                if leader is None:
+                    raise NoAnswer("no node leads")
+                return await self._probes[leader].clear_space_alarms(_LEADER_TIMEOUT_S)
+            except NoAnswer as error:
+                if isinstance(error, NotAllowed) or not self._majority_runs() or time.monotonic() > deadline:
+                    raise LocalClusterError(
+                        f"healed, but the alarm NOSPACE may still be active ({error}): `raftkv alarm disarm` clears it"
+                    ) from error
 
     # ---- for control.py, upgrade.py and takeover.py ----
 
@@ -410,7 +490,10 @@ class AsyncLocalCluster:
         """A process for this node that will run `command`. It is not started yet."""
         node = next(node for node in self.layout.nodes if node.name == name)
         command_line = [*command, *self.layout.arguments(node), *self._arguments]
-        return NodeProcess(name, command_line, self.layout.log(name), self._environment)
+        process = NodeProcess(name, command_line, self.layout.log(name), self._environment)
+        if self._injector is not None:
+            process.fault_channel.settings = self._injector.settings(name)
+        return process
 
     async def replace_process(self, name: str, process: NodeProcess) -> None:
         """End a node's process and start `process` instead, with the same data. Does not wait until it serves."""
@@ -447,6 +530,12 @@ class AsyncLocalCluster:
         running = [name for name in names if (process := self._processes[name]).alive and not process.paused]
         answers = await asyncio.gather(*(self._probes[name].status(timeout_s) for name in running))
         return dict.fromkeys(names) | dict(zip(running, answers, strict=True))
+
+    async def _all_listen(self, names: Sequence[str]) -> bool:
+        """Whether all these nodes accept connections. Raises NodeExited if one has ended."""
+        for name in names:
+            self._processes[name].check_alive()
+        return all(await asyncio.gather(*map(self._listens, names)))
 
     async def _listens(self, name: str) -> bool:
         """Whether the node accepts connections on its port for clients."""
@@ -533,6 +622,9 @@ class AsyncLocalCluster:
         to delete the cluster from a directory that the caller chose."""
         for probe in self._probes.values():
             probe.close()
+        if self._injector is not None:
+            self._injector.close()
+            self._injector = None
         if self._reservation is not None:
             self._reservation.release()
         layout, self._layout, self._reservation = self._layout, None, None

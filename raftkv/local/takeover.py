@@ -3,8 +3,8 @@
     former     n1 n2 n3       n2 n3       n3            is asked to end
     successor             n1       n1 n2      n1 n2 n3  takes cluster.lock, the ports and the state file
 
-So the new version's code does the upgrade and supervises the nodes afterwards. The successor asks the former supervisor
-only for operations that every version has: status, restart, down. If an upgraded node must return to the old version,
+So the new version's code does the upgrade and supervises the nodes afterwards. The successor needs only those
+operations that every version has: status, restart, down. If an upgraded node must return to the old version,
 the former supervisor starts it again. Until the takeover is complete, the state file names both supervisors, so that
 commands find the one that answers.
 """
@@ -23,7 +23,7 @@ import psutil
 from raftkv.local import layout as layouts
 from raftkv.local import ports, supervisor_record
 from raftkv.local.control import ask_supervisor, supervisors
-from raftkv.local.errors import ClusterNotRunning, ClusterRunning, LocalClusterError
+from raftkv.local.errors import ClusterNotRunning, ClusterRunning, FaultsActive, LocalClusterError
 from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
 from raftkv.local.status import Probe
@@ -52,6 +52,12 @@ class FormerSupervisor:
             return await asyncio.to_thread(ask_supervisor, self._record, operation, **arguments)
         except ConnectionError:
             raise LocalClusterError(f"the former supervisor (pid {self.process.pid}) has ended") from None
+
+    async def has_faults(self) -> bool:
+        """Whether faults are active. A version that refuses the question has none."""
+        with contextlib.suppress(LocalClusterError):
+            return bool(await self.ask("faults"))
+        return False
 
     async def pid_of(self, name: str) -> int | None:
         """The process id of a node that this supervisor runs. None if the node has ended."""
@@ -170,6 +176,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
             raise LocalClusterError(f"an upgrade of the cluster in {self._cluster_directory} is under way") from None
         try:
             rows, self._former = await self._find_supervisor()
+            if await self._former.has_faults():
+                raise FaultsActive(layouts.command_text("heal", self._cluster_directory))
             self._former_record = record
             for row in rows:
                 log = layout.log(row["name"])

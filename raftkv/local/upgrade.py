@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from raftkv.local.errors import LocalClusterError, NotReady, UpgradeFailed
 from raftkv.local.layout import command_text
-from raftkv.local.status import NoAnswer
+from raftkv.local.status import NoAnswer, NotAllowed
 
 if TYPE_CHECKING:
     from raftkv.local.process import NodeProcess
@@ -134,6 +134,8 @@ class Upgrade:
             if candidate is not None and candidate.member_id is not None:
                 try:
                     await self._cluster.probe(leader).move_leader(candidate.member_id, _CALL_TIMEOUT_S)
+                except NotAllowed:
+                    return  # the leader hands over by itself when it is stopped
                 except NoAnswer as error:
                     reason = str(error)  # the leader was too busy, or leads no longer
             new_leader = await self._cluster.leader()
@@ -172,6 +174,8 @@ class Upgrade:
             if (row.applied or 0) >= wanted_index:
                 try:
                     return await self._cluster.probe(name).write(_CALL_TIMEOUT_S)
+                except NotAllowed:
+                    return None  # only users may write; the node has caught up and answers, which must be enough
                 except NoAnswer as error:
                     reason = f"{name} took no write: {error}"
             if time.monotonic() >= deadline:
