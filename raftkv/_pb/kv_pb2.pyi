@@ -78,6 +78,8 @@ class RangeRequest(_message.Message):
     MAX_MOD_REVISION_FIELD_NUMBER: _builtins.int
     MIN_CREATE_REVISION_FIELD_NUMBER: _builtins.int
     MAX_CREATE_REVISION_FIELD_NUMBER: _builtins.int
+    MAX_STALENESS_US_FIELD_NUMBER: _builtins.int
+    MIN_REVISION_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
     limit: _builtins.int
@@ -95,6 +97,12 @@ class RangeRequest(_message.Message):
     max_mod_revision: _builtins.int
     min_create_revision: _builtins.int
     max_create_revision: _builtins.int
+    max_staleness_us: _builtins.int
+    """Not of etcd, and for Range only: two bounds; 0 switches one off. A node whose state is within them answers by
+    itself, even without a quorum; any other reads linearizably. Leave `serializable` false, so that servers which
+    ignore the bounds read linearizably too.
+    """
+    min_revision: _builtins.int
     def __init__(
         self,
         *,
@@ -111,10 +119,12 @@ class RangeRequest(_message.Message):
         max_mod_revision: _builtins.int = ...,
         min_create_revision: _builtins.int = ...,
         max_create_revision: _builtins.int = ...,
+        max_staleness_us: _builtins.int = ...,
+        min_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count_only", b"count_only", "key", b"key", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "range_end", b"range_end", "revision", b"revision", "serializable", b"serializable", "sort_order", b"sort_order", "sort_target", b"sort_target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count_only", b"count_only", "key", b"key", "keys_only", b"keys_only", "limit", b"limit", "max_create_revision", b"max_create_revision", "max_mod_revision", b"max_mod_revision", "max_staleness_us", b"max_staleness_us", "min_create_revision", b"min_create_revision", "min_mod_revision", b"min_mod_revision", "min_revision", b"min_revision", "range_end", b"range_end", "revision", b"revision", "serializable", b"serializable", "sort_order", b"sort_order", "sort_target", b"sort_target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -128,10 +138,15 @@ class RangeResponse(_message.Message):
     KVS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
     COUNT_FIELD_NUMBER: _builtins.int
+    AGE_US_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
     """`limit` cut something off."""
     count: _builtins.int
     """Keys in the range, whatever the limit and the filters."""
+    age_us: _builtins.int
+    """Not of etcd, for a request with bounds: the answer has every write that was acknowledged this long before the
+    request arrived. 0 if it was read linearizably, 2^64 - 1 if the node does not know.
+    """
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -143,10 +158,11 @@ class RangeResponse(_message.Message):
         kvs: _abc.Iterable[_common_pb2.KeyValue] | None = ...,
         more: _builtins.bool = ...,
         count: _builtins.int = ...,
+        age_us: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "header", b"header", "kvs", b"kvs", "more", b"more"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_us", b"age_us", "count", b"count", "header", b"header", "kvs", b"kvs", "more", b"more"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

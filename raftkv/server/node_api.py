@@ -15,6 +15,7 @@ from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, ConfState
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.server.config import NodeConfig
+from raftkv.server.freshness import Freshness
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import Waiter
 from raftkv.state.commands import CommandKind
@@ -139,6 +140,11 @@ class NodeApi(Protocol):
     def local_readers(self) -> LocalReaders:
         """Services report each read and watch of this node's state here. While there are any, the leader notifies this
         node of commits at once."""
+        ...
+
+    @property
+    def freshness(self) -> Freshness:
+        """How old this node's state may be."""
         ...
 
     def mark(self) -> AppendMark:

@@ -70,11 +70,13 @@ class BackgroundReads:
 
             def read(reader: Reader) -> bytes:
                 response = read_range(reader, request)
+                response.age_us = request.max_staleness_us
                 response.header.MergeFrom(header)
                 return response.SerializeToString()
 
             return await self.in_thread(read)
         fill_header(node, response.header)
+        response.age_us = request.max_staleness_us  # see `Freshness.resolve`
         answer = response.SerializeToString()
         if len(answer) > LOOP_BYTES_MAX:
             self._loop_keys = max(1, self._loop_keys // 2)
@@ -90,6 +92,7 @@ class BackgroundReads:
         """
         node = self._node
         response = node.machine.range(request)
+        response.age_us = request.max_staleness_us
         fill_header(node, response.header)
         return response.SerializeToString()
 

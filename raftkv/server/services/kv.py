@@ -120,7 +120,7 @@ class KVService:
     # The session stream calls these too. `admit_put` and `admit_txn` leave `Quota.check_space` to their callers.
 
     def admit_range(self, raw: bytes) -> RangeRequest:
-        """Check a range.
+        """Check a range. If it bounds its staleness, decide whether it is read as `serializable`.
 
         Raises:
             InvalidRequest, Corrupt, DecodeError
@@ -128,6 +128,8 @@ class KVService:
         request = RangeRequest.FromString(raw)
         check_range(request, self._limits)
         self._quota.check_not_corrupt()
+        if request.max_staleness_us or request.min_revision:
+            self._node.freshness.resolve(request, self._node.machine.revision)
         return request
 
     def admit_put(self, raw: bytes) -> None:

@@ -26,6 +26,7 @@ from raftkv.server import listeners, services
 from raftkv.server.config import NodeConfig
 from raftkv.server.errors import NoLeader, RequestTimeout
 from raftkv.server.health.service import HealthService
+from raftkv.server.freshness import Freshness
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.peers.greeting import LEVEL
@@ -71,6 +72,7 @@ class FakeNode:
         self.barriers = 0
         self.is_leader = False  # whether `is_after` may return True
         self.expectations: list[bool] = []  # what `local_readers` has reported
+        self.freshness = Freshness(lambda waiter: waiter.set_result(None))
         self.local_readers = LocalReaders(asyncio.get_running_loop(), self.expectations.append)
         self.abandoned = 0
         self.fault: Exception | None = None  # raised by the next calls
