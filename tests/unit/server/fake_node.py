@@ -25,8 +25,8 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft, Lessor
 from raftkv.server import listeners, services
 from raftkv.server.config import NodeConfig
 from raftkv.server.errors import NoLeader, RequestTimeout
-from raftkv.server.health.service import HealthService
 from raftkv.server.freshness import Freshness
+from raftkv.server.health.service import HealthService
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.peers.greeting import LEVEL
