@@ -55,12 +55,19 @@ def parse_retention(mode: Mode, text: str) -> Retention | None:
         return Retention(mode, number if mode == "revision" else number * HOUR_S)
     if mode == "revision":
         raise ConfigError(_FIELD, f"{text!r} must be a number of revisions, as auto_compaction_mode is revision")
-    if not re.fullmatch(f"(?:{_PART.pattern})+", text):
+    seconds = duration_s(text)
+    if seconds is None:
         raise ConfigError(_FIELD, f"{text!r} must be a duration such as 30m or 1h30m, or a number of hours")
-    seconds = sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(text))
     if 0 < seconds < _PERIOD_LEAST_S:
         raise ConfigError(_FIELD, f"{text!r} must be 0 or at least {_PERIOD_LEAST_S:g}s")
     return Retention(mode, seconds)
+
+
+def duration_s(text: str) -> float | None:
+    """The seconds of a duration as Go writes them, such as 1h30m; None if the text is no duration."""
+    if not re.fullmatch(f"(?:{_PART.pattern})+", text):
+        return None
+    return sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(text))
 
 
 class AutoCompaction:
