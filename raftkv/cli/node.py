@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from raftkv.cli import environment
 from raftkv.cli.errors import explain_missing_package
 from raftkv.cli.options import Duration
-from raftkv.server.config import NodeConfig, closest, parse_initial_cluster
+from raftkv.server.config import NodeConfig, check_https, closest, parse_initial_cluster
 from raftkv.server.errors import ConfigError
 from raftkv.user_text import read_toml
 
@@ -108,8 +108,10 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
 
 def _node_config(values: dict[str, Any]) -> NodeConfig:
     """The node's configuration from the values of the options."""
-    values["initial_cluster"] = parse_initial_cluster(values["initial_cluster"] or "")
-    return NodeConfig(**values)
+    members = values.pop("initial_cluster") or ""
+    config = NodeConfig(initial_cluster=parse_initial_cluster(members), **values)
+    check_https(config, "initial_cluster", members, "peer_cert_file")
+    return config
 
 
 def _check_environment(ctx: click.Context, settings: NodeConfig) -> list[str]:
@@ -131,6 +133,8 @@ class _Command(click.Command):
     """If a required setting is missing, its error also names variables that may have been meant for it."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        switches = {f"{each.opts[0]}=true" for each in self.params if getattr(each, "is_flag", False)}
+        args = [each.removesuffix("=true") if each in switches else each for each in args]  # as etcd's users write them
         try:
             return super().parse_args(ctx, args)
         except click.MissingParameter as fault:
@@ -149,13 +153,13 @@ def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
         raise click.ClickException("a node does not run under python -O or PYTHONOPTIMIZE: its assertions must be on")
     try:
         settings = _node_config(values)
+        warnings = _check_environment(ctx, settings)
+        with explain_missing_package("running a node"):
+            from raftkv.server import node
+        ctx.exit(node.run(settings, warnings))
     except ConfigError as fault:
         flag = "--" + fault.field.replace("_", "-")
         raise click.UsageError(f"{flag}: {fault.problem}", ctx) from fault
-    warnings = _check_environment(ctx, settings)
-    with explain_missing_package("running a node"):
-        from raftkv.server import node
-    ctx.exit(node.run(settings, warnings))
 
 
 command = _Command(

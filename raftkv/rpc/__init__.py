@@ -22,6 +22,8 @@ these threads was most of the cost of a single write (docs/architecture.md).
     methods     serves the handlers that grpc's generated code registers
     dropped     log lines about connections that broke
     accepting   accepts new connections at a listening socket
+    opening     begins an accepted connection: TLS, then HTTP/2 or HTTP/1.1
+    tls         PEM files, certificates, and words for a failed handshake
     resolving   looks up host names, each in its own thread
     trailers    names of the trailing metadata that explains a failed call
 """

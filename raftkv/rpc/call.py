@@ -51,6 +51,8 @@ class Carrier(Protocol):
 
     message_bytes_max: int  # the longest message that a call accepts
     arrivals: int  # how many times data has arrived
+    peer_name: str  # `host:port` of the other side
+    common_name: str  # of the other side's verified certificate; empty without one
 
     def send_pending(self, call: Call) -> None: ...
     def flush(self) -> None: ...
@@ -166,6 +168,16 @@ class Call:
     def arrivals(self) -> int:
         """How many times the connection has received data. This also rises while a long message is arriving."""
         return self._connection.arrivals
+
+    @property
+    def peer_host(self) -> str:
+        """The IP address of the other side."""
+        return self._connection.peer_name.rpartition(":")[0]
+
+    @property
+    def common_name(self) -> str:
+        """The common name in the other side's certificate; empty unless it has presented one that was verified."""
+        return self._connection.common_name
 
     def accept(self) -> None:
         """Server: send the response headers, unless they were sent. Call this before the first `send`."""

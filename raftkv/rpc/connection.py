@@ -12,7 +12,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Mapping
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from typing import Final, cast
 from urllib.parse import unquote
 
@@ -39,6 +42,7 @@ from raftkv.rpc.limits import BETWEEN_NODES, Limits
 from raftkv.rpc.pings import Pings
 from raftkv.rpc.resolving import addresses_of
 from raftkv.rpc.sending import Sender
+from raftkv.rpc.tls import HANDSHAKE_BYTE, common_name_of, failure_text
 from raftkv.rpc.trailers import EXECUTED_TRAILER
 
 LOG: Final = logging.getLogger("raftkv")
@@ -64,6 +68,14 @@ _CODES: Final = {str(code.value[0]): code for code in grpc.StatusCode}
 _RESPONSE_HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
 
 
+@dataclass(slots=True)
+class Traffic:
+    """How many bytes have passed one connection, or several that share this object."""
+
+    sent: int = 0
+    received: int = 0
+
+
 class Connection(asyncio.Protocol):
     """One end of a connection, client or server. Use it only on the event loop."""
 
@@ -80,11 +92,16 @@ class Connection(asyncio.Protocol):
             on_call: called with each call that the peer begins. If it is None, this end is the client.
             on_lost: called when the connection is closed.
         """
-        # `Carrier` says what these two are.
+        # `Carrier` says what these four are.
         self.message_bytes_max = limits.message_bytes_max
         self.arrivals = 0
-
         self.peer_name = ""
+        self.common_name = ""
+
+        self.traffic = Traffic()
+        self.on_round_trip: Callable[[float], None] | None = None
+        """Called with the seconds that the answer to a ping has taken."""
+        self._pinged_at = 0.0
         self.authority = "raftkv"
         """The `:authority` header of calls that begin here."""
         self.scheme = "http"
@@ -125,6 +142,7 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is no subclass
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self.peer_name = address_text(transport.get_extra_info("peername"))
+        self.common_name = common_name_of(transport)
         self._h2.initiate_connection()
         self._h2.increment_flow_control_window(limits.window_bytes - INITIAL_WINDOW_BYTES)
         self._sender.is_paused = False
@@ -134,6 +152,7 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._pings.heard = True
         self.arrivals += 1
+        self.traffic.received += len(data)
         # `_request_flush` writes nothing while a flush is due. So all that is sent while this method runs leaves in one
         # write.
         flushes_at_once, self._flush_due = not self._flush_due, True
@@ -150,7 +169,8 @@ class Connection(asyncio.Protocol):
         except ProtocolError as fault:
             self._flush_due = False
             if self.arrivals == 1 and self._on_call is not None and not data.startswith(b"PRI"):
-                reason = "it speaks TLS, and this port does not" if data[:1] == b"\x16" else "it does not speak HTTP/2"
+                is_tls = data.startswith(HANDSHAKE_BYTE)
+                reason = "it speaks TLS, and this port does not" if is_tls else "it does not speak HTTP/2"
             else:
                 reason = f"the other side broke the rules of HTTP/2: {fault}"
             self._close_because(fault.error_code, reason)
@@ -171,7 +191,9 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None and self._calls and self._lost is None:
             self.fault = self.fault or str(exc)
-        self._end_all_calls(str(exc or "the connection was closed"))
+        self._end_all_calls(
+            failure_text(exc) if isinstance(exc, ssl.SSLError) else str(exc or "the connection was closed")
+        )
         self._transport = None
         if self._closing is not None:
             self._closing.cancel()
@@ -265,6 +287,7 @@ class Connection(asyncio.Protocol):
         if transport is None or self._eof_sent or transport.is_closing():
             return
         if data:
+            self.traffic.sent += len(data)
             transport.write(data)
         if self._sender.is_paused:
             if transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
@@ -356,6 +379,7 @@ class Connection(asyncio.Protocol):
             call.on_unblocked()
 
     def _ping(self) -> None:
+        self._pinged_at = time.monotonic()
         self._h2.ping(b"raftkv??")
         self.flush()
 
@@ -403,6 +427,9 @@ class Connection(asyncio.Protocol):
         elif isinstance(event, events.PingReceived):
             if self._pings.is_flood(self._sender.parts_sent):
                 self._close_because(ErrorCodes.ENHANCE_YOUR_CALM, "the other side pings too often", b"too_many_pings")
+        elif isinstance(event, events.PingAckReceived):
+            if self.on_round_trip is not None:
+                self.on_round_trip(time.monotonic() - self._pinged_at)
         elif isinstance(event, events.ConnectionTerminated):
             self._on_goaway(event)
 
@@ -611,18 +638,26 @@ def address_text(address: object) -> str:
     return str(address)
 
 
-async def dial(address: str, timeout_s: float, limits: Limits = BETWEEN_NODES) -> Connection:
+Dial = Callable[[str, float], Awaitable[Connection]]
+"""Connects to `host:port` within some seconds: `dial`, or a function that does the same with TLS."""
+
+
+async def dial(
+    address: str, timeout_s: float, limits: Limits = BETWEEN_NODES, tls: ssl.SSLContext | None = None
+) -> Connection:
     """Connect to a node.
 
     Args:
         address: `host:port`.
         limits: how much the node may send to this side.
+        tls: None for plain text.
     Raises:
         OSError: the node cannot be reached. TimeoutError, which is an OSError: not within `timeout_s`.
     """
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
     end = loop.time() + timeout_s
+    server_name = host.strip("[]") if tls else None
     timeout_text = f"the name was not found within {timeout_s:g} s"
     try:
         async with asyncio.timeout(timeout_s):
@@ -634,12 +669,15 @@ async def dial(address: str, timeout_s: float, limits: Limits = BETWEEN_NODES) -
                 ip = hosts.pop(0)
                 try:
                     async with asyncio.timeout(share_s):
-                        _, connection = await loop.create_connection(lambda: Connection(limits), ip, int(port))
-                except OSError:  # also a timeout
-                    if not hosts:
+                        _, connection = await loop.create_connection(
+                            lambda: Connection(limits), ip, int(port), ssl=tls, server_hostname=server_name
+                        )
+                except OSError as fault:  # also a timeout
+                    if not hosts or isinstance(fault, ssl.SSLError):
                         raise
                 else:
                     connection.authority = address
+                    connection.scheme = "https" if tls else "http"
                     return connection
     except TimeoutError as fault:
         if fault.errno:  # raised by the kernel, not by our timeout

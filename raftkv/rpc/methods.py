@@ -43,6 +43,16 @@ class Context:
         """The value of one header of the request."""
         return self._call.headers.get(name)
 
+    @property
+    def peer_host(self) -> str:
+        """The IP address of the client."""
+        return self._call.peer_host
+
+    @property
+    def common_name(self) -> str:
+        """The common name in the client's certificate; empty unless it has presented one that was verified."""
+        return self._call.common_name
+
     def time_remaining(self) -> float | None:
         """Seconds until the client's deadline, or None if it has set none."""
         return None if self._deadline is None else self._deadline - asyncio.get_running_loop().time()
@@ -124,10 +134,11 @@ class MethodServer(Server):
         for name, handler in handlers.items():
             self.add(f"/{service}/{name}", _converted(handler))
 
-    def _serve(self, call: Call) -> None:
+    def serve(self, call: Call) -> None:
+        """Serve a call, unless its messages are compressed."""
         encoding = call.headers.get("grpc-encoding", "identity")
         if encoding == "identity":
-            super()._serve(call)
+            super().serve(call)
             return
         text = f'raftkv: messages that are compressed by "{encoding}" are not read here'
         call.close(CallStatus(grpc.StatusCode.UNIMPLEMENTED, text, (("grpc-accept-encoding", "identity"),)))

@@ -13,16 +13,17 @@ import errno
 import socket
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import grpc
 from hyperframe.frame import DataFrame
 
 from raftkv.rpc.accepting import Acceptor
 from raftkv.rpc.call import Call, CallStatus, internal_error
-from raftkv.rpc.connection import LOG, Connection, address_text
+from raftkv.rpc.connection import LOG, Connection, Traffic, address_text
 from raftkv.rpc.dropped import DroppedLog
 from raftkv.rpc.limits import BETWEEN_NODES, Limits
+from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
 
 Handler = Callable[[Call], Awaitable[None]]
@@ -50,6 +51,38 @@ _MAY_BE_MISSING: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 DataFrame._body_repr = lambda self: f"data={self.body_len} bytes"  # type: ignore[method-assign]
 
 
+class ServedConnection(Protocol):
+    """What a server needs of a connection; see `Connection`."""
+
+    peer_name: str
+    fault: str
+
+    def go_away(self) -> None: ...
+    def abort(self, reason: str) -> None: ...
+
+
+class _Opening:
+    """Stands for a connection whose protocol is not known yet, so that it counts and can be dropped."""
+
+    def __init__(self, accepted: socket.socket) -> None:
+        self.peer_name = ""
+        self.fault = ""
+        self.accepted: socket.socket | None = accepted  # until the task has begun; then the task closes it
+        self.task: asyncio.Task[None]
+        self.successor: ServedConnection | None = None
+
+    def go_away(self) -> None:
+        self.abort("this node stops")
+
+    def abort(self, reason: str) -> None:
+        if self.successor is not None:
+            self.successor.abort(reason)
+            return
+        self.task.cancel()
+        if self.accepted is not None:
+            self.accepted.close()
+
+
 class Server:
     """Listens at one address and serves calls by their path."""
 
@@ -57,11 +90,17 @@ class Server:
         self._handlers = dict(handlers)
         self._limits = limits
         self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection that is being made
-        self._connections: set[Connection] = set()
+        self._connections: set[ServedConnection] = set()
         self._all_lost = asyncio.Event()  # set when the last connection is closed
         self._sockets: list[socket.socket] = []  # bound to this server's addresses
         self._listening: list[Acceptor] = []
         self._is_closed = False
+        self.tls: ServerTls | None = None
+        self.http1: Callable[[Callable[[ServedConnection], None], str], ServedConnection] | None = None
+        """Makes the asyncio protocol for a client that does not speak HTTP/2. It gets the function to call when the
+        connection is closed, and a reason if the connection is beyond the limit."""
+        self.traffic = Traffic()
+        """Of all HTTP/2 connections together."""
         self.unknown_path_hint = ""
         """The end of the error text for a path without a handler."""
         self.connections_max = 1 << 30
@@ -150,28 +189,59 @@ class Server:
                 accepted.close()  # without a GOAWAY, so that gRPC counts a failed attempt and waits before the next
                 return
         is_excess = count >= self.connections_max
-
-        def serve_excess(call: Call) -> None:
-            self._serve_excess(connection, call)
-
-        connection = Connection(self._limits, on_call=serve_excess if is_excess else self._serve, on_lost=self._lost)
-        self._connections.add(connection)
+        opening = _Opening(accepted)
+        self._connections.add(opening)
+        opening.task = self._spawn(self._open(accepted, opening, is_excess))
+        opening.task.add_done_callback(lambda _: self._lost(opening))
         if is_excess:
-            asyncio.get_running_loop().call_later(EXCESS_S, connection.abort, self._excess_reason)
-        self._spawn(self._connect(accepted, connection))
+            asyncio.get_running_loop().call_later(EXCESS_S, opening.abort, self._excess_reason)
 
-    async def _connect(self, accepted: socket.socket, connection: Connection) -> None:
+    async def _open(self, accepted: socket.socket, opening: _Opening, is_excess: bool) -> None:
+        """Give an accepted socket to a connection, which takes the place of `opening`."""
+
+        def protocol_for(is_http2: bool = True) -> Any:
+            connection: ServedConnection
+            if is_http2 or self.http1 is None:
+                connection = self._http2(is_excess)
+            else:
+                connection = self.http1(self._lost, self._excess_reason if is_excess else "")
+            opening.successor = connection
+            self._connections.discard(opening)
+            self._connections.add(connection)
+            return connection
+
+        opening.accepted = None
         try:
+            opening.peer_name = address_text(accepted.getpeername())
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with contextlib.suppress(OSError, AttributeError):  # not every system has this option
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_BYTES)
-            await asyncio.get_running_loop().connect_accepted_socket(lambda: connection, accepted)
+            if self.tls is None and self.http1 is None:
+                await asyncio.get_running_loop().connect_accepted_socket(protocol_for, accepted)
+            else:
+                await open_accepted(accepted, self.tls, protocol_for)
+        except OpeningFailed as failed:
+            opening.fault = str(failed)
         except OSError:  # the client has closed the connection already
             accepted.close()
-            self._lost(connection)
+            if opening.successor is not None:
+                self._lost(opening.successor)
         else:
             if self._is_closed:
-                connection.abort("this node stops")
+                opening.abort("this node stops")
+
+    def _http2(self, is_excess: bool) -> Connection:
+        def serve_excess(call: Call) -> None:
+            self._serve_excess(connection, call)
+
+        connection = Connection(self._limits, on_call=serve_excess if is_excess else self.serve, on_lost=self._lost)
+        connection.traffic = self.traffic
+        return connection
+
+    @property
+    def connection_count(self) -> int:
+        """How many connections are open."""
+        return len(self._connections)
 
     @property
     def _excess_reason(self) -> str:
@@ -195,19 +265,20 @@ class Server:
     def _serve_excess(self, connection: Connection, call: Call) -> None:
         """Serve a call on a connection beyond the limit."""
         if call.headers.get(":path") in self.served_when_full:
-            self._serve(call)
+            self.serve(call)
         else:
             call.close(CallStatus(grpc.StatusCode.UNAVAILABLE, self._excess_reason, _NOT_DONE))
             connection.go_away()
 
-    def _lost(self, connection: Connection) -> None:
+    def _lost(self, connection: ServedConnection) -> None:
         self._connections.discard(connection)
         if connection.fault:
             self._dropped.add(connection.peer_name, connection.fault)
         if not self._connections:
             self._all_lost.set()
 
-    def _serve(self, call: Call) -> None:
+    def serve(self, call: Call) -> None:
+        """Run the handler of a call in a task."""
         path = call.headers.get(":path", "")
         handler = self._handlers.get(path)
         if handler is None:
@@ -215,10 +286,11 @@ class Server:
             return
         self._spawn(self._run(handler, call))
 
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+    def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _run(self, handler: Handler, call: Call) -> None:
         try:

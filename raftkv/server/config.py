@@ -40,6 +40,25 @@ _PORT = re.compile(r"[0-9]{1,5}")
 _UNEXPANDED = re.compile(r"^~|\$\{|\$[A-Z_]+(/|$)")  # what a shell would have replaced
 _LOOPBACK = re.compile(r"127\.|localhost:|\[::1\]")
 
+# Pairs of settings: the first is useless without the second.
+_TLS_NEEDS: Final = (
+    ("cert_file", "key_file"),
+    ("key_file", "cert_file"),
+    ("trusted_ca_file", "cert_file"),
+    ("client_cert_auth", "trusted_ca_file"),
+    ("peer_cert_file", "peer_key_file"),
+    ("peer_cert_file", "peer_trusted_ca_file"),
+    ("peer_key_file", "peer_cert_file"),
+    ("peer_trusted_ca_file", "peer_cert_file"),
+    ("peer_client_cert_auth", "peer_cert_file"),
+    ("peer_cert_allowed_cn", "peer_cert_file"),
+)
+# For each setting with addresses, the setting that gives them TLS.
+_CERTIFICATE_OF: Final = {
+    **dict.fromkeys(("listen_client", "advertise_client", "join"), "cert_file"),
+    **dict.fromkeys(("listen_peer", "advertise_peer"), "peer_cert_file"),
+}
+
 
 def _option(default: T, help_text: str, **metadata: Any) -> T:
     """A field with a default and metadata. For mypy, the field has the default's type."""
@@ -91,6 +110,26 @@ class NodeConfig:
     rejoin: bool = _option(
         False,
         "When the disk was replaced, ask to be taken in again without waiting for `raftkv member replace`.",
+    )
+    listen_metrics: str = _option(
+        "", "host:port, or several, for /metrics, /health, /livez and /readyz instead of --listen-client; without TLS."
+    )
+    cors: str = _option(
+        "", "Origins whose web pages may call this node over HTTP, such as https://app.example.com; * allows all."
+    )
+    cert_file: str = _option("", "This node's certificate for clients (PEM); with it, their port speaks TLS.")
+    key_file: str = _option("", "The private key of --cert-file, not encrypted.")
+    trusted_ca_file: str = _option("", "Clients must present a certificate of one of these authorities.")
+    client_cert_auth: bool = _option(
+        False, "The common name in a client's certificate is its user. Needs --trusted-ca-file."
+    )
+    peer_cert_file: str = _option("", "This node's certificate for other nodes (PEM); with it, they speak mutual TLS.")
+    peer_key_file: str = _option("", "The private key of --peer-cert-file, not encrypted.")
+    peer_trusted_ca_file: str = _option("", "Other nodes must present a certificate of one of these authorities.")
+    peer_client_cert_auth: bool = _option(False, "As in etcd. With --peer-cert-file it is always on.")
+    peer_cert_allowed_cn: str = _option("", "Common names, of which the certificate of a calling node must have one.")
+    allow_plaintext: bool = _option(
+        False, "While a cluster moves to TLS: serve clients and nodes without TLS too, and call such nodes."
     )
     tick_ms: int = _option(10, "How long one tick of consensus is.", unit="ms", least=1, most=1000)
     heartbeat_ms: int = _option(
@@ -188,6 +227,10 @@ class NodeConfig:
             raise ConfigError("data_dir", f"{self.data_dir}: only a shell replaces ~ and $NAME; write the path in full")
         if self.data_dir.exists() and not self.data_dir.is_dir():
             raise ConfigError("data_dir", f"{self.data_dir} is not a directory")
+        _check_tls(self)
+        if self.listen_metrics:
+            set_field(self, "listen_metrics", parse_addresses("listen_metrics", self.listen_metrics))
+        set_field(self, "cors", ",".join(map(_parse_origin, split_list(self.cors))))
         set_field(self, "listen_client", parse_addresses("listen_client", self.listen_client))
         set_field(self, "listen_peer", parse_addresses("listen_peer", self.listen_peer))
         if self.advertise_client:
@@ -199,6 +242,8 @@ class NodeConfig:
         parse_retention(self.auto_compaction_mode, self.auto_compaction_retention)
         for shared in set(self.listen_client.split(",")) & set(self.listen_peer.split(",")):
             raise ConfigError("listen_peer", f"{shared} is listen_client too; they must be two ports")
+        for shared in set(self.listen_metrics.split(",")) & set(f"{self.listen_client},{self.listen_peer}".split(",")):
+            raise ConfigError("listen_metrics", f"{shared} is for clients or peers already; it must be another port")
         if not self.initial_cluster_token or len(self.initial_cluster_token) > 256:
             raise ConfigError("initial_cluster_token", "must have 1 to 256 characters")
         set_field(self, "initial_cluster", _check_cluster(self))
@@ -222,6 +267,33 @@ class NodeConfig:
     def peers(self) -> dict[str, str]:
         """The other members: name to peer address, in the order given."""
         return {name: address for name, address in self.initial_cluster.items() if name != self.name}
+
+    @property
+    def client_url(self) -> str:
+        """Where clients reach this node, for the list of members."""
+        return self._url(self.advertise_client, self.cert_file)
+
+    def peer_url(self, address: str = "") -> str:
+        """The URL for the peer address of a node of this cluster; by default for this node's."""
+        return self._url(address or self.advertise_peer, self.peer_cert_file)
+
+    def _url(self, address: str, cert_file: str) -> str:
+        # Clients dial what the list says. While a cluster moves to TLS, some of them have no certificates yet.
+        return f"{'https' if cert_file and not self.allow_plaintext else 'http'}://{address}"
+
+    def exposure(self, auth_enabled: bool) -> str:
+        """What other machines can reach without TLS or authentication; empty if nothing."""
+        found = []
+        if not _LOOPBACK.match(address := _most_public(self.listen_client)):
+            lacks = [] if self.cert_file and not self.allow_plaintext else ["TLS"]
+            if not auth_enabled and (lacks or not self.trusted_ca_file):
+                lacks.append("authentication")
+            if lacks:
+                found.append(f"clients reach {address} without {' and '.join(lacks)}")
+        address = _most_public(self.listen_peer)
+        if not _LOOPBACK.match(address) and (self.allow_plaintext or not self.peer_cert_file):
+            found.append(f"peers reach {address} without TLS")
+        return "; ".join(found)
 
     @property
     def member_id(self) -> int:
@@ -254,7 +326,7 @@ def parse_addresses(field_name: str, text: str) -> str:
 
 
 def parse_address(field_name: str, text: str) -> str:
-    """`host:port` from `host:port` or `http://host:port`; IPv6 hosts are in brackets.
+    """`host:port` from `host:port` or a URL; IPv6 hosts are in brackets.
 
     Raises:
         ConfigError: naming `field_name`.
@@ -264,16 +336,29 @@ def parse_address(field_name: str, text: str) -> str:
     address = unquoted(text)
     scheme, separator, rest = address.partition("://")
     if separator:
-        if scheme.lower() == "https":
-            raise ConfigError(field_name, f"{text!r}: TLS is not supported yet; use host:port or http://host:port")
-        if scheme.lower() != "http":
-            raise ConfigError(field_name, f"{text!r}: only host:port or http://host:port is understood")
+        if scheme.lower() not in ("http", "https"):
+            raise ConfigError(field_name, f"{text!r}: only host:port or http://host:port is understood, or https://")
         address = rest
     address = address.removesuffix("/")
     host, _, port = address.rpartition(":")
     if not host or not has_port(address):
         raise ConfigError(field_name, f"{text!r} must be host:port with a port from 1 to 65535")
     return f"{_parse_host(field_name, text, host)}:{int(port)}"
+
+
+def address_of(url: str) -> str:
+    """`host:port` from the URL of a member."""
+    return url.rpartition("://")[2]
+
+
+def check_https(config: NodeConfig, field_name: str, text: str, certificate: str) -> None:
+    """Refuse an https:// address unless the setting `certificate` is given, so that no user takes plain text for TLS.
+
+    Raises:
+        ConfigError: naming `field_name`.
+    """
+    if "https://" in text.lower() and not getattr(config, certificate):
+        raise ConfigError(field_name, f"{text!r}: TLS needs {_flag(certificate)}")
 
 
 def has_port(address: str) -> bool:
@@ -332,6 +417,30 @@ def _check_bounds(config: NodeConfig) -> None:
             raise ConfigError(each.name, f"{value!r} must be a number")
         if not rule["least"] <= value <= rule["most"]:
             raise ConfigError(each.name, f"{value} must be from {rule['least']} to {rule['most']}")
+
+
+def _flag(field_name: str) -> str:
+    return "--" + field_name.replace("_", "-")
+
+
+def _check_tls(config: NodeConfig) -> None:
+    for given, needed in _TLS_NEEDS:
+        if getattr(config, given) and not getattr(config, needed):
+            raise ConfigError(needed, f"missing: {_flag(given)} needs it")
+    for name, certificate in _CERTIFICATE_OF.items():
+        text = getattr(config, name)
+        check_https(config, name, text, certificate)
+        if "http://" in text.lower() and getattr(config, certificate) and not config.allow_plaintext:
+            raise ConfigError(name, f"{text!r}: with {_flag(certificate)} this port speaks TLS; write https://")
+    if "https://" in config.listen_metrics.lower():
+        raise ConfigError("listen_metrics", "this port has no TLS; without it, metrics are on the port for clients")
+
+
+def _parse_origin(text: str) -> str:
+    origin = text.lower().removesuffix("/")
+    if not re.fullmatch(r"\*|https?://[a-z0-9_.:\[\]-]+", origin):
+        raise ConfigError("cors", f"{text!r} must be * or an origin such as https://app.example.com, without a path")
+    return origin
 
 
 def _check_members(members: Mapping[str, str], field_name: str) -> dict[str, str]:

@@ -35,6 +35,7 @@ from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import SNAPSHOT_PATH, STREAM_PATH
 from raftkv.server.runtime import Runtime
 from raftkv.server.snapshots.receiver import SnapshotReceiver
+from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal
 from raftkv.state.store import StateDamaged
@@ -63,7 +64,10 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
         warnings: texts about the sources of the settings, to be logged.
     Returns:
         0 after an orderly stop; 1 if the node could not start, with the reason on stderr.
+    Raises:
+        ConfigError: a certificate or a key cannot be used.
     """
+    tls = NodeTls(config)
     writer.setup(config)
     process_tuning.tune()
     open_files.raise_limit()
@@ -72,7 +76,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
         structlog.get_logger().warning("unknown_variable", detail=text)
     try:
         joined = _set_aside(config)  # the previous process may have marked the state as wrong and ended before this
-        while (code := uvloop.run(_serve(config, joined))) == RESTART:
+        while (code := uvloop.run(_serve(config, tls, joined))) == RESTART:
             joined = _set_aside(config)
         return code
     except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as fault:
@@ -119,7 +123,7 @@ def _raft_config(config: NodeConfig) -> RaftConfig:
     )
 
 
-async def _serve(config: NodeConfig, joined: Joined | None) -> int:
+async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int:
     writer.watch_loop(asyncio.get_running_loop())
     log = structlog.get_logger().bind(node=config.name)
     requested: list[str] = []  # reasons for which others want this node to stop; empty if it stops for a wrong state
@@ -127,7 +131,7 @@ async def _serve(config: NodeConfig, joined: Joined | None) -> int:
     if joined is None and must_join(config):
         listeners.check(config.listen_peer, "listen_peer")
         listeners.check(config.listen_client, "listen_client")  # before the cluster relies on this node
-        joined = await _join_unless(stop, config)
+        joined = await _join_unless(stop, config, tls)
         if joined is None:
             log.info("node_stopped", reason=stop.result())
             writer.flush()
@@ -153,15 +157,17 @@ async def _serve(config: NodeConfig, joined: Joined | None) -> int:
         storage.store,
     )
     storage.check_membership(raft.conf)
-    runtime = Runtime(config, storage, Replica(raft, incarnation), incarnation)
+    runtime = Runtime(config, storage, Replica(raft, incarnation), incarnation, tls.dial_peer)
     peer_service = PeerService(runtime.node_id, runtime.cluster_id, raft.may_be_member, runtime, runtime.incoming)
     snapshots = SnapshotReceiver(peer_service.check_caller, storage, raft, runtime.on_snapshot)
     peer_server = Server({STREAM_PATH: peer_service.stream, SNAPSHOT_PATH: snapshots.snapshot})
+    peer_server.tls = tls.peer_port
     peer_server.unknown_path_hint = f": this port is for other nodes, clients use {config.advertise_client}"
     peer_server.add(MEMBERS_PATH, MemberListService(runtime).members)
     peer_server.add(CHANGE_PATH, MemberChangeService(runtime, peer_service).change)
     await listeners.bind(peer_server, config.listen_peer, "listen_peer")
     client_server = listeners.client_server(config)
+    client_server.tls = tls.client_port
     health = HealthService()
     client_services = services.register(client_server, runtime)
     health.register(client_server)
@@ -173,6 +179,7 @@ async def _serve(config: NodeConfig, joined: Joined | None) -> int:
     async with asyncio.TaskGroup() as tasks:
         await peer_server.start()
         runtime.start(tasks)
+        runtime.spawn(tls.follow_files(), "certificates")
         await client_server.start()
         log.info(
             "node_started",
@@ -202,9 +209,9 @@ async def _serve(config: NodeConfig, joined: Joined | None) -> int:
     return 0 if requested else RESTART
 
 
-async def _join_unless(stop: asyncio.Future[str], config: NodeConfig) -> Joined | None:
+async def _join_unless(stop: asyncio.Future[str], config: NodeConfig, tls: NodeTls) -> Joined | None:
     """Join the cluster, however long it takes. Returns None if the node has to stop before it has joined."""
-    joining = asyncio.ensure_future(join(config))
+    joining = asyncio.ensure_future(join(config, tls))
     await asyncio.wait((stop, joining), return_when=asyncio.FIRST_COMPLETED)
     if joining.done():
         return joining.result()
@@ -217,8 +224,8 @@ async def _publish(runtime: Runtime, config: NodeConfig) -> None:
     attributes = state_pb2.MemberAttributes(
         id=runtime.node_id,
         name=config.name,
-        peer_urls=[f"http://{config.advertise_peer}"],
-        client_urls=[f"http://{config.advertise_client}"],
+        peer_urls=[config.peer_url()],
+        client_urls=[config.client_url],
     )
     payload = attributes.SerializeToString(deterministic=True)
     while runtime.machine.members.get(runtime.node_id) != attributes:

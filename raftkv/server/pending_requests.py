@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from time import monotonic
 from typing import Any, Protocol
 
 from raftkv.raft.types import NodeId
@@ -16,6 +17,7 @@ from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.reads import PendingRead
 from raftkv.replica.replica import Replica
 from raftkv.server.errors import OutcomeHidden, RequestTimeout, TimeoutKind
+from raftkv.server.measures import Histogram, Measures
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
 
@@ -47,25 +49,34 @@ class Waiter(Protocol):
 class PendingRequests:
     """The waiting requests of one node. Use it only on the node's event loop."""
 
-    def __init__(self, replica: Replica, leader: Callable[[], NodeId], request_timeout_s: float) -> None:
+    def __init__(
+        self, replica: Replica, leader: Callable[[], NodeId], request_timeout_s: float, measures: Measures
+    ) -> None:
         """
         Args:
             replica: carries the requests out.
             leader: returns the leader that this node knows of, or 0.
             request_timeout_s: how long a request waits at most, whatever its own deadline.
+            measures: gets how long commands and reads have waited.
         """
+        self._measures = measures
         self._replica = replica
         self._leader = leader
         self._timeout_s = request_timeout_s
         self._loop = asyncio.get_running_loop()
-        # By waiter: the loop time at which the request times out, and the replica's record of the request. Requests of
-        # `wait` have no record, because the replica does not know them.
-        self._waiting: dict[Waiter, tuple[float, PendingCommand | PendingRead | None]] = {}
+        # By waiter: the loop time at which the request times out, the replica's record of the request, and when it
+        # arrived. Requests of `wait` have no record, because the replica does not know them.
+        self._waiting: dict[Waiter, tuple[float, PendingCommand | PendingRead | None, float]] = {}
 
     @property
     def idle(self) -> bool:
         """Whether no request waits."""
         return not self._waiting
+
+    @property
+    def command_count(self) -> int:
+        """How many commands wait."""
+        return sum(isinstance(pending, PendingCommand) for _, pending, _ in self._waiting.values())
 
     def submit(
         self, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
@@ -80,18 +91,18 @@ class PendingRequests:
     ) -> None:
         """As `submit`, but `waiter` gets the result."""
         pending = self._replica.propose(kind, payload, waiter, leader_only=leader_only)
-        self._waiting[waiter] = (self.effective_deadline(deadline), pending)
+        self._waiting[waiter] = (self.effective_deadline(deadline), pending, monotonic())
 
     def read(self, deadline: float | None) -> asyncio.Future[object]:
         """Wait until a linearizable read may be served."""
         future: asyncio.Future[object] = self._loop.create_future()
-        self._waiting[future] = (self.effective_deadline(deadline), self._replica.read(future))
+        self._waiting[future] = (self.effective_deadline(deadline), self._replica.read(future), monotonic())
         return future
 
     def wait(self, deadline: float | None) -> asyncio.Future[object]:
         """Wait for a result that will be passed to `resolve`."""
         future: asyncio.Future[object] = self._loop.create_future()
-        self._waiting[future] = (self.effective_deadline(deadline), None)
+        self._waiting[future] = (self.effective_deadline(deadline), None, 0.0)
         return future
 
     def resolve(self, waiter: Any, result: object) -> None:
@@ -102,31 +113,40 @@ class PendingRequests:
 
     def abandon(self, waiter: Waiter) -> None:
         """Forget a waiter that no longer wants its result."""
-        _, pending = self._waiting.pop(waiter, (0.0, None))
+        _, pending, _ = self._waiting.pop(waiter, (0.0, None, 0.0))
         if pending is not None:
             self._replica.abandon(pending)
         waiter.cancel()
 
     def answer(self, answers: Answers) -> None:
         """Give the replica's answers to those that wait for them."""
-        resolve = self.resolve
-        for waiter, result in answers.results:
-            resolve(waiter, result)
-        for waiter in answers.reads:
-            resolve(waiter, None)
+        if answers.results:
+            self._resolve_all(answers.results, self._measures.writes)
+        if answers.reads:
+            self._resolve_all([(waiter, None) for waiter in answers.reads], self._measures.reads)
         unknown: Any  # a waiter whose command may have been executed or not
         for unknown in answers.unknown:
+            self._measures.writes_failed += 1
             self._waiting.pop(unknown, None)
             if not unknown.done():
                 unknown.set_exception(OutcomeHidden())
 
+    def _resolve_all(self, results: list[tuple[Any, object]], waits: Histogram) -> None:
+        now, pop, observe = monotonic(), self._waiting.pop, waits.observe
+        for waiter, result in results:
+            if (request := pop(waiter, None)) is not None:
+                observe(now - request[2])
+            if not waiter.done():
+                waiter.set_result(result)
+
     def expire(self) -> None:
         """End the requests whose time limit has passed."""
         now = self._loop.time()
-        expired = [(waiter, pending) for waiter, (limit, pending) in self._waiting.items() if limit <= now]
+        expired = [(waiter, pending) for waiter, (limit, pending, _) in self._waiting.items() if limit <= now]
         for waiter, pending in expired:
             if self._waiting.pop(waiter, None) is None:
                 continue  # an earlier waiter in this loop has abandoned this one when it got its timeout
+            self._measures.writes_failed += isinstance(pending, PendingCommand)
             # A command has no term until it is sent.
             unsent = not isinstance(pending, PendingCommand) or pending.term == 0
             if pending is not None:

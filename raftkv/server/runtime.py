@@ -48,6 +48,7 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.replica import Replica
+from raftkv.rpc.connection import Dial, dial
 from raftkv.server.config import NodeConfig, has_port
 from raftkv.server.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.server.corruption_host import NodeCorruptionHost
@@ -63,6 +64,7 @@ from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.lease_host import NodeLeaseHost, is_done
 from raftkv.server.logs.repeated import Repeated
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
+from raftkv.server.measures import Measures
 from raftkv.server.members import relay
 from raftkv.server.members.store_check import StoreCheck
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus, SpooledSnapshot
@@ -100,13 +102,16 @@ TURN_S_MAX = 0.02
 class Runtime:
     """One node. Services, peers and the process call it on its event loop."""
 
-    def __init__(self, config: NodeConfig, storage: NodeStorage, replica: Replica, incarnation: int) -> None:
+    def __init__(
+        self, config: NodeConfig, storage: NodeStorage, replica: Replica, incarnation: int, dial: Dial = dial
+    ) -> None:
         """
         Args:
             config: the node's settings.
             storage: its open data directory.
             replica: its part in consensus.
             incarnation: a random number that tells this process from earlier ones of the same node.
+            dial: connects to a peer.
         """
         self.config = config
         self.node_id: NodeId = storage.identity.node_id
@@ -117,14 +122,17 @@ class Runtime:
         self.on_applied: Callable[[], None] = lambda: None
         self.peer_urls_lock = asyncio.Lock()
         self.stopping = False  # whether the node has begun to stop
+        self.measures = Measures()
         self._raft = replica.raft
         self._loop = asyncio.get_running_loop()
         self._tasks: asyncio.TaskGroup | None = None
         self._own_tasks: set[asyncio.Task[None]] = set()
         self._log = structlog.get_logger().bind(node=config.name)
-        self._disk = RaftLogWriter(storage.log, self._loop, self._on_persisted, storage.exit_fatal)
+        self._disk = RaftLogWriter(
+            storage.log, self._loop, self._on_persisted, storage.exit_fatal, self.measures.fsyncs
+        )
         self.incoming = IncomingStreams()  # the streams that peers have opened to this node
-        self.peers = Peers(self.node_id, self.cluster_id, incarnation, self)
+        self.peers = Peers(self.node_id, self.cluster_id, incarnation, self, dial)
         self._leader_probe = LeaderProbe(
             self._raft, self.peers, self.incoming, self.spawn, lambda: self.stopping, self.on_gone
         )
@@ -134,7 +142,7 @@ class Runtime:
             config, storage, self._raft, self._sender.compactable_to, self.write_log, self.spawn
         )
         self.space = Space(config, storage, self._leads, self.propose, self.submit_as_leader, self.spawn)
-        self.requests = PendingRequests(replica, lambda: self._raft.leader, config.request_timeout_s)
+        self.requests = PendingRequests(replica, lambda: self._raft.leader, config.request_timeout_s, self.measures)
         self._leases = LeaseManager(
             NodeLeaseHost(self, self.peers, self.requests, self.submit_as_leader), time.monotonic, incarnation, is_done
         )
@@ -149,7 +157,7 @@ class Runtime:
             self._loop, lambda: self._raft.log.last == self._raft.commit, self._notify_followers
         )
         self.local_readers = LocalReaders(self._loop, self._set_wants_notices)
-        self._ticker = Ticker(self._loop, config.tick_ms / 1000, self._tick)
+        self._ticker = Ticker(self._loop, config.tick_ms / 1000, self._tick, self.measures.loop_lag)
         self._tick_calls = 0
         self._turn_due = False  # the event loop will call `_turn`
         self._turn_until = 0.0  # when the present turn should end, as `loop.time()`
@@ -343,7 +351,7 @@ class Runtime:
 
     async def cluster_at(self, address: str) -> int:
         """The cluster id of the node at this peer address; 0 if no node answers, or it has no cluster."""
-        return await relay.cluster_at(address)
+        return await relay.cluster_at(self.peers.dial, address)
 
     def _answer_conf_changes(self, entry: Entry) -> None:
         """`entry`, a conf change, was applied: answer the requests for it, and for changes that it has replaced."""
@@ -381,7 +389,7 @@ class Runtime:
                 MemberInfo(
                     member_id=member,
                     name=known.name if known else given_name,
-                    peer_urls=tuple(known.peer_urls) if known else tuple([f"http://{each}" for each in addresses[:1]]),
+                    peer_urls=tuple(known.peer_urls) if known else tuple(map(self.config.peer_url, addresses[:1])),
                     client_urls=tuple(known.client_urls) if known else (),
                     is_learner=not conf.is_voter(member),
                     standing=self.store_check.reason_of(member),
@@ -504,6 +512,8 @@ class Runtime:
 
     def on_messages(self, sender: NodeId, messages: list[PeerMessage], store: Store = UNKNOWN_STORE) -> None:
         """Messages of one peer have arrived; `store` is its data directory's identity."""
+        if sender == self._leader_seen:
+            self.measures.leader_heard_at = time.monotonic()
         receive = self.replica.receive
         for message in messages:
             if isinstance(message, LeaseRequest):
@@ -559,6 +569,7 @@ class Runtime:
 
     def on_snapshot_sent(self, peer: NodeId, index: int, ok: bool) -> None:
         """The transfer of a snapshot to a peer has ended."""
+        self.measures.snapshots["sent" if ok else "failed"] += 1
         self._raft.snapshot_sent(peer, index, ok)
         self._schedule_turn()
 
@@ -617,8 +628,10 @@ class Runtime:
         """Apply committed entries, in one write to LevelDB."""
         began = time.perf_counter()
         results = self._apply(applies)
-        if time.perf_counter() - began > APPLY_SLOW_S:
-            self._slow.applied(time.perf_counter() - began, applies)
+        took_s = time.perf_counter() - began
+        self.measures.applies.observe(took_s)
+        if took_s > APPLY_SLOW_S:
+            self._slow.applied(took_s, applies)
         if self._corruption_check.pending is not None:
             self._corruption_check.applied()
         return results
@@ -644,6 +657,7 @@ class Runtime:
         self._update_links(meta.conf)
         self.store_check.update()
         self.storage.drop_retired()
+        self.measures.snapshots["installed"] += 1
         self._log.info("snapshot_installed", index=meta.index, term=meta.term)
 
     def send_snapshot(self, peer: NodeId, index: int) -> None:
@@ -759,6 +773,7 @@ class Runtime:
 
     def report(self, event: RaftEvent) -> None:
         """Log an event of consensus. If the leader has changed, update the health."""
+        self.measures.events[event.kind] += 1
         fields: dict[str, object] = {"term": event.term}
         if event.leader:
             fields["leader"] = f"{event.leader:x}"
@@ -773,7 +788,10 @@ class Runtime:
         if event.kind == "leader_doubted":
             self._leader_probe.suspect(self._raft.leader)
         if self._raft.leader != self._leader_seen:
+            if self._leader_seen == self.node_id:
+                self.measures.leader_heard_at = time.monotonic()
             self._leader_seen = self._raft.leader
+            self.measures.leader_known(self._leader_seen, self._raft.term)
             if self._leader_seen:
                 self._repeated["pre_campaign"].end()
             self._update_health()

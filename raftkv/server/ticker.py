@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from raftkv.server.measures import Histogram
+
 TICKS_AT_ONCE_MAX = 5
 """After a delay of the event loop, at most this many ticks pass at once, and the rest is dropped. So a process that was
 paused handles the messages in its sockets before an election timeout can pass."""
@@ -20,7 +22,10 @@ peer would seem to have been silent although its messages wait there."""
 class Ticker:
     """Calls `tick` with the number of ticks that have passed: one, or more after a delay of the event loop."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, tick_s: float, tick: Callable[[int], None]) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, tick_s: float, tick: Callable[[int], None], lag: Histogram
+    ) -> None:
+        self._lag = lag  # gets how late each tick is
         self._loop = loop
         self._tick_s = tick_s
         self._tick = tick
@@ -46,6 +51,7 @@ class Ticker:
         if self._reads_first:
             self._timer = self._loop.call_at(now + READ_FIRST_S, self._on_time)
             return
+        self._lag.observe(max(0.0, now - self._due))
         self._due += passed * self._tick_s
         self._timer = self._loop.call_at(self._due, self._on_time)
         self._tick(min(passed, TICKS_AT_ONCE_MAX))

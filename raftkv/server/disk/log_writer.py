@@ -24,6 +24,7 @@ from typing import TypeVar
 
 from raftkv.raft.types import Entry, HardState
 from raftkv.replica.effects import Persist
+from raftkv.server.measures import Histogram
 from raftkv.storage.log_store import LogStore
 
 T = TypeVar("T")
@@ -72,6 +73,7 @@ class RaftLogWriter:
         loop: asyncio.AbstractEventLoop,
         on_persisted: Callable[[int], None],
         on_fatal: Callable[[BaseException], None],
+        durations: Histogram,
     ) -> None:
         """
         Args:
@@ -79,7 +81,9 @@ class RaftLogWriter:
             loop: the node's event loop.
             on_persisted: called on the loop with the number of the last `Persist` that is durable.
             on_fatal: called in the thread when a write has failed.
+            durations: gets the time of each synced write.
         """
+        self._durations = durations
         self._log = log
         self._loop = loop
         self._on_persisted = on_persisted
@@ -217,6 +221,7 @@ class RaftLogWriter:
         began = time.perf_counter()
         self._log.append(hard_state, entries)
         took_s = time.perf_counter() - began
+        self._durations.observe(took_s)
         if took_s > self._slowest_s:
             self._slowest_s = took_s
         self._average_s += (took_s - self._average_s) * AVERAGE_WEIGHT

@@ -20,7 +20,7 @@ from pathlib import Path
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
-from raftkv.server.config import NodeConfig, founding_conf, has_port, member_id
+from raftkv.server.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.server.logs.exceptions import place_of, text_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.state.keys import CURRENT
@@ -181,7 +181,7 @@ class NodeStorage:
             addresses = []
             published = self.machine.members.get(node)
             if published is not None:
-                addresses = [url.removeprefix("http://") for url in published.peer_urls]
+                addresses = [address_of(url) for url in published.peer_urls]
                 if published.name in by_name:
                     addresses.append(by_name[published.name])
             elif node in self._members:

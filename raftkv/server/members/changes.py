@@ -33,7 +33,7 @@ from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
-from raftkv.server.config import NAME_PATTERN, has_port
+from raftkv.server.config import NAME_PATTERN, address_of, has_port
 from raftkv.server.errors import (
     InvalidField,
     InvalidMemberUrls,
@@ -60,7 +60,7 @@ IN_SYNC_SHARE: Final = 0.9
 """A learner must have this part of the committed log to be promoted by hand; as in etcd."""
 
 _PEER_URL = re.compile(
-    r"http://[\w.:%\[\]-]+"
+    r"https?://[\w.:%\[\]-]+"
 )  # without a path, a user, and an empty query, which `urlsplit` would hide
 
 Change = Callable[[bytes, float | None], Awaitable[bytes]]
@@ -122,10 +122,10 @@ class MemberChanges:
             raise InvalidField("name", f"{request.name!r} must be 1 to 63 letters, digits, '.', '_' or '-'")
         node = self._node
         await self._ensure_leading(deadline)
-        if not any(set(member.peer_urls) & set(urls) for member in node.members()):
-            await self._refuse_used_node(urls[0].removeprefix("http://"))
+        if not any(_share_address(member.peer_urls, urls) for member in node.members()):
+            await self._refuse_used_node(address_of(urls[0]))
         members = node.members()  # read again, because they may have changed meanwhile
-        if any(set(member.peer_urls) & set(urls) for member in members):
+        if any(_share_address(member.peer_urls, urls) for member in members):
             raise PeerUrlExists
         if request.name and any(member.name == request.name for member in members):
             raise InvalidField("name", f"there is a member {request.name} already")
@@ -158,7 +158,7 @@ class MemberChanges:
         await self._ensure_leading(deadline)
         member = self._find(request.ID)
         urls = _checked_urls(request.peerURLs)
-        if any(set(each.peer_urls) & set(urls) for each in self._node.members() if each.member_id != request.ID):
+        if any(_share_address(each.peer_urls, urls) for each in self._node.members() if each.member_id != request.ID):
             raise PeerUrlExists
         attributes = MemberAttributes(
             id=member.member_id, name=member.name, peer_urls=urls, client_urls=member.client_urls
@@ -282,6 +282,10 @@ class MemberChanges:
 
 def _name_of(member: MemberInfo) -> str:
     return member.name or f"{member.member_id:x}"
+
+
+def _share_address(urls: Sequence[str], others: Sequence[str]) -> bool:
+    return not set(map(address_of, urls)).isdisjoint(map(address_of, others))
 
 
 def _checked_urls(urls: Sequence[str]) -> list[str]:

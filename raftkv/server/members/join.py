@@ -25,8 +25,8 @@ from raftkv._pb.cluster_pb2 import (
     MemberListResponse,
 )
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import dial
-from raftkv.server.config import NodeConfig
+from raftkv.rpc.connection import Dial
+from raftkv.server.config import NodeConfig, address_of
 from raftkv.server.disk.node_storage import Joined
 from raftkv.server.errors import RequestError
 from raftkv.server.grpc_errors import answer_to
@@ -34,6 +34,7 @@ from raftkv.server.logs.repeated import Repeated
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.link_log import reason_of
 from raftkv.server.peers.links import DIAL_S
+from raftkv.server.tls import NodeTls
 
 MEMBERS_PATH: Final = "/raftkv.v1.Peer/Members"
 """Lists the members on the port for peers, for a node that does not know its cluster's id yet."""
@@ -59,7 +60,7 @@ class JoinRefused(Exception):
     """The cluster does not take this node in, and never will. The text says why."""
 
 
-async def join(config: NodeConfig) -> Joined:
+async def join(config: NodeConfig, tls: NodeTls) -> Joined:
     """Become a member of a running cluster, however long that takes.
 
     Raises:
@@ -76,7 +77,9 @@ async def join(config: NodeConfig) -> Joined:
     while True:
         for address in _addresses(config):
             try:
-                return await (_ask_to_be_added(config, address) if config.join else _find_own_entry(config, address))
+                if config.join:
+                    return await _ask_to_be_added(config, tls.dial_client_port, address)
+                return await _find_own_entry(config, tls.dial_peer, address)
             except CallStatus as ended:
                 if ended.code is grpc.StatusCode.UNIMPLEMENTED and config.join:
                     raise JoinRefused(
@@ -95,21 +98,21 @@ def _addresses(config: NodeConfig) -> Sequence[str]:
     return config.join.split(",") if config.join else tuple(config.peers.values())
 
 
-async def _ask_to_be_added(config: NodeConfig, address: str) -> Joined:
+async def _ask_to_be_added(config: NodeConfig, dial: Dial, address: str) -> Joined:
     request = MemberListRequest(linearizable=True)
-    listed = MemberListResponse.FromString(await call_node(address, _LIST, request.SerializeToString()))
+    listed = MemberListResponse.FromString(await call_node(dial, address, _LIST, request.SerializeToString()))
     own = _own_entry(config, listed.members)
     if own is None:
-        addition = MemberAddRequest(peerURLs=[f"http://{config.advertise_peer}"], name=config.name)
-        added = MemberAddResponse.FromString(await call_node(address, _ADD, addition.SerializeToString()))
+        addition = MemberAddRequest(peerURLs=[config.peer_url()], name=config.name)
+        added = MemberAddResponse.FromString(await call_node(dial, address, _ADD, addition.SerializeToString()))
         return _joined(config, added.header.cluster_id, added.member.ID, added.members)
     return _joined(config, listed.header.cluster_id, own.ID, listed.members)
 
 
-async def _find_own_entry(config: NodeConfig, address: str) -> Joined:
+async def _find_own_entry(config: NodeConfig, dial: Dial, address: str) -> Joined:
     # Linearizable, because a member that lags does not know this node yet, or knows an earlier one at its address.
     request = MemberListRequest(linearizable=True)
-    listed = MemberListResponse.FromString(await call_node(address, MEMBERS_PATH, request.SerializeToString()))
+    listed = MemberListResponse.FromString(await call_node(dial, address, MEMBERS_PATH, request.SerializeToString()))
     own = _own_entry(config, listed.members)
     if own is None:
         raise JoinRefused(
@@ -125,9 +128,8 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
     Raises:
         JoinRefused: another member has its address or its name.
     """
-    url = f"http://{config.advertise_peer}"
     for member in members:
-        if url in member.peerURLs:
+        if config.advertise_peer in map(address_of, member.peerURLs):
             if member.name in ("", config.name):
                 return member
             raise JoinRefused(f"the address {config.advertise_peer} is that of the member {member.name}")
@@ -142,7 +144,7 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
 
 def _joined(config: NodeConfig, cluster_id: int, node_id: int, members: Sequence[Member]) -> Joined:
     known = {  # the name and the first peer address of each member, by its id
-        member.ID: (member.name or (config.name if node_id == member.ID else ""), url.removeprefix("http://"))
+        member.ID: (member.name or (config.name if node_id == member.ID else ""), address_of(url))
         for member in members
         for url in member.peerURLs[:1]
     }
@@ -175,7 +177,7 @@ class MemberListService:
         call.send(answer.SerializeToString())
 
 
-async def call_node(address: str, path: str, request: bytes) -> bytes:
+async def call_node(dial: Dial, address: str, path: str, request: bytes) -> bytes:
     """Make one unary call to a node, on a new connection; returns the bytes of the response.
 
     Raises:

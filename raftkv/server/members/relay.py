@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from raftkv._pb.cluster_pb2 import MemberListResponse
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import dial
+from raftkv.rpc.connection import Dial
 from raftkv.server.grpc_errors import Answer, Relayed, answer_to
 from raftkv.server.members.changes import MemberChanges
 from raftkv.server.members.join import MEMBERS_PATH, call_node
@@ -41,7 +41,7 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
     address = peers.address(leader)
     if address is None:
         raise ConnectionError("the leader's address is not known")
-    connection = await dial(address, DIAL_S)
+    connection = await peers.dial(address, DIAL_S)
     try:
         wait_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
         # `peers.metadata` says which member of which cluster is calling.
@@ -62,11 +62,11 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
     return answer
 
 
-async def cluster_at(address: str) -> int:
+async def cluster_at(dial: Dial, address: str) -> int:
     """The cluster id of the node that listens for peers at `address`; 0 if no node answers, or it has no cluster."""
     try:
         async with asyncio.timeout(DIAL_S):
-            return MemberListResponse.FromString(await call_node(address, MEMBERS_PATH, b"")).header.cluster_id
+            return MemberListResponse.FromString(await call_node(dial, address, MEMBERS_PATH, b"")).header.cluster_id
     except (CallStatus, OSError, DecodeError):
         return 0
 

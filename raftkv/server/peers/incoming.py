@@ -26,6 +26,7 @@ class IncomingStreams:
     def __init__(self) -> None:
         self._streams: dict[NodeId, Call] = {}  # the latest from each peer
         self._messages: dict[NodeId, int] = {}  # how many have arrived from each peer
+        self.received_bytes: dict[NodeId, int] = {}
         self._last_check: tuple[NodeId, int, int] = (0, 0, 0)
         """From the last call of `is_amid_message`: the peer, its number of messages, and how often data had arrived."""
 
@@ -38,8 +39,9 @@ class IncomingStreams:
         if self._streams.get(peer) is stream:
             del self._streams[peer]
 
-    def received(self, peer: NodeId) -> None:
-        """A whole message has arrived."""
+    def received(self, peer: NodeId, size: int) -> None:
+        """A whole message of `size` bytes has arrived."""
+        self.received_bytes[peer] = self.received_bytes.get(peer, 0) + size
         self._messages[peer] = self._messages.get(peer, 0) + 1
 
     def end_removed(self, may_be_member: Callable[[NodeId], bool]) -> None:
@@ -108,7 +110,7 @@ class PeerService:
         store = greeting.store  # the identity of the sender's data directory
 
         def on_message(message: bytes) -> None:
-            received(sender)
+            received(sender, len(message))
             handle(sender, codec.from_batch(parse(message)), store)
 
         reason = self._handler.on_greeted(sender, greeting)

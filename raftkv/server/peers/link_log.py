@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import ssl
 from collections.abc import Callable
 from typing import Final
 
@@ -19,6 +20,7 @@ import structlog
 
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import CallStatus
+from raftkv.rpc.tls import failure_text
 from raftkv.server.logs.repeated import Repeated
 
 PATIENCE_S: Final = 1.0
@@ -31,6 +33,8 @@ HINT: Final = "is this a node's port for peers, and without TLS?"
 
 def reason_of(fault: OSError) -> str:
     """Why an address can't be reached, in a few plain words."""
+    if isinstance(fault, ssl.SSLError):
+        return failure_text(fault)
     if isinstance(fault, socket.gaierror):
         return f"name not found: {(fault.strerror or str(fault)).lower()}"
     if isinstance(fault, TimeoutError) and not fault.errno:

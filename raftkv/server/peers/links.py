@@ -18,7 +18,8 @@ import grpc
 
 from raftkv.raft.types import NodeId, Store
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.connection import dial
+from raftkv.rpc.connection import Dial, dial
+from raftkv.server.measures import LinkMeasures
 from raftkv.server.peers import codec
 from raftkv.server.peers.codec import PeerMessage
 from raftkv.server.peers.greeting import Greeting
@@ -81,6 +82,7 @@ class Link:
         addresses: Sequence[str],
         metadata: Callable[[], tuple[tuple[str, str], ...]],
         handler: PeerHandler,
+        dial: Dial = dial,
     ) -> None:
         """
         Args:
@@ -91,6 +93,8 @@ class Link:
         """
         self.peer = peer
         self.addresses = list(addresses)
+        self.measures = LinkMeasures()
+        self._dial = dial
         self._metadata = metadata
         self._handler = handler
         self._log = LinkLog(peer, lambda: handler.name_of(peer))
@@ -117,6 +121,8 @@ class Link:
         needed."""
         if self._call is not None:
             self._outbox.append(message)
+        else:
+            self.measures.dropped += 1
 
     def flush(self, encoded: dict[tuple[int, ...], bytes]) -> None:
         """Send the outbox. If the socket is full, the outbox waits until there is room.
@@ -135,6 +141,7 @@ class Link:
             message = encoded.get(ids)
             if message is None:
                 message = encoded[ids] = codec.to_batch(batch).SerializeToString()
+            self.measures.sent_bytes += len(message)
             call.send(message)
 
     def _reset_if_full(self, call: Call) -> None:
@@ -175,7 +182,8 @@ class Link:
 
     async def _run_stream(self, address: str) -> CallStatus:
         """Open one stream; returns how it ended."""
-        connection = await dial(address, DIAL_S)
+        connection = await self._dial(address, DIAL_S)
+        connection.on_round_trip = self.measures.round_trips.observe
         try:
             call = connection.open(STREAM_PATH, self._metadata())
             await call.wait_accepted()
@@ -214,14 +222,18 @@ class Link:
 class Peers:
     """The streams from one node to all others."""
 
-    def __init__(self, node_id: NodeId, cluster_id: int, incarnation: int, handler: PeerHandler) -> None:
+    def __init__(
+        self, node_id: NodeId, cluster_id: int, incarnation: int, handler: PeerHandler, dial: Dial = dial
+    ) -> None:
         """
         Args:
             node_id: id of this node.
             cluster_id: id of its cluster.
             incarnation: a number that no earlier process of this node has used; sent with each call.
             handler: gets notice when a stream begins or ends.
+            dial: connects to a peer.
         """
+        self.dial = dial
         self._node_id = node_id
         self._cluster_id = cluster_id
         self._incarnation = incarnation
@@ -253,7 +265,7 @@ class Peers:
             if peer in self._links:
                 self._links[peer][0].prefer(known)
             else:
-                link = Link(peer, known, lambda peer=peer: self.metadata(peer), self._handler)  # type: ignore[misc]
+                link = Link(peer, known, lambda peer=peer: self.metadata(peer), self._handler, self.dial)  # type: ignore[misc]
                 self._links[peer] = (link, spawn(link.run(), f"peer-{peer:x}"))
 
     def _drop(self, peer: NodeId) -> None:
@@ -265,6 +277,10 @@ class Peers:
         for link, _ in self._links.values():
             if peer in (0, link.peer):
                 link.reset()
+
+    def links(self) -> list[Link]:
+        """The links to all peers."""
+        return [link for link, _ in self._links.values()]
 
     def knows(self, peer: NodeId) -> bool:
         """Whether `peer` is dialled."""

@@ -14,7 +14,7 @@ from itertools import chain
 from pathlib import Path
 
 from raftkv.raft.types import ConfState, Index, Term
-from raftkv.server.config import closest, cluster_id, founding_conf, member_id
+from raftkv.server.config import address_of, closest, cluster_id, founding_conf, member_id
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import Found, recover_state
 from raftkv.state.keys import Head
@@ -111,7 +111,7 @@ class RecoverConfig:
         if member is None or not member.peer_urls:
             problem = f"is needed: the old cluster knew no peer address of {name!r}; its members were: {known}"
             raise ConfigError("initial_cluster", problem)
-        return self._restore_config(name, {name: member.peer_urls[0].removeprefix("http://")})
+        return self._restore_config(name, {name: address_of(member.peer_urls[0])})
 
     def _restore_config(self, name: str, members: Mapping[str, str]) -> RestoreConfig:
         return RestoreConfig(

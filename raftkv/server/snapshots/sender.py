@@ -17,7 +17,6 @@ import structlog
 from raftkv.raft.core import Raft
 from raftkv.raft.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.rpc.call import CallStatus
-from raftkv.rpc.connection import dial
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.peers.links import DIAL_S, SNAPSHOT_PATH, Peers
 from raftkv.server.snapshots.transfer import OutgoingTransfer
@@ -167,7 +166,7 @@ class SnapshotSender:
         address = self._peers.address(peer)
         if address is None:
             raise SnapshotFailed("the peer is no member any more")
-        connection = await dial(address, DIAL_S)
+        connection = await self._peers.dial(address, DIAL_S)
         try:
             sending = OutgoingTransfer(connection.open(SNAPSHOT_PATH, self._peers.metadata(peer)), file)
             await sending.run(term)

@@ -64,7 +64,7 @@ async def test_an_ip_address_that_is_silent_leaves_time_for_the_next_one(monkeyp
     async def look_up(host: str) -> list[str]:
         return ["silent", "127.0.0.1"] if host == "half" else ["silent", "silent"]
 
-    async def connect(protocol: Any, host: str, port: int) -> Any:
+    async def connect(protocol: Any, host: str, port: int, **_: object) -> Any:
         if host == "silent":
             await asyncio.sleep(60)
         return await create_connection(protocol, host, port)

@@ -84,7 +84,7 @@ WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"listen_client": "::1:2379"}, "listen_client", "in brackets"),
     ({"listen_client": "[::g]:2379"}, "listen_client", "no IPv6 address"),
     ({"listen_client": "a!b:2379"}, "listen_client", "no host name"),
-    ({"listen_client": "https://127.0.0.1:2379"}, "listen_client", "TLS is not supported yet"),
+    ({"listen_client": "https://127.0.0.1:2379"}, "listen_client", "TLS needs --cert-file"),
     ({"listen_client": "127.0.0.1:1,127.0.0.1:2380"}, "listen_peer", "is listen_client too"),
     ({"advertise_client": "a:1,b:1"}, "advertise_client", "has 2 addresses; this takes one host:port"),
     ({"data_dir": Path("~/raftkv")}, "data_dir", "only a shell replaces ~"),

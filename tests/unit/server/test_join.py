@@ -14,10 +14,12 @@ from fake_node import FakeNode, until
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.types import ConfChange, ConfChangeKind
 from raftkv.rpc.call import CallStatus
+from raftkv.rpc.connection import dial
 from raftkv.rpc.server import Server
 from raftkv.server.config import NodeConfig
 from raftkv.server.members import join as joining
 from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, call_node, join
+from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind, context_with_command
 
 OWN_ADDRESS = "127.0.0.1:2580"
@@ -58,7 +60,8 @@ async def test_a_member_that_lags_does_not_turn_a_new_one_away(tmp_path: Path) -
     node = FakeNode(tmp_path)
     node.hold()
     async with listing(node) as address, asyncio.timeout(20):
-        joined = asyncio.create_task(join(added(tmp_path, address)))
+        config = added(tmp_path, address)
+        joined = asyncio.create_task(join(config, NodeTls(config)))
         await until(lambda: node.barriers or joined.done())
         await add(node)
         node.release()
@@ -68,7 +71,7 @@ async def test_a_member_that_lags_does_not_turn_a_new_one_away(tmp_path: Path) -
 async def test_a_node_that_was_not_added_is_turned_away(tmp_path: Path) -> None:
     async with listing(FakeNode(tmp_path)) as address:
         with pytest.raises(JoinRefused, match="the cluster has no member n3"):
-            await join(added(tmp_path, address))
+            await join(config := added(tmp_path, address), NodeTls(config))
 
 
 async def test_a_member_without_a_leader_does_not_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -78,6 +81,8 @@ async def test_a_member_without_a_leader_does_not_list(tmp_path: Path, monkeypat
     node.hold()
     async with listing(node) as address:
         with pytest.raises(CallStatus) as refused:
-            await call_node(address, MEMBERS_PATH, joining.MemberListRequest(linearizable=True).SerializeToString())
+            await call_node(
+                dial, address, MEMBERS_PATH, joining.MemberListRequest(linearizable=True).SerializeToString()
+            )
         assert (refused.value.code, refused.value.reason) == (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
-        assert await call_node(address, MEMBERS_PATH, b""), "the cluster's id needs no leader"
+        assert await call_node(dial, address, MEMBERS_PATH, b""), "the cluster's id needs no leader"

@@ -12,13 +12,14 @@ from raftkv.server import node
 from raftkv.server.config import NodeConfig
 from raftkv.server.errors import Stopping
 from raftkv.server.members.join import JoinRefused, join
+from raftkv.server.tls import NodeTls
 
 
 async def test_a_node_without_anybody_to_ask_does_not_wait_for_ever(tmp_path: Path) -> None:
     config = NodeConfig(name="n1", data_dir=tmp_path, initial_cluster_state="existing")
     with pytest.raises(JoinRefused, match="names no other member"):
         async with asyncio.timeout(30):
-            await join(config)
+            await join(config, NodeTls(config))
 
 
 async def test_a_node_that_stops_gives_up_telling_its_addresses(tmp_path: Path) -> None:

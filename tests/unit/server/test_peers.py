@@ -34,7 +34,7 @@ def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     stream.arrivals += 1
     assert streams.is_amid_message(2)
     stream.arrivals += 1
-    streams.received(2)
+    streams.received(2, 10)
     assert not streams.is_amid_message(2), "that was heard anyway"
     stream.arrivals += 1
     streams.closed(2, stream)
@@ -292,10 +292,7 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("works", [False, True])
-async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(
-    works: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    link = Link(2, ["old:1", "older:1"], lambda: (), cast("Any", Named()))
+async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(works: bool) -> None:
     dialled = []
 
     async def dial(at: str, timeout_s: float) -> Connection:
@@ -306,7 +303,7 @@ async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(
                 raise ConnectionRefusedError
         return await connection.dial(address, timeout_s)
 
-    monkeypatch.setattr(links, "dial", dial)
+    link = Link(2, ["old:1", "older:1"], lambda: (), cast("Any", Named()), dial)
     async with serving(accept) as address:
         await until_connected(link)
     if works:

@@ -12,6 +12,7 @@ from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMe
 from raftkv.replica.effects import Persist
 from raftkv.server.disk import log_writer
 from raftkv.server.disk.log_writer import RaftLogWriter
+from raftkv.server.measures import Histogram
 
 
 class RecordingLog:
@@ -57,7 +58,7 @@ class Harness:
             self.faults.append(fault)
             loop.call_soon_threadsafe(self.failed.set)
 
-        self.disk = RaftLogWriter(self.log, loop, self.done.put_nowait, on_fatal)  # type: ignore[arg-type]
+        self.disk = RaftLogWriter(self.log, loop, self.done.put_nowait, on_fatal, Histogram())  # type: ignore[arg-type]
         self.disk.start()
 
 

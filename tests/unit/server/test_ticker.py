@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
+from raftkv.server.measures import Histogram
 from raftkv.server.ticker import READ_FIRST_S, TICKS_AT_ONCE_MAX, Ticker
 
 
@@ -38,7 +39,7 @@ class FakeLoop:
 def begun() -> tuple[FakeLoop, Ticker, list[int]]:
     ticks: list[int] = []
     loop = FakeLoop()
-    ticker = Ticker(cast(asyncio.AbstractEventLoop, cast(Any, loop)), 0.5, ticks.append)
+    ticker = Ticker(cast(asyncio.AbstractEventLoop, cast(Any, loop)), 0.5, ticks.append, Histogram())
     ticker.start()
     return loop, ticker, ticks
 
