@@ -7,6 +7,8 @@ import logging
 from raftkv.client import forking as _forking  # noqa: F401 - switches gRPC's fork handlers off, so it comes first
 
 # isort: split
+from raftkv.client.auth import AuthStatus, Permission, Role, User
+from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
 from raftkv.client.blocking.client import BlockingCluster, BlockingMaintenance, BlockingTxn, Client
 from raftkv.client.blocking.coordination import (
     BlockingElection,
@@ -27,6 +29,7 @@ from raftkv.client.coordination.lease import Lease, LeaseGrant, LeaseInfo, Lease
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import Watch
 from raftkv.client.errors import (
+    AuthError,
     Closed,
     Compacted,
     ConditionFailed,
@@ -44,9 +47,12 @@ from raftkv.client.errors import (
     NotLeading,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
+    QuotaExceeded,
     RaftkvError,
     RequestTooLarge,
     SessionExpired,
+    Unauthenticated,
     Unavailable,
 )
 from raftkv.client.maintenance import SnapshotDamaged
@@ -54,6 +60,7 @@ from raftkv.client.options import (
     DEFAULT,  # as the `timeout` of a call: use the client's setting
     Timeout,
 )
+from raftkv.client.quotas import Quota
 from raftkv.client.results import (
     Alarm,
     CompactResult,
@@ -88,12 +95,16 @@ __all__ = [
     "Alarm",
     "AsyncClient",
     "AttemptFailed",
+    "AuthError",
+    "AuthStatus",
+    "BlockingAuth",
     "BlockingCluster",
     "BlockingElection",
     "BlockingLeadership",
     "BlockingLease",
     "BlockingLock",
     "BlockingMaintenance",
+    "BlockingQuotas",
     "BlockingTxn",
     "BlockingWatch",
     "BreakerChanged",
@@ -140,12 +151,17 @@ __all__ = [
     "NotLeading",
     "OutcomeUnknown",
     "Overloaded",
+    "Permission",
+    "PermissionDenied",
     "Put",
     "PutResult",
+    "Quota",
+    "QuotaExceeded",
     "RaftkvError",
     "RangeResult",
     "RequestTooLarge",
     "Retry",
+    "Role",
     "SavedSnapshot",
     "SessionExpired",
     "SnapshotDamaged",
@@ -153,7 +169,9 @@ __all__ = [
     "Timeout",
     "Txn",
     "TxnResult",
+    "Unauthenticated",
     "Unavailable",
+    "User",
     "Watch",
     "WatchBatch",
 ]

@@ -10,22 +10,28 @@ works with raftkv and with etcd >= 3.4.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from dataclasses import asdict, replace
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
 import grpc.aio
 
+from raftkv.client.auth import Auth
+from raftkv.client.calls.authenticate import authenticate
 from raftkv.client.calls.context import ClientContext
+from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.calls.retry import Retry
 from raftkv.client.cluster import Cluster
 from raftkv.client.connections.addresses import parse_url, resolve_endpoints
 from raftkv.client.connections.breaker import BreakerConfig
+from raftkv.client.connections.credentials import credentials_from, from_environment
 from raftkv.client.connections.events import Hook, Hooks
 from raftkv.client.connections.pool import ClientStats, ConnectionState, Pool
 from raftkv.client.connections.routing import Purpose
-from raftkv.client.connections.tls import TLS
+from raftkv.client.connections.tls import TLS, tls_from_environment
 from raftkv.client.coordination.election import ElectionCalls
 from raftkv.client.coordination.lease import LeaseCalls
 from raftkv.client.coordination.lock import LockCalls
@@ -47,6 +53,7 @@ from raftkv.client.options import (
     check_seconds,
     timeout_from,
 )
+from raftkv.client.quotas import Quotas
 
 DEFAULT_TIMEOUT: Final = Timeout()
 DEFAULT_RETRY: Final = Retry()
@@ -80,7 +87,9 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     Args:
         endpoints: "h1:2379,h2:2379" or a sequence. None takes the variable RAFTKV_ENDPOINTS; if it is not set,
-            ETCDCTL_ENDPOINTS; if neither is set, 127.0.0.1:2379.
+            ETCDCTL_ENDPOINTS; if neither is set, 127.0.0.1:2379. Only then does the environment also fill in `user`
+            and `password` (RAFTKV_USER, RAFTKV_PASSWORD), and for https:// endpoints `tls` (RAFTKV_CACERT, RAFTKV_CERT,
+            RAFTKV_KEY).
         timeout: seconds for a call with all its retries, or a `Timeout`; None waits for ever.
         retry: how long to wait between attempts; None makes only one attempt.
         namespace: a prefix that is added to all keys and removed again from answers.
@@ -97,6 +106,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         interceptors: interceptors of grpc.aio, for instance for tracing.
         lost_after_s: after this many seconds without any connection, the client's state is LOST.
         tls: which servers to trust, and the certificate to present; None uses no encryption.
+        user, password: the client logs in with them by itself, and again whenever the cluster refuses its token. They
+            do no harm while authentication is off.
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing has started.
     """
@@ -116,11 +127,19 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         interceptors: Iterable[grpc.aio.ClientInterceptor] = (),
         lost_after_s: float = 10.0,
         tls: TLS | None = None,
+        user: str | None = None,
+        password: str | None = None,
     ) -> None:
         if routing not in ROUTINGS:
             raise ConfigError("routing", f"{routing!r} is not one of {', '.join(ROUTINGS)}")
         check_seconds("lost_after_s", lost_after_s)
         _check_consistency(consistency)
+        credentials = credentials_from(user, password)
+        if endpoints is None:  # the environment's secrets are meant for the environment's cluster only
+            tls = tls or tls_from_environment()
+            if credentials is None and all(found := from_environment()):
+                credentials = credentials_from(*found)
+        self._credentials = credentials
         self._owner = True  # `close` ends the pool; a clone leaves it open
         shared: dict[str, Any] = {
             "routing": routing,
@@ -130,7 +149,12 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             "lost_after_s": lost_after_s,
             "tls": tls,
         }
-        pool = Pool(resolve_endpoints(endpoints, tls=tls is not None), hooks=Hooks(event_hooks), **shared)
+        pool = Pool(
+            resolve_endpoints(endpoints, tls=tls is not None),
+            hooks=Hooks(event_hooks),
+            authenticate=None if credentials is None else partial(authenticate, credentials),
+            **shared,
+        )
         # What `with_options` cannot change, kept for copies of this client.
         self._pool_settings: Mapping[str, Any] = {**shared, "endpoints": pool.addresses, "event_hooks": event_hooks}
         limits = timeout_from(timeout, DEFAULT_TIMEOUT)
@@ -140,6 +164,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         self._context = context
         self.cluster = Cluster(context)  # calls about members, nodes and the leader
         self.maintenance = Maintenance(context)  # calls about snapshots, alarms, hashes and disk space
+        self.auth = Auth(context)  # calls about users, roles and permissions
+        self.quotas = Quotas(context)  # calls about the limits of prefixes
         self.state = Connectivity(context.pool)
 
     @classmethod
@@ -147,7 +173,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         """Make a client from `raftkv://h1:2379,h2:2379/namespace?timeout=2&routing=leader&consistency=serializable`.
 
         Args:
-            url: must name at least one host.
+            url: must name at least one host. `user:password@`, both percent-encoded, may stand before the hosts.
             settings: arguments of the constructor; they override the URL.
         Raises:
             ConfigError: a part of the URL is wrong; the error names it.
@@ -181,6 +207,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         clone = type(self).__new__(type(self))
         clone._owner = False
         clone._pool_settings = self._pool_settings
+        clone._credentials = self._credentials
         clone._use(context)
         return clone
 
@@ -189,6 +216,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         context = self._context
         return {
             **self._pool_settings,
+            **({} if self._credentials is None else asdict(self._credentials)),
             "timeout": context.timeout,
             "retry": context.retry,
             "namespace": context.namespace.prefix,
@@ -239,10 +267,11 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         return self._context.pool.stats()
 
     async def connect(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Connect now instead of with the first call.
+        """Connect and log in now instead of with the first call.
 
         Raises:
             Unavailable: no endpoint could be reached in time.
+            Unauthenticated: the cluster has refused the user or the password.
         """
         await self._context.pool.connect(timeout_from(timeout, self._context.timeout).total)
 
@@ -270,6 +299,19 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         """
         return await self._context.call(method, request, purpose, timeout)
 
+    async def stream(
+        self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: TimeoutArg = None
+    ) -> AsyncGenerator[ResponseT, None]:
+        """As `call`, for an RPC with a stream of responses. It runs at one connected node, and fails if that node does.
+
+        Args:
+            timeout: seconds for the whole stream; the default is no limit.
+        """
+        call = await prepare_stream(self._context, None, timeout)
+        async with aclosing(call.responses(method, request)) as responses:
+            async for response in responses:
+                yield response
+
     async def close(self, *, grace_s: float = 0.0) -> None:
         """Give back all locks and leases that are kept alive, and close all connections. Later calls raise Closed.
 
@@ -296,6 +338,8 @@ def settings_from_url(url: str) -> dict[str, Any]:
     """The constructor's arguments for a URL."""
     parsed = parse_url(url)
     settings: dict[str, Any] = {"endpoints": parsed.endpoints, "namespace": parsed.namespace, **parsed.options}
+    if parsed.user is not None:
+        settings |= {"user": parsed.user, "password": parsed.password}
     if "timeout" in settings:
         try:
             settings["timeout"] = float(settings["timeout"])

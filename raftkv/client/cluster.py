@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 
-import grpc.aio
-
 from raftkv._pb import cluster_pb2, maintenance_pb2
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.calls.faults import error_of, fault_from_rpc_error
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.one_node import call_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import InvalidRequest, RaftkvError
@@ -23,11 +20,8 @@ from raftkv.client.methods import (
     MEMBER_UPDATE,
     MOVE_LEADER,
     STATUS,
-    Method,
-    RequestT,
-    ResponseT,
 )
-from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
+from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.results import EndpointStatus, Member, Status
 
 
@@ -212,25 +206,3 @@ def _members(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...]:
 def _urls(peer: str | Sequence[str]) -> list[str]:
     given = [peer] if isinstance(peer, str) else peer
     return [each if "://" in each else f"http://{each}" for each in given]
-
-
-async def call_endpoint(
-    context: ClientContext,
-    endpoint: Endpoint,
-    method: Method[RequestT, ResponseT],
-    request: RequestT,
-    timeout: TimeoutArg,
-) -> ResponseT:
-    """Make one attempt at one endpoint. If the endpoint is still connecting, the attempt waits for it."""
-    total_s = timeout_from(timeout, context.timeout).total
-    epoch = endpoint.breaker.connection_epoch  # lets the breaker ignore this attempt if the endpoint reconnects
-    try:
-        # Without `wait_for_ready`, a node that is down gives an error at once instead of a timeout.
-        response = await endpoint.unary(method)(request, timeout=total_s)
-    except grpc.aio.AioRpcError as error:
-        fault = fault_from_rpc_error(error)
-        learn_from_fault(context.pool, endpoint, epoch, fault)
-        raise error_of(fault, endpoint=endpoint.address, attempts=1) from error
-    endpoint.answered(epoch)
-    context.pool.observe(endpoint, response.header)
-    return response

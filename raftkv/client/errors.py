@@ -2,7 +2,8 @@
 
     RaftkvError
     ├─ ConfigError        names the field; nothing has started
-    ├─ InvalidRequest     never succeeds as sent: RequestTooLarge, FutureRevision, Compacted
+    ├─ InvalidRequest     never succeeds as sent: RequestTooLarge, FutureRevision, Compacted, QuotaExceeded
+    │  └─ AuthError       not for this user: Unauthenticated, PermissionDenied
     ├─ ConditionFailed    the data does not allow the request: LeaseNotFound, LeaseLost, LockLost, SessionExpired
     ├─ Unavailable        not done, safe to repeat: NoLeader, LeaderChanged, Overloaded, DeadlineExceeded
     ├─ OutcomeUnknown     a write was sent and may have been carried out; its answer did not arrive
@@ -90,6 +91,22 @@ class Compacted(InvalidRequest):
     compact_revision: int = 0
 
 
+class QuotaExceeded(InvalidRequest):
+    """The write would exceed the quota of a prefix. Delete keys there, or have the quota raised."""
+
+
+class AuthError(InvalidRequest):
+    """The cluster does not carry out the request for this caller."""
+
+
+class Unauthenticated(AuthError):
+    """The user or the password is wrong, or the cluster needs them and the client has none."""
+
+
+class PermissionDenied(AuthError):
+    """No role of the user allows the request."""
+
+
 class ConditionFailed(RaftkvError):
     """The data does not allow the request. Nothing was changed; read the data again and decide.
 
@@ -123,7 +140,13 @@ class SessionExpired(ConditionFailed):
 
 
 class Unavailable(RaftkvError, ConnectionError):
-    """The request was not carried out. The same call may be repeated."""
+    """The request was not carried out. The same call may be repeated.
+
+    Attributes:
+        retry_after_s: how long the server asks to wait, 0.0 if it does not say.
+    """
+
+    retry_after_s: float = 0.0
 
 
 class DeadlineExceeded(Unavailable, TimeoutError):
@@ -150,11 +173,9 @@ class Overloaded(Unavailable):
     """The server has too much to do and refused the request.
 
     Attributes:
-        retry_after_s: how long the server asks to wait, 0.0 if it does not say.
         limit: the limit that was reached, if the server names it.
     """
 
-    retry_after_s: float = 0.0
     limit: str = ""
 
 

@@ -10,20 +10,16 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
 from typing import Final
 
-import grpc.aio
-
 from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.calls.faults import error_of, fault_from_rpc_error
-from raftkv.client.calls.unary import wait_for_endpoint
-from raftkv.client.cluster import call_endpoint
+from raftkv.client.calls.one_node import call_endpoint, prepare_stream
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import ConfigError, RaftkvError
 from raftkv.client.keys import encoding_error
 from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
 from raftkv.client.new_file import NewFile
-from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
+from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.results import Alarm, HashKV, SavedSnapshot
 
 DIGEST_BYTES: Final = 32  # of the SHA-256 checksum at the end of a snapshot
@@ -145,21 +141,12 @@ class Maintenance:
         self, endpoint: str | None, timeout: TimeoutArg
     ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
         """The messages of `snapshot`, which also contain the number of bytes still to come."""
-        default, limits = self._context.timeout, timeout_from(timeout, self._context.timeout)
-        now = asyncio.get_running_loop().time
-        began = now()
-        target = self._targets(endpoint)[0]
-        if endpoint is None:
-            wait_s = default.total if limits.total is None else limits.total
-            wait_until = None if wait_s is None else began + wait_s
-            target = await wait_for_endpoint(self._context.pool, Purpose.STALE_READ, limits, wait_until)
-        left_s = None if limits.total is None else max(0.001, began + limits.total - now())
-        call = target.server_stream(SNAPSHOT)(maintenance_pb2.SnapshotRequest(), timeout=left_s)
+        stream = await prepare_stream(self._context, None if endpoint is None else self._targets(endpoint)[0], timeout)
         digest = hashlib.sha256()
         tail = b""  # not hashed yet: the last 32 bytes are the checksum of all others
         size_bytes = 0
-        try:
-            async for part in call:
+        async with contextlib.aclosing(stream.responses(SNAPSHOT, maintenance_pb2.SnapshotRequest())) as parts:
+            async for part in parts:
                 if not part.blob:
                     continue
                 yield part
@@ -167,15 +154,10 @@ class Maintenance:
                 unhashed = tail + part.blob
                 digest.update(unhashed[:-DIGEST_BYTES])
                 tail = unhashed[-DIGEST_BYTES:]
-        except grpc.aio.AioRpcError as error:
-            fault = fault_from_rpc_error(error)
-            raise error_of(fault, endpoint=target.address, attempts=1) from error
-        finally:
-            call.cancel()
         if size_bytes < DIGEST_BYTES or digest.digest() != tail:
             raise SnapshotDamaged(
                 f"the snapshot is incomplete or damaged: {size_bytes} bytes, checksum does not match",
-                endpoint=target.address,
+                endpoint=stream.endpoint.address,
                 attempts=1,
             )
 

@@ -12,7 +12,18 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from google.protobuf.message import Message
 
-from raftkv._pb import cluster_pb2, common_pb2, kv_pb2, lease_pb2, lock_pb2, maintenance_pb2, session_pb2, watch_pb2
+from raftkv._pb import (
+    auth_pb2,
+    cluster_pb2,
+    common_pb2,
+    kv_pb2,
+    lease_pb2,
+    lock_pb2,
+    maintenance_pb2,
+    quota_pb2,
+    session_pb2,
+    watch_pb2,
+)
 
 
 class Answer(Protocol):
@@ -57,6 +68,10 @@ def _kv(name: str) -> str:
 
 def _maintenance(name: str) -> str:
     return f"/etcdserverpb.Maintenance/{name}"
+
+
+def _auth(name: str) -> str:
+    return f"/etcdserverpb.Auth/{name}"
 
 
 def _lease(name: str) -> str:
@@ -153,4 +168,76 @@ SESSION_STREAM: Final[StreamMethod[session_pb2.SessionRequests, session_pb2.Sess
     "/raftkv.v1.Session/Stream",
     session_pb2.SessionRequests.SerializeToString,
     session_pb2.SessionResponses.FromString,
+)
+AUTHENTICATE: Final = Method(
+    _auth("Authenticate"), auth_pb2.AuthenticateRequest.SerializeToString, auth_pb2.AuthenticateResponse.FromString
+)
+AUTH_ENABLE: Final = Method(
+    _auth("AuthEnable"), auth_pb2.AuthEnableRequest.SerializeToString, auth_pb2.AuthEnableResponse.FromString
+)
+AUTH_DISABLE: Final = Method(
+    _auth("AuthDisable"), auth_pb2.AuthDisableRequest.SerializeToString, auth_pb2.AuthDisableResponse.FromString
+)
+AUTH_STATUS: Final = Method(
+    _auth("AuthStatus"), auth_pb2.AuthStatusRequest.SerializeToString, auth_pb2.AuthStatusResponse.FromString
+)
+USER_ADD: Final = Method(
+    _auth("UserAdd"), auth_pb2.AuthUserAddRequest.SerializeToString, auth_pb2.AuthUserAddResponse.FromString
+)
+USER_GET: Final = Method(
+    _auth("UserGet"), auth_pb2.AuthUserGetRequest.SerializeToString, auth_pb2.AuthUserGetResponse.FromString
+)
+USER_LIST: Final = Method(
+    _auth("UserList"), auth_pb2.AuthUserListRequest.SerializeToString, auth_pb2.AuthUserListResponse.FromString
+)
+USER_DELETE: Final = Method(
+    _auth("UserDelete"), auth_pb2.AuthUserDeleteRequest.SerializeToString, auth_pb2.AuthUserDeleteResponse.FromString
+)
+USER_CHANGE_PASSWORD: Final = Method(
+    _auth("UserChangePassword"),
+    auth_pb2.AuthUserChangePasswordRequest.SerializeToString,
+    auth_pb2.AuthUserChangePasswordResponse.FromString,
+)
+USER_GRANT_ROLE: Final = Method(
+    _auth("UserGrantRole"),
+    auth_pb2.AuthUserGrantRoleRequest.SerializeToString,
+    auth_pb2.AuthUserGrantRoleResponse.FromString,
+)
+USER_REVOKE_ROLE: Final = Method(
+    _auth("UserRevokeRole"),
+    auth_pb2.AuthUserRevokeRoleRequest.SerializeToString,
+    auth_pb2.AuthUserRevokeRoleResponse.FromString,
+)
+ROLE_ADD: Final = Method(
+    _auth("RoleAdd"), auth_pb2.AuthRoleAddRequest.SerializeToString, auth_pb2.AuthRoleAddResponse.FromString
+)
+ROLE_GET: Final = Method(
+    _auth("RoleGet"), auth_pb2.AuthRoleGetRequest.SerializeToString, auth_pb2.AuthRoleGetResponse.FromString
+)
+ROLE_LIST: Final = Method(
+    _auth("RoleList"), auth_pb2.AuthRoleListRequest.SerializeToString, auth_pb2.AuthRoleListResponse.FromString
+)
+ROLE_DELETE: Final = Method(
+    _auth("RoleDelete"), auth_pb2.AuthRoleDeleteRequest.SerializeToString, auth_pb2.AuthRoleDeleteResponse.FromString
+)
+ROLE_GRANT_PERMISSION: Final = Method(
+    _auth("RoleGrantPermission"),
+    auth_pb2.AuthRoleGrantPermissionRequest.SerializeToString,
+    auth_pb2.AuthRoleGrantPermissionResponse.FromString,
+)
+ROLE_REVOKE_PERMISSION: Final = Method(
+    _auth("RoleRevokePermission"),
+    auth_pb2.AuthRoleRevokePermissionRequest.SerializeToString,
+    auth_pb2.AuthRoleRevokePermissionResponse.FromString,
+)
+QUOTA_SET: Final = Method(
+    "/raftkv.v1.Quota/QuotaSet", quota_pb2.QuotaSetRequest.SerializeToString, quota_pb2.QuotaSetResponse.FromString
+)
+QUOTA_DELETE: Final = Method(
+    "/raftkv.v1.Quota/QuotaDelete",
+    quota_pb2.QuotaDeleteRequest.SerializeToString,
+    quota_pb2.QuotaDeleteResponse.FromString,
+)
+QUOTA_LIST: Final = Method(
+    "/raftkv.v1.Quota/QuotaList", quota_pb2.QuotaListRequest.SerializeToString, quota_pb2.QuotaListResponse.FromString
 )

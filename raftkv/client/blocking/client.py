@@ -18,6 +18,7 @@ from typing import Any, Self, TypeAlias
 import grpc.aio
 
 from raftkv._pb import maintenance_pb2
+from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
 from raftkv.client.blocking.coordination import BlockingCoordination
 from raftkv.client.blocking.loop_thread import LoopThread, loop_thread
 from raftkv.client.calls.retry import Retry
@@ -172,6 +173,8 @@ class Client(BlockingCoordination):
         interceptors: Iterable[grpc.aio.ClientInterceptor] = (),
         lost_after_s: float = 10.0,
         tls: TLS | None = None,
+        user: str | None = None,
+        password: str | None = None,
     ) -> None:
         twin = AsyncClient(
             endpoints,
@@ -186,6 +189,8 @@ class Client(BlockingCoordination):
             interceptors=interceptors,
             lost_after_s=lost_after_s,
             tls=tls,
+            user=user,
+            password=password,
         )
         self._use(twin, loop_thread())
 
@@ -194,6 +199,8 @@ class Client(BlockingCoordination):
         self._call = call
         self.cluster = BlockingCluster(twin.cluster, call)
         self.maintenance = BlockingMaintenance(twin.maintenance, call)
+        self.auth = BlockingAuth(twin.auth, call)
+        self.quotas = BlockingQuotas(twin.quotas, call)
         call.clients.add(twin)
 
     @classmethod
@@ -269,6 +276,12 @@ class Client(BlockingCoordination):
     ) -> ResponseT:
         """As `AsyncClient.call`."""
         return self._call(self._twin.call(method, request, purpose, timeout=timeout))
+
+    def stream(
+        self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: TimeoutArg = None
+    ) -> Iterator[ResponseT]:
+        """As `AsyncClient.stream`."""
+        return self._call.iterate(self._twin.stream(method, request, timeout=timeout))
 
     def close(self, *, grace_s: float = 0.0) -> None:
         """As `AsyncClient.close`. In a forked child this does nothing: the connections are the parent's."""

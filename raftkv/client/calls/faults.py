@@ -31,9 +31,12 @@ from raftkv.client.errors import (
     NoLeaderInTime,
     OutcomeUnknown,
     Overloaded,
+    PermissionDenied,
+    QuotaExceeded,
     RaftkvError,
     RequestTooLarge,
     SessionExpired,
+    Unauthenticated,
     Unavailable,
 )
 from raftkv.rpc.trailers import (
@@ -48,7 +51,7 @@ from raftkv.rpc.trailers import (
 
 
 class FaultKind(enum.Enum):
-    """Why an attempt failed. After the first seven kinds, the SDK does not try again."""
+    """Why an attempt failed. After the kinds before NO_LEADER, the SDK does not try again."""
 
     INVALID = enum.auto()
     TOO_LARGE = enum.auto()
@@ -57,6 +60,10 @@ class FaultKind(enum.Enum):
     CONDITION = enum.auto()  # the cluster's state forbids it: a lease, key, lock or session is missing, or exists
     NO_SPACE = enum.auto()  # not carried out, and waiting does not help
     ANSWER_LOST = enum.auto()  # carried out once, but the answer was not kept
+    QUOTA = enum.auto()  # of a prefix
+    DENIED = enum.auto()  # no role of the user allows it
+    LOGIN_FAILED = enum.auto()  # the user or the password is wrong
+    TOKEN = enum.auto()  # missing or no longer valid; but a client that has credentials logs in and tries again
     NO_LEADER = enum.auto()
     LEADER_CHANGED = enum.auto()
     OVERLOADED = enum.auto()
@@ -92,6 +99,10 @@ _FINAL: Final = frozenset(
         FaultKind.CONDITION,
         FaultKind.NO_SPACE,
         FaultKind.ANSWER_LOST,
+        FaultKind.QUOTA,
+        FaultKind.DENIED,
+        FaultKind.LOGIN_FAILED,
+        FaultKind.TOKEN,
     }
 )
 
@@ -129,6 +140,11 @@ _BY_CODE: Final[dict[str, FaultKind]] = {
     "SESSION_EXPIRED": FaultKind.CONDITION,
     "NO_SPACE": FaultKind.NO_SPACE,
     "RESULT_NOT_KEPT": FaultKind.ANSWER_LOST,
+    "QUOTA_EXCEEDED": FaultKind.QUOTA,
+    "INVALID_AUTH_TOKEN": FaultKind.TOKEN,
+    "USER_NAME_EMPTY": FaultKind.TOKEN,
+    "AUTH_FAILED": FaultKind.LOGIN_FAILED,
+    "PERMISSION_DENIED": FaultKind.DENIED,
     "NO_LEADER": FaultKind.NO_LEADER,
     "NOT_LEADER": FaultKind.LEADER_CHANGED,
     "LEADER_CHANGED": FaultKind.LEADER_CHANGED,
@@ -156,6 +172,21 @@ _BY_ETCD_TEXT: Final[dict[str, tuple[FaultKind, str, bool]]] = {
     "too many requests": (FaultKind.OVERLOADED, "TOO_MANY_REQUESTS", True),
     "not leader": (FaultKind.LEADER_CHANGED, "NOT_LEADER", True),
     "rpc not supported for learner": (FaultKind.LEARNER, "LEARNER_REFUSED", True),
+    "invalid auth token": (FaultKind.TOKEN, "INVALID_AUTH_TOKEN", True),
+    "revision of auth store is old": (FaultKind.TOKEN, "AUTH_OLD_REVISION", True),
+    "user name is empty": (FaultKind.TOKEN, "USER_NAME_EMPTY", True),
+    "authentication failed, invalid user ID or password": (FaultKind.LOGIN_FAILED, "AUTH_FAILED", True),
+    "permission denied": (FaultKind.DENIED, "PERMISSION_DENIED", True),
+    "authentication is not enabled": (FaultKind.INVALID, "AUTH_NOT_ENABLED", True),
+    "user name already exists": (FaultKind.INVALID, "USER_EXISTS", True),
+    "user name not found": (FaultKind.INVALID, "USER_NOT_FOUND", True),
+    "role name already exists": (FaultKind.INVALID, "ROLE_EXISTS", True),
+    "role name not found": (FaultKind.INVALID, "ROLE_NOT_FOUND", True),
+    "role is not granted to the user": (FaultKind.INVALID, "ROLE_NOT_GRANTED", True),
+    "permission is not granted to the role": (FaultKind.INVALID, "PERMISSION_NOT_GRANTED", True),
+    "root user does not exist": (FaultKind.INVALID, "ROOT_USER_MISSING", True),
+    "root user does not have root role": (FaultKind.INVALID, "ROOT_ROLE_MISSING", True),
+    "invalid auth management": (FaultKind.INVALID, "INVALID_AUTH_MANAGEMENT", True),
     # With the following errors, etcd may have proposed the request already.
     "leader changed": (FaultKind.LEADER_CHANGED, "LEADER_CHANGED", False),
     "server stopped": (FaultKind.STOPPING, "STOPPING", False),
@@ -165,6 +196,16 @@ _BY_ETCD_TEXT: Final[dict[str, tuple[FaultKind, str, bool]]] = {
     "request timed out, waiting for the applied index took too long": (FaultKind.TIMEOUT, "TIMEOUT", False),
 }
 _ETCD_PREFIX: Final = "etcdserver: "
+# Errors that some versions of etcd pass on from their auth package as they are, and the usual text for each.
+_ETCD_SYNONYMS: Final = {
+    "auth: invalid auth token": "etcdserver: invalid auth token",
+    "auth: user name is empty": "etcdserver: user name is empty",
+    "auth: permission denied": "etcdserver: permission denied",
+    "auth: revision in header is old": "etcdserver: revision of auth store is old",
+    "auth: authentication failed, password was given for no password user": (
+        "etcdserver: authentication failed, invalid user ID or password"
+    ),
+}
 _GRPC_CODES: Final[dict[int, grpc.StatusCode]] = {code.value[0]: code for code in grpc.StatusCode}
 
 # raftkv and etcd send these codes only before they propose anything, or for a command that changed nothing.
@@ -199,6 +240,7 @@ def fault_from_status(code: grpc.StatusCode, text: str, trailers: Iterable[tuple
             compact_revision=_number(trailer_texts.get(COMPACT_REVISION_TRAILER)),
             field=trailer_texts.get(FIELD_TRAILER, trailer_texts.get(LIMIT_TRAILER, "")),
         )
+    text = _ETCD_SYNONYMS.get(text, text)
     known = _BY_ETCD_TEXT.get(text.removeprefix(_ETCD_PREFIX)) if text.startswith(_ETCD_PREFIX) else None
     if known is not None:
         return Fault(known[0], known[1], text, known[2], _retry_after_s(trailer_texts))
@@ -218,6 +260,11 @@ def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
     if error.retry_after_ms:
         trailers.append((RETRY_AFTER_TRAILER, str(error.retry_after_ms)))
     return fault_from_status(_GRPC_CODES.get(error.code, grpc.StatusCode.UNKNOWN), error.message, trailers)
+
+
+def fault_from_cancel_reason(reason: str) -> Fault:
+    """The fault for which a node has cancelled a watch. The reason may be `rpc error: code = ... desc = TEXT`."""
+    return fault_from_status(grpc.StatusCode.UNKNOWN, reason.rpartition(" desc = ")[2], None)
 
 
 def _by_grpc_code(code: grpc.StatusCode, text: str, trailer_texts: dict[str, str]) -> Fault:
@@ -260,6 +307,10 @@ _ERROR_CLASS: Final[dict[FaultKind, type[RaftkvError]]] = {
     FaultKind.FUTURE_REVISION: FutureRevision,
     FaultKind.COMPACTED: Compacted,
     FaultKind.CONDITION: ConditionFailed,
+    FaultKind.QUOTA: QuotaExceeded,
+    FaultKind.DENIED: PermissionDenied,
+    FaultKind.LOGIN_FAILED: Unauthenticated,
+    FaultKind.TOKEN: Unauthenticated,
     FaultKind.NO_LEADER: NoLeader,
     FaultKind.LEADER_CHANGED: LeaderChanged,
     FaultKind.OVERLOADED: Overloaded,
@@ -283,11 +334,14 @@ def error_of(fault: Fault, *, endpoint: str | None, attempts: int, time_is_up: b
     if time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.SILENT)):
         error_class = NoLeaderInTime if fault.kind is FaultKind.NO_LEADER else DeadlineExceeded
     text = fault.text or fault.code
+    if fault.code == "USER_NAME_EMPTY":
+        text += "; authentication is on, so give a user and a password"
     error = error_class(text, code=fault.code, endpoint=endpoint, attempts=attempts)
     if isinstance(error, Compacted):
         error.compact_revision = fault.compact_revision
-    if isinstance(error, Overloaded):
+    if isinstance(error, Unavailable):
         error.retry_after_s = fault.retry_after_s
+    if isinstance(error, Overloaded):
         error.limit = fault.field
     if isinstance(error, InvalidRequest):
         error.field = fault.field

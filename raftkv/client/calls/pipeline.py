@@ -10,6 +10,9 @@ leader changes, broken connections or dead nodes. `OutcomeUnknown` remains for t
 call's time or attempts ran out, or the answer was too large for the cluster to keep. Reads need no number, because
 repeating them is harmless.
 
+A stream keeps the token that it began with. If the node refuses that token, the stream ends after its last answer, and
+the refused calls go over a new one.
+
 A server without sessions, such as etcd, answers the first stream with UNIMPLEMENTED. From then on, calls are unary.
 """
 
@@ -42,6 +45,7 @@ from raftkv.client.calls.session_stream import SessionStream, StreamBroken, open
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import Closed, DeadlineExceeded, OutcomeUnknown, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT
@@ -63,6 +67,7 @@ PROBE_TIMEOUT_S: Final = 0.1  # without an answer to a probe for this long, the 
 PATIENCE_MAX: Final = 32
 """If calls stay unanswered on one stream after the other, both times grow, up to this many times. The node may be alive
 but need longer, for instance for a large write over a slow line."""
+_CALLER_FAULTS: Final = (FaultKind.TOKEN, FaultKind.DENIED)  # about who calls, not about the request
 _STREAM_ENDED: Final = Fault(
     FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the answer arrived", not_executed=False
 )
@@ -89,6 +94,11 @@ class Pipeline:
         self._reads: deque[PendingCall] = deque()  # reads to be sent; they do not wait for a session
         self._in_flight: dict[int, PendingCall] = {}  # sent over the present stream, by request id
         self._backing_off: set[PendingCall] = set()  # refused for now; queued again after a pause
+        self._metadata: TokenMetadata = ()  # with which the present stream began
+        self._is_token_refused = False  # that of the present stream
+        self._for_next_stream: list[PendingCall] = []  # refused for the token, in their order
+        self._has_served = False  # whether the present stream has brought the result of a call
+        self._pause_s = 0.0  # before the next stream, if the node has asked for that
         self._end_reason: Exception | None = None  # what calls raise once the pipeline has ended
         self._sessions = Sessions()
         self._largest: PendingCall | None = None  # the largest call in flight that was sent alone
@@ -162,6 +172,8 @@ class Pipeline:
             )
         if (call.sent and not call.is_read) or call.perhaps_done:
             error: RaftkvError = outcome_unknown(fault, endpoint=endpoint, attempts=call.attempts)
+        elif self._pool.login.is_due:
+            error = self._pool.login.timeout_error()
         elif not call.attempts and self._endpoint is None:
             error = DeadlineExceeded(self._pool.unreachable_text(), code="UNREACHABLE")
         else:
@@ -222,14 +234,18 @@ class Pipeline:
                     self._wake.clear()
                     await self._wake.wait()
                 try:
+                    self._metadata = await self._pool.login.ensure()
                     endpoint = await self._pick()
                 except RaftkvError as error:
                     self._fail_all(error)
                     continue
                 answered = await self._run_stream(endpoint)
                 unanswered_streams = 0 if answered else unanswered_streams + 1
+                pause_s, self._pause_s = self._pause_s, 0.0
                 if unanswered_streams > 1:
-                    await asyncio.sleep(backoff_s(Retry(), unanswered_streams, self._pool.random.random()))
+                    pause_s = max(pause_s, backoff_s(Retry(), unanswered_streams, self._pool.random.random()))
+                if pause_s:
+                    await asyncio.sleep(pause_s)
         finally:
             self._end_reason = SessionsUnsupported() if self.unsupported else closed_in_flight(False)
             self._fail_all(self._end_reason)
@@ -248,12 +264,13 @@ class Pipeline:
         answers_before = endpoint.answer_count
         broken: StreamBroken | None = None
         try:
-            stream = await open_session_stream(endpoint)
+            stream = await open_session_stream(endpoint, self._metadata)
         except StreamBroken as error:
             endpoint.breaker.release_trial(epoch)
             self._on_stream_broken(endpoint, epoch, error)
             return False
         self._stream, self._endpoint, self._epoch = stream, endpoint, epoch
+        self._is_token_refused = self._has_served = False
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._send(stream))
@@ -263,6 +280,7 @@ class Pipeline:
         except* StreamBroken as errors:
             broken = next(error for error in errors.exceptions if isinstance(error, StreamBroken))
             self._refuse_too_large(endpoint, broken.fault)
+            self._refuse_unread(endpoint, broken.fault)
         except* EOFError:
             pass
         finally:
@@ -274,7 +292,7 @@ class Pipeline:
             self._requeue_unanswered(endpoint, broken.fault if broken is not None else _STREAM_ENDED)
         if being_cancelled():
             raise asyncio.CancelledError  # the task group may have swallowed it
-        has_answered = endpoint.answer_count > answers_before
+        has_answered = endpoint.answer_count > answers_before and (self._has_served or not self._is_token_refused)
         if broken is not None:
             self._on_stream_broken(endpoint, epoch, broken)
         return has_answered and not pool.closed
@@ -286,6 +304,7 @@ class Pipeline:
         learn_from_fault(self._pool, endpoint, epoch, broken.fault)
         for call in (*self._queue, *self._reads):
             call.fault = broken.fault
+        self._pause_s = broken.fault.retry_after_s
 
     def _refuse_too_large(self, endpoint: Endpoint, fault: Fault) -> None:
         """If gRPC ended the stream because a message was too large, refuse the largest call: that was the message."""
@@ -296,6 +315,33 @@ class Pipeline:
             del self._in_flight[call.id]
             call.sent = False
             self._on_refusal(endpoint, call, fault)
+
+    def _refuse_unread(self, endpoint: Endpoint, fault: Fault) -> None:
+        """If the node has refused the whole stream for its caller, refuse all calls. It does so before it reads any."""
+        if fault.kind not in _CALLER_FAULTS:
+            return
+        calls = list(self._in_flight.values())
+        self._in_flight.clear()
+        for call in calls:
+            call.sent = False
+            self._on_refusal(endpoint, call, fault)
+        if not self._needs_new_token(fault):
+            self._refuse_queued(endpoint, self._queue, fault)
+            self._refuse_queued(endpoint, self._reads, fault)
+
+    def _refuse_queued(self, endpoint: Endpoint, queue: deque[PendingCall], fault: Fault) -> None:
+        while queue:
+            call = queue.popleft()
+            call.attempts = max(1, call.attempts)
+            self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
+
+    def _needs_new_token(self, fault: Fault) -> bool:
+        """Whether `fault` refuses the stream's token, and the client can get another. If so, the stream will end."""
+        if fault.kind is not FaultKind.TOKEN or not self._pool.login.on_refused(self._metadata):
+            return False
+        self._is_token_refused = True
+        self._wake.set()
+        return True
 
     def _requeue_unanswered(self, endpoint: Endpoint, fault: Fault) -> None:
         """The stream has ended: put its unanswered calls back at the front of their queues, in their order.
@@ -313,6 +359,8 @@ class Pipeline:
             self._pool.retries += 1
             self._queue_of(call).appendleft(call)
         self._in_flight.clear()
+        while self._for_next_stream:
+            self._requeue(self._for_next_stream.pop())
 
     async def _leave_if_silent(self, endpoint: Endpoint, stream: SessionStream, epoch: int) -> None:
         """Raise EOFError, which ends the stream, if the node stops answering and is dead or no longer the leader.
@@ -360,7 +408,9 @@ class Pipeline:
 
     async def _send(self, stream: SessionStream) -> None:
         while True:
-            is_moving = (self._queue or self._reads) and not self._sessions.opening and self._should_move()
+            is_moving = self._is_token_refused or (
+                (self._queue or self._reads) and not self._sessions.opening and self._should_move()
+            )
             if is_moving and not self._in_flight:
                 await stream.half_close()  # the node ends the stream, and the queued calls go to another one
                 return
@@ -462,10 +512,10 @@ class Pipeline:
             # One answer is enough to learn who leads. Parsing each one would cost more than all the rest of this
             # method.
             method, payload = self._sample_answer
-            self._sample_answer = None
+            self._sample_answer, self._has_served = None, True
             with contextlib.suppress(DecodeError):  # `call` parses the same answer, and raises this to its caller
                 self._pool.observe(endpoint, method.parse(payload).header)
-        if self._queue or self._reads or self._cancelled_ids:
+        if self._queue or self._reads or self._cancelled_ids or self._is_token_refused:
             self._wake.set()  # there may be room for more calls
 
     def _on_answer(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> None:
@@ -493,6 +543,11 @@ class Pipeline:
             self._sessions.on_opened(response.id, response.payload)
             return
         fault = fault_from_session_error(response.error)
+        if fault.kind in _CALLER_FAULTS:
+            self._sessions.opening.discard(response.id)
+            if not self._needs_new_token(fault):
+                self._refuse_queued(endpoint, self._queue, fault)
+            return
         for call in self._queue:
             call.fault = fault
         learn_from_fault(self._pool, endpoint, self._epoch, fault)
@@ -508,6 +563,14 @@ class Pipeline:
         call.fault = fault
         if fault.code == "SESSION_EXPIRED":
             self._on_session_expired(endpoint, call, fault)
+            return
+        if self._needs_new_token(fault):
+            call.attempts -= 1  # a login does not use up `Retry.attempts_max`
+            self._pool.retries += 1
+            self._for_next_stream.append(call)
+            return
+        if fault.kind in _CALLER_FAULTS and call.perhaps_done:  # this says nothing about the earlier attempt
+            self._give_up(endpoint, call, fault, outcome_known=False)
             return
         if fault.kind.is_final:  # the mutation will never be carried out under this number
             # STALE_SEQUENCE: the cluster has forgotten this number, and with it what an earlier attempt did.

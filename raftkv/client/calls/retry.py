@@ -109,6 +109,16 @@ def decide(
     return Decision(Action.AGAIN, delay_s)
 
 
+def decide_login(logins: int, remaining_s: float | None, uniform: Callable[[], float]) -> Decision:
+    """Decide when to send a request again, with a new token. `Retry` has no say: the node has not looked at it.
+
+    Args:
+        logins: how many tokens of this request were refused before. etcd may refuse one after each change of rights.
+    """
+    delay_s = backoff_s(Retry(), logins - 1, uniform()) if logins else 0.0
+    return _TIME_IS_UP if remaining_s is not None and delay_s >= remaining_s else Decision(Action.AGAIN, delay_s)
+
+
 def backoff_s(policy: Retry, waits: int, jitter: float) -> float:
     """How long to wait ("full jitter"): a random share, `jitter`, of a bound that grows with the waits so far.
 

@@ -20,6 +20,7 @@ from raftkv.client.calls.faults import Fault, fault_from_rpc_error, fault_from_s
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections import health
 from raftkv.client.connections.endpoint import KEEPALIVE_ANSWER_S, KEEPALIVE_S, Endpoint
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
@@ -94,14 +95,14 @@ class SessionStream(Protocol):
         ...
 
 
-async def open_session_stream(endpoint: Endpoint) -> SessionStream:
+async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) -> SessionStream:
     """Open a session stream to the node behind `endpoint`; `endpoint.abandon_streams` may end it.
 
     Raises:
         StreamBroken: the node cannot be reached.
     """
     if not endpoint.is_direct:
-        return ChannelStream(endpoint)
+        return ChannelStream(endpoint, metadata)
     loop = asyncio.get_running_loop()
     began = loop.time()
     try:
@@ -109,17 +110,19 @@ async def open_session_stream(endpoint: Endpoint) -> SessionStream:
     except OSError as error:
         code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {str(error) or 'no answer'}"
         raise StreamBroken(code, fault_from_status(code, text, None)) from None
-    return DirectStream(endpoint, connection, (loop.time() - began) / CONNECT_ROUND_TRIPS)
+    return DirectStream(endpoint, connection, (loop.time() - began) / CONNECT_ROUND_TRIPS, metadata)
 
 
 class DirectStream:
     """A `SessionStream` over a connection of its own."""
 
-    def __init__(self, endpoint: Endpoint, connection: Connection, round_trip_s: float) -> None:
+    def __init__(
+        self, endpoint: Endpoint, connection: Connection, round_trip_s: float, metadata: TokenMetadata
+    ) -> None:
         self.round_trip_s = round_trip_s
         self._endpoint = endpoint
         self._connection = connection
-        self._call: Call = connection.open(SESSION_STREAM.path, ())
+        self._call: Call = connection.open(SESSION_STREAM.path, metadata)
         self._cancelled = False
         endpoint.open_streams.add(self)
 
@@ -177,9 +180,9 @@ class DirectStream:
 class ChannelStream:
     """A `SessionStream` over the endpoint's gRPC channel."""
 
-    def __init__(self, endpoint: Endpoint) -> None:
+    def __init__(self, endpoint: Endpoint, metadata: TokenMetadata) -> None:
         self._endpoint = endpoint
-        self._call = endpoint.open_stream(SESSION_STREAM)
+        self._call = endpoint.open_stream(SESSION_STREAM, metadata)
         self.round_trip_s = 0.0
 
     async def receive(self, on_answers: OnAnswers) -> None:

@@ -25,23 +25,25 @@ from raftkv.client.calls.faults import (
     outcome_unknown,
 )
 from raftkv.client.calls.learning import learn_from_fault
-from raftkv.client.calls.retry import Action, Decision, Retry, attempt_timeout_s, decide
+from raftkv.client.calls.retry import Action, Decision, Retry, attempt_timeout_s, decide, decide_login
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
-from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
 
 
 class _FailedAttempts:
     """The failed attempts of one call; created when the first has failed."""
 
-    __slots__ = ("count", "tried", "waits")
+    __slots__ = ("count", "logins", "tried", "waits")
 
     def __init__(self) -> None:
         self.count = 0
+        self.logins = 0  # attempts whose token was refused; `count` leaves them out
         self.waits = 0  # pauses between attempts so far
         self.tried: set[Endpoint] = set()  # endpoints that failed this request since its last pause
 
@@ -72,8 +74,11 @@ async def invoke(
     deadline = None if timeout.total is None else loop.time() + timeout.total
     mutation = purpose is Purpose.WRITE or purpose is Purpose.LEADER  # LEADER: a transfer of leadership
     failed: _FailedAttempts | None = None
+    needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
     try:
         while True:
+            if pool.login.is_due and needs_token:
+                await _log_in(pool, purpose, timeout, deadline)
             if mutation and router.must_hold_writes():
                 await _wait_for_leader(pool, deadline)
             avoid = failed.tried if failed is not None else ()
@@ -87,9 +92,10 @@ async def invoke(
             epoch = endpoint.breaker.connection_epoch  # so that a late failure does not count against a new connection
             if pool.monitor.is_idle:
                 pool.monitor.wake()
+            metadata = pool.login.metadata if needs_token else ()
             endpoint.inflight += 1
             try:
-                response = await endpoint.unary(method)(request, timeout=limit_s)
+                response = await endpoint.unary(method)(request, timeout=limit_s, metadata=metadata)
             except grpc.aio.AioRpcError as error:
                 failure = error
             except asyncio.CancelledError:
@@ -104,6 +110,8 @@ async def invoke(
                 endpoint.inflight -= 1
             if failed is None:
                 failed = _FailedAttempts()
+            if needs_token and await _is_for_new_token(pool, endpoint, epoch, failure, metadata, deadline, failed):
+                continue
             await _after_failure(pool, endpoint, epoch, method, failure, mutation, deadline, retry, failed)
     except RaftkvError as error:
         pool.failures += 1
@@ -152,6 +160,40 @@ async def wait_for_endpoint(pool: Pool, purpose: Purpose, timeout: Timeout, dead
             time_is_up = deadline is not None and pool.loop.time() >= deadline - 0.001
             error_class = DeadlineExceeded if time_is_up else Unavailable
             raise error_class(pool.unreachable_text(), code="UNREACHABLE")
+
+
+async def _log_in(pool: Pool, purpose: Purpose, timeout: Timeout, deadline: float | None) -> None:
+    if not pool.router.is_another_ready(()):  # `Timeout.connect` limits this wait too
+        endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
+        endpoint.breaker.release_trial(endpoint.breaker.connection_epoch)
+    await pool.login.ensure(deadline)
+
+
+async def _is_for_new_token(
+    pool: Pool,
+    endpoint: Endpoint,
+    epoch: int,
+    error: grpc.aio.AioRpcError,
+    sent: TokenMetadata,
+    deadline: float | None,
+    failed: _FailedAttempts,
+) -> bool:
+    """Whether the attempt failed for its token, and the client can get another. If so, returns when it is time to."""
+    assert pool.loop is not None
+    fault = fault_from_rpc_error(error)
+    if fault.kind is not FaultKind.TOKEN or not fault.not_executed or not pool.login.on_refused(sent):
+        return False
+    endpoint.answered(epoch)
+    decision = decide_login(
+        failed.logins, None if deadline is None else deadline - pool.loop.time(), pool.random.random
+    )
+    if decision.action is not Action.AGAIN:
+        _give_up(pool, endpoint, fault, decision, failed, error)
+    failed.logins += 1
+    pool.retries += 1
+    await asyncio.sleep(decision.delay_s)
+    pool.ensure_open()
+    return True
 
 
 async def _wait_for_leader(pool: Pool, deadline: float | None) -> None:

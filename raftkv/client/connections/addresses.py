@@ -9,8 +9,9 @@ import ipaddress
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
+from functools import partial
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
@@ -25,6 +26,7 @@ ENDPOINT_VARIABLES: Final = ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS")
 URL_SCHEMES: Final = ("raftkv", "etcd")
 URL_OPTIONS: Final = ("timeout", "routing", "consistency")
 
+_USER_INFO = re.compile(r"(?P<scheme>[^:/?#]*://)(?P<info>[^/?#]*)@")
 _HOST = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?\.?")
 _IPV6 = re.compile(r"[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?")
 
@@ -50,16 +52,25 @@ def resolve_endpoints(
                 break
         else:
             return (DEFAULT_ENDPOINT,)
+    if isinstance(endpoints, str):
+        refuse_credentials(endpoints, source)
     texts = split_list(endpoints) if isinstance(endpoints, str) else list(endpoints)
     if not texts:
         raise ConfigError(source, "no endpoint given")
     return tuple(dict.fromkeys(parse_endpoint(text, source, tls=tls) for text in texts))
 
 
+def refuse_credentials(text: str, source: str) -> None:
+    """Raise ConfigError if endpoints seem to include a password. Other errors would show it, or a part of it."""
+    if "@" in text:
+        raise ConfigError(source, "an endpoint is host:port, without `user:password@`; give those separately")
+
+
 def parse_endpoint(text: str, source: str = "endpoints", *, tls: bool = False) -> str:
     """One endpoint as `host:port`. The scheme is removed, and a missing port becomes 2379. Errors name `source`."""
     if not isinstance(text, str):
         raise ConfigError(source, f"{text!r} is not text")
+    refuse_credentials(text, source)
     bare = unquoted(text).removesuffix("/")
     scheme, separator, rest = bare.partition("://")
     if separator:
@@ -140,23 +151,40 @@ class ParsedUrl:
     endpoints: tuple[str, ...]
     namespace: str
     options: Mapping[str, str] = field(default_factory=dict)
+    user: str | None = None
+    password: str | None = field(default=None, repr=False)
 
 
 def parse_url(url: str) -> ParsedUrl:
-    """Parse `raftkv://h1:2379,h2:2379/namespace?timeout=2&routing=leader`.
+    """Parse `raftkv://user:password@h1:2379,h2:2379/namespace?timeout=2&routing=leader`.
 
     Raises:
-        ConfigError: names the part of the URL that is wrong.
+        ConfigError: names the part of the URL that is wrong, and shows no part of the password.
     """
+    found = _USER_INFO.match(url)
+    rest = url if found is None else found["scheme"] + url[found.end() :]
+    try:
+        parsed = _parse_without_user(rest)
+    except ConfigError:
+        if "@" not in rest:
+            raise
+        # What was taken for a host or an option may be a part of the password.
+        problem = "expected raftkv://user:password@host:port; in a password, write / as %2F, ? as %3F and # as %23"
+        raise ConfigError("url", problem) from None
+    if found is None:
+        return parsed
+    user, colon, password = found["info"].partition(":")
+    decode = partial(unquote, errors="surrogateescape")  # `Credentials` refuses what is not UTF-8
+    return replace(parsed, user=decode(user), password=decode(password) if colon else None)
+
+
+def _parse_without_user(url: str) -> ParsedUrl:
     try:
         parts = urlsplit(url)
     except ValueError as error:
         raise ConfigError("url", f"{url!r}: {error}") from None
     if parts.scheme not in URL_SCHEMES:
         raise ConfigError("url", f"scheme {parts.scheme!r} is not raftkv:// (or etcd://)")
-    if "@" in parts.netloc:
-        # The URL is not shown: it may hold a password.
-        raise ConfigError("url", "user and password are not supported by this version")
     if parts.fragment:
         raise ConfigError("url", f"a fragment (#{parts.fragment}) has no meaning here")
     options: dict[str, str] = {}

@@ -203,10 +203,10 @@ class Endpoint:
         return call
 
     def open_call(
-        self, method: Method[RequestT, ResponseT], request: RequestT
+        self, method: Method[RequestT, ResponseT], request: RequestT, metadata: Sequence[tuple[str, str]] = ()
     ) -> grpc.aio.UnaryUnaryCall[RequestT, ResponseT]:
         """Begin a unary call that may take long. As for `open_stream`, the caller must end it by `close_stream`."""
-        call = self.unary(method)(request)
+        call = self.unary(method)(request, metadata=tuple(metadata))
         self.open_streams.add(call)
         return call
 

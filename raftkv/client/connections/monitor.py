@@ -40,6 +40,8 @@ ABANDON_AFTER_S: Final = 0.1
 DISCOVERY_TIMEOUT_S: Final = 1.0  # for the answer of each node
 DISCOVERY_PAUSE_S: Final = 0.05  # between two rounds, because an election takes about this long
 DISCOVERY_PAUSE_MAX_S: Final = 2.0  # while no leader is known, the pause doubles after each round up to this
+# With these codes, a node refuses its status to a caller whose token has expired or is missing.
+TOKEN_CODES: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 
 
 class ClusterMonitor:
@@ -251,9 +253,12 @@ class ClusterMonitor:
 
     async def _ask_status(self, endpoint: Endpoint) -> None:
         pool = self._pool
+        request, metadata = maintenance_pb2.StatusRequest(), pool.login.metadata
         try:
-            status = await endpoint.unary(STATUS)(maintenance_pb2.StatusRequest(), timeout=DISCOVERY_TIMEOUT_S)
-        except grpc.aio.AioRpcError:
+            status = await endpoint.unary(STATUS)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
+        except grpc.aio.AioRpcError as error:
+            if error.code() in TOKEN_CODES and pool.login.on_refused(metadata):
+                pool.login.start_if_due()
             return  # asked again in the next round
         header = status.header
         endpoint.cluster_id = header.cluster_id

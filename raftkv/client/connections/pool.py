@@ -28,6 +28,7 @@ from raftkv.client.connections.breaker import BreakerConfig, BreakerState
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.health import Health
+from raftkv.client.connections.login import Authenticate, Login
 from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.routing import Purpose, Router
 from raftkv.client.connections.tls import TLS
@@ -88,6 +89,7 @@ class Pool:
         interceptors: Iterable[grpc.aio.ClientInterceptor],
         lost_after_s: float,
         tls: TLS | None = None,
+        authenticate: Authenticate | None = None,
     ) -> None:
         self.addresses: Final = tuple(endpoints)  # each as `host:port`
         self.hooks: Final = hooks
@@ -125,6 +127,7 @@ class Pool:
         self._failure: BaseException | None = None  # why the background tasks ended, if one of them failed
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []
+        self.login: Final = Login(self, authenticate)
         self.monitor: Final = ClusterMonitor(self)
 
     def __reduce__(self) -> NoReturn:
@@ -288,6 +291,7 @@ class Pool:
         self.closed = True
         for callback in self.before_close:
             await callback()
+        self.login.close()
         self.wake_waiters()
         if self._background_task is not None:
             self._background_task.cancel()
@@ -344,13 +348,14 @@ class Pool:
         return True
 
     async def connect(self, timeout_s: float | None) -> None:
-        """Wait until any endpoint is connected. Raises DeadlineExceeded if `timeout_s` pass first."""
+        """Wait until any endpoint is connected, and log in. Raises DeadlineExceeded if `timeout_s` pass first."""
         loop = self.ensure_open()
         until = None if timeout_s is None else loop.time() + timeout_s
         while not self.router.is_another_ready(()):
             remaining_s = None if until is None else until - loop.time()
             if (remaining_s is not None and remaining_s <= 0) or not await self.wait_ready(remaining_s):
                 raise DeadlineExceeded(self.unreachable_text(), code="UNREACHABLE")
+        await self.login.ensure(until)
 
     def observe(self, endpoint: Endpoint, header: common_pb2.ResponseHeader) -> None:
         """Learn from the header of an answer which member gave it and who leads.

@@ -17,9 +17,11 @@ from typing import Final
 
 import grpc
 
+from raftkv.client.connections.addresses import ENDPOINT_VARIABLES
+from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
 from raftkv.rpc.dialing import Secured
-from raftkv.user_text import as_utf8
+from raftkv.user_text import as_utf8, variable
 
 Pem = str | os.PathLike[str] | bytes
 """The path of a PEM file, or its contents as bytes."""
@@ -104,6 +106,20 @@ def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
         context.load_cert_chain(path)
     finally:
         Path(path).unlink()
+
+
+def tls_from_environment() -> TLS | None:
+    """The files that RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY name, or etcdctl's variables.
+
+    Returns None unless the endpoints in the environment begin with https://.
+    """
+    if "https://" not in next(filter(None, map(variable, ENDPOINT_VARIABLES)), "").lower():
+        return None
+
+    def path(name: str) -> str | None:
+        return next(filter(None, (variable(prefix + name) for prefix in VARIABLE_PREFIXES)), None)
+
+    return TLS(ca=path("CACERT"), cert=path("CERT"), key=path("KEY"))
 
 
 def _pem(name: str, source: Pem | None, wanted: bytes) -> bytes | None:

@@ -26,6 +26,7 @@ from raftkv.client.calls.learning import learn_from_fault
 from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.coordination.base_lock import KEY_GONE, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease
@@ -285,27 +286,29 @@ class Contender(Acquisition):
         refusals = 0
         while pool.is_raftkv_cluster:
             pool.ensure_open()
+            metadata = await pool.login.ensure()
             endpoint = pool.router.pick(Purpose.READ) or await pool.pick_for_stream()
             try:
-                if await self._wait_at(endpoint, request):
+                if await self._wait_at(endpoint, request, metadata):
                     return True
             except _Refused as refusal:
                 fault = refusal.fault
                 if fault.code == "LEASE_EXPIRED":
                     self._lost_reason = KEY_GONE
                     raise self.error() from None
-                if fault.kind.is_final or fault.kind is FaultKind.OTHER:
+                will_log_in = fault.kind is FaultKind.TOKEN and pool.login.on_refused(metadata)
+                if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
                     return False
                 if not fault.kind.needs_other_endpoint or refusals:
                     await asyncio.sleep(max(backoff_s(BACKOFF, refusals, pool.random.random()), fault.retry_after_s))
                 refusals += 1
         return False
 
-    async def _wait_at(self, endpoint: Endpoint, request: lock_pb2.LockRequest) -> bool:
+    async def _wait_at(self, endpoint: Endpoint, request: lock_pb2.LockRequest, metadata: TokenMetadata) -> bool:
         """Let this node wait for our turn. Returns False if the call was abandoned because the node fell silent."""
         pool = self._context.pool
         epoch = endpoint.breaker.connection_epoch
-        call = endpoint.open_call(LOCK, request)
+        call = endpoint.open_call(LOCK, request, metadata)
         try:
             response = await call
         except grpc.aio.AioRpcError as error:

@@ -4,6 +4,9 @@ Each lease is renewed every third of its ttl. If a node does not confirm a renew
 opens a stream to another node and sends all unconfirmed renewals again. It no longer reads the old stream, so a late
 answer there cannot be taken for an answer to a new renewal.
 
+If the user may not renew one of the leases, the node ends the whole stream and does not say which lease it means. The
+unconfirmed leases are then *suspect*, and renewals are sent one by one, so that the other leases stay alive.
+
 Invariant: at most one renewal of a lease is under way on a stream, so an answer belongs to the last renewal sent.
 """
 
@@ -21,11 +24,12 @@ import grpc.aio
 
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
-from raftkv.client.calls.faults import fault_from_rpc_error
+from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error
 from raftkv.client.calls.learning import learn_from_fault
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.errors import Closed, RaftkvError
+from raftkv.client.connections.login import TokenMetadata
+from raftkv.client.errors import AuthError, Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 
 if TYPE_CHECKING:
@@ -38,6 +42,7 @@ CHECK_S: Final = 0.5  # longest sleep before the clock is read again, so that a 
 CLIENT_CLOSED: Final = "the client was closed"
 REVOKED: Final = "its lease was revoked"
 PAUSE_S: Final = 0.1  # between the end of a stream and the next one
+LOGIN_PAUSE_S: Final = 1.0  # after the cluster has refused the password
 
 _Stream = grpc.aio.StreamStreamCall[lease_pb2.LeaseKeepAliveRequest, lease_pb2.LeaseKeepAliveResponse]
 
@@ -54,6 +59,7 @@ class _TrackedLease:
     due: float  # when to renew it next
     sent: float = 0.0  # when the renewal that is under way was sent; 0: none is
     first_deadline: float = 0.0  # the deadline while the lease is undecided; see `deadline`
+    is_suspect: bool = False  # its last renewal may be the one that a node denied
 
     @property
     def deadline(self) -> float:
@@ -75,6 +81,8 @@ class LeaseKeepAlive:
         self._changed = asyncio.Event()  # wakes the writer
         self._next_check = math.inf  # when the writer wakes if nothing changes
         self._running = False
+        self._pause_s = PAUSE_S  # before the next stream
+        self._one_by_one = False  # whether a lease is suspect
         self.failure = ""  # why no node confirms renewals now; "" if one does, or if that is not known
         self._granting: set[Lease] = set()  # leases that were requested and not granted yet
         self.closing = False  # whether the client is being closed; it requests no more leases then
@@ -150,21 +158,27 @@ class LeaseKeepAlive:
                 self._changed.clear()
                 await self._changed.wait()
             try:
+                metadata = await self._pool.login.ensure()
                 endpoint = await self._pool.pick_for_stream(refused_by)
+            except AuthError as error:
+                self.failure = error.message
+                await asyncio.sleep(LOGIN_PAUSE_S)
+                continue
             except RaftkvError:
                 await asyncio.sleep(PAUSE_S)
                 continue
-            refused_by = () if await self._renew_at(endpoint) else (endpoint,)
-            await asyncio.sleep(PAUSE_S)
+            self._pause_s = PAUSE_S
+            refused_by = () if await self._renew_at(endpoint, metadata) else (endpoint,)
+            await asyncio.sleep(self._pause_s)
 
-    async def _renew_at(self, endpoint: Endpoint) -> bool:
+    async def _renew_at(self, endpoint: Endpoint, metadata: TokenMetadata) -> bool:
         """Renew leases over a stream to this node until the stream ends or no lease is left.
 
         Returns False if the call failed with a gRPC error, so that another node should be tried.
         """
         error: BaseException | None = None
         epoch = endpoint.breaker.connection_epoch  # see `breaker.py`
-        call: _Stream = endpoint.open_stream(LEASE_KEEP_ALIVE, (("hasleader", "true"),))
+        call: _Stream = endpoint.open_stream(LEASE_KEEP_ALIVE, (("hasleader", "true"), *metadata))
         for tracked in self._kept_alive.values():
             tracked.sent = 0.0
         try:
@@ -181,6 +195,7 @@ class LeaseKeepAlive:
             fault = fault_from_rpc_error(error)
             self.failure = f"{endpoint.address}: {fault.text or fault.code}"
             learn_from_fault(self._pool, endpoint, epoch, fault)
+            self._on_fault(fault, metadata)
         except* (EOFError, asyncio.InvalidStateError):
             # The node ended the stream, or the pool abandoned it. A write then raises InvalidStateError.
             self.failure = f"the connection to {endpoint.address} ended"
@@ -191,23 +206,45 @@ class LeaseKeepAlive:
             raise asyncio.CancelledError  # the task group may have swallowed the cancellation
         return error is None
 
+    def _on_fault(self, fault: Fault, metadata: TokenMetadata) -> None:
+        """Prepare the next stream, after one that began with `metadata` has ended with an error."""
+        self._pause_s = max(PAUSE_S, fault.retry_after_s)
+        if fault.kind is FaultKind.TOKEN:
+            self._pool.login.on_refused(metadata)
+            self._pool.login.start_if_due()
+        elif fault.kind is FaultKind.DENIED:
+            unconfirmed = [tracked for tracked in self._kept_alive.values() if tracked.sent]
+            for tracked in unconfirmed:
+                tracked.is_suspect = True
+            if len(unconfirmed) == 1:  # try it again later, and behind the others: the permission may come back
+                (denied,) = unconfirmed
+                denied.due = clock.now() + denied.lease.ttl_s * CONFIRM_SHARE
+                self._kept_alive[denied.lease.id] = self._kept_alive.pop(denied.lease.id)
+                self._pause_s = 0.0
+
     async def _write(self, call: _Stream) -> None:
         while self._kept_alive:
             now = clock.now()
             next_at = now + CHECK_S
-            for tracked in list(self._kept_alive.values()):
+            self._changed.clear()
+            leases = list(self._kept_alive.values())
+            self._one_by_one = any(tracked.is_suspect for tracked in leases)
+            must_wait = self._one_by_one and any(tracked.sent for tracked in leases)
+            for tracked in leases:
                 ttl_s = tracked.lease.ttl_s
                 if tracked.sent:
                     if now >= tracked.sent + ttl_s * CONFIRM_SHARE:
                         raise _Silent
                     next_at = min(next_at, tracked.sent + ttl_s * CONFIRM_SHARE)
                 elif now >= tracked.due:
+                    if must_wait:
+                        continue
+                    must_wait = self._one_by_one
                     tracked.sent = now
                     next_at = min(next_at, now + ttl_s * CONFIRM_SHARE)
                     await _renew(call, tracked.lease.id, ttl_s * CONFIRM_SHARE)
                 else:
                     next_at = min(next_at, tracked.due)
-            self._changed.clear()
             self._next_check = next_at
             try:
                 async with asyncio.timeout(max(0.0, next_at - clock.now())):
@@ -227,6 +264,8 @@ class LeaseKeepAlive:
                 raise EOFError
             endpoint.answered(epoch)
             self._pool.observe(endpoint, response.header)
+            if self._one_by_one:
+                self._changed.set()
             tracked = self._kept_alive.get(response.ID)
             if tracked is None or not tracked.sent:
                 continue
@@ -235,7 +274,9 @@ class LeaseKeepAlive:
                 self.remove(tracked.lease)
                 tracked.lease.end(REVOKED)
                 continue
-            self.failure = ""
+            tracked.is_suspect = False
+            if not self._one_by_one:
+                self.failure = ""
             tracked.lease.renewed(sent, response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL))
             tracked.due = sent + tracked.lease.ttl_s * RENEW_SHARE
 

@@ -32,11 +32,12 @@ import grpc
 import grpc.aio
 
 from raftkv._pb import common_pb2, watch_pb2
-from raftkv.client.calls.faults import error_of, fault_from_rpc_error
+from raftkv.client.calls.faults import Fault, FaultKind, error_of, fault_from_cancel_reason, fault_from_rpc_error
 from raftkv.client.calls.learning import learn_from_fault
 from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, RaftkvError
 from raftkv.client.keys import Namespace
 from raftkv.client.methods import WATCH
@@ -219,6 +220,8 @@ class WatchStream:
         self._cancel: Callable[[], None] = lambda: None  # ends `_run`, once `start` has begun it
         self._fragments: list[common_pb2.Event] = []  # of a response that is not complete yet
         self._attempts = 0  # gRPC streams that ended since a node last began the watch
+        self._metadata: TokenMetadata = ()  # with which the present gRPC stream began
+        self._retry_after_s = 0.0  # the pause before the next gRPC stream, if the node has asked for one
         # The store's revision when the node began the watch. The stream has caught up when it has passed this revision.
         # None: not known, because the stream had to wait for a full queue and may have fallen behind.
         self._live_after: int | None = 0
@@ -298,6 +301,7 @@ class WatchStream:
         try:
             while self.failure is None:
                 try:
+                    self._metadata = await self._pool.login.ensure()
                     endpoint = await self._pool.pick_for_stream(refused_by)
                     refused_by = () if await self._watch_at(endpoint) else (endpoint,)
                 except RaftkvError as error:
@@ -305,7 +309,8 @@ class WatchStream:
                 if self.failure is None:
                     pause_s = backoff_s(BACKOFF, self._attempts, self._pool.random.random())
                     self._attempts += 1
-                    await asyncio.sleep(pause_s if self._attempts > 1 else 0)
+                    await asyncio.sleep(max(pause_s if self._attempts > 1 else 0, self._retry_after_s))
+                    self._retry_after_s = 0.0
         except asyncio.CancelledError:
             if self.failure is None:
                 self.failure = Closed(CLOSED_TEXT)
@@ -318,7 +323,7 @@ class WatchStream:
     async def _watch_at(self, endpoint: Endpoint) -> bool:
         """Watch over a gRPC stream to this node until that stream ends. Returns False if it ended with an error."""
         epoch = endpoint.breaker.connection_epoch
-        call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"),))
+        call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"), *self._metadata))
         self._fragments.clear()
         self._request.start_revision = self.next_revision
         try:
@@ -334,8 +339,7 @@ class WatchStream:
         except grpc.aio.AioRpcError as error:
             fault = fault_from_rpc_error(error)
             learn_from_fault(self._pool, endpoint, epoch, fault)
-            if fault.kind.is_final:
-                self.failure = error_of(fault, endpoint=endpoint.address, attempts=1)
+            self._on_fault(fault, endpoint.address)
             return False
         except asyncio.InvalidStateError:
             pass  # the call ended before the first write
@@ -348,6 +352,13 @@ class WatchStream:
             endpoint.close_stream(call)
             endpoint.breaker.release_trial(epoch)
         return True
+
+    def _on_fault(self, fault: Fault, address: str) -> None:
+        """End the watch, unless another gRPC stream can continue it."""
+        self._retry_after_s = fault.retry_after_s
+        will_log_in = fault.kind is FaultKind.TOKEN and self._pool.login.on_refused(self._metadata)
+        if fault.kind.is_final and not will_log_in:
+            self.failure = error_of(fault, endpoint=address, attempts=1)
 
     async def _send_request(self, call: _Stream) -> None:
         """Send the request before anything reads from `call`."""
@@ -373,6 +384,11 @@ class WatchStream:
                 compacted = Compacted(text, code="COMPACTED")
                 compacted.compact_revision = response.compact_revision
                 self.failure = compacted
+            elif (fault := fault_from_cancel_reason(response.cancel_reason)).kind in (
+                FaultKind.TOKEN,
+                FaultKind.DENIED,
+            ):
+                self._on_fault(fault, address)
             elif response.created:
                 kind = Compacted if "compacted" in response.cancel_reason else InvalidRequest
                 self.failure = kind(response.cancel_reason or "the server refused it", code="WATCH_REFUSED")
