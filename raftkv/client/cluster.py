@@ -147,6 +147,7 @@ class Cluster:
             db_size_in_use=response.dbSizeInUse,
             is_learner=response.isLearner,
             errors=tuple(response.errors),
+            exposure=response.exposure,
         )
         return EndpointStatus(endpoint.address, status)
 

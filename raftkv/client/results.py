@@ -190,6 +190,8 @@ class Status:
     is_learner: bool
     errors: tuple[str, ...] = ()
     """What is wrong with the node or its cluster, for instance a missing leader or an active alarm."""
+    exposure: str = ""
+    """A warning if the node listens beyond loopback without TLS or authentication."""
 
     @property
     def is_leader(self) -> bool:
