@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
 import functools
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,24 +16,28 @@ from typing import Any, TypeVar
 
 import grpc
 
+from raftkv._pb import auth_pb2
 from raftkv.cli.options import Settings
 from raftkv.client import AsyncClient
+from raftkv.client.calls.authenticate import NO_TOKEN_NEEDED
 from raftkv.client.calls.faults import error_of, fault_from_status
 from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.endpoint import CHANNEL_OPTIONS
+from raftkv.client.connections.login import TOKEN_HEADER, TokenMetadata
 from raftkv.client.connections.routing import Purpose
-from raftkv.client.errors import RaftkvError
-from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.client.errors import AuthError, InvalidRequest, RaftkvError
+from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 
 T = TypeVar("T")
 
 # For channels to one endpoint. They do not go through the proxy that the environment may name.
 CHANNEL_ARGUMENTS = (*CHANNEL_OPTIONS.items(), ("grpc.enable_http_proxy", 0))
+_tokens: dict[tuple[str, str], TokenMetadata] = {}  # by endpoint and user
 
 
 def client_of(settings: Settings) -> AsyncClient:
     """A new client of the cluster that the settings name."""
-    return AsyncClient(settings.endpoints, timeout=settings.timeout_s, tls=settings.tls)
+    return AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.access)
 
 
 def call(
@@ -84,12 +89,39 @@ def call_endpoint(
     Raises:
         RaftkvError: the node did not answer, or refused.
     """
+    return with_token(settings, endpoint, functools.partial(_call_once, settings, endpoint, method, request))
+
+
+def with_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetadata], T]) -> T:
+    """Call `attempt` with the metadata for a call to one endpoint. If the node refuses the caller, log in and repeat.
+
+    The login does not come first, because it may need a quorum, and a node's status is most wanted when there is none.
+    """
+    credentials = settings.credentials
+    if credentials is None:
+        return attempt(())
+    with contextlib.suppress(AuthError):
+        return attempt(_tokens.get((endpoint, credentials.user), ()))
+    request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
+    metadata: TokenMetadata = ()
+    try:
+        metadata = ((TOKEN_HEADER, _call_once(settings, endpoint, AUTHENTICATE, request, ()).token),)
+    except InvalidRequest as error:
+        if error.code not in NO_TOKEN_NEEDED:
+            raise
+    _tokens[endpoint, credentials.user] = metadata
+    return attempt(metadata)
+
+
+def _call_once(
+    settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
+) -> ResponseT:
     with channel(settings, endpoint) as grpc_channel:
         stub = grpc_channel.unary_unary(
             method.path, request_serializer=method.serialize, response_deserializer=method.parse
         )
         try:
-            response: ResponseT = stub(request, timeout=settings.timeout_s)
+            response: ResponseT = stub(request, timeout=settings.timeout_s, metadata=metadata)
         except grpc.RpcError as error:
             raise sdk_error(error, endpoint) from error
     return response

@@ -81,11 +81,12 @@ def targets(ctx: click.Context, incomplete: str) -> Iterable[str]:
 
 def _settings(ctx: click.Context) -> Settings:
     """The settings of a client command. No command has run yet, so they are made from the options in `ctx`."""
+    from raftkv.cli import passwords
     from raftkv.cli.options import Settings, endpoints_from
     from raftkv.cli.tls import PARAMETERS, tls_from
 
     root = ctx.find_root().params  # options before the command's name
-    given = {name: ctx.params.get(name) or root.get(name) for name in ("endpoints", *PARAMETERS)}
+    given = {name: ctx.params.get(name) or root.get(name) for name in ("endpoints", *PARAMETERS, *passwords.PARAMETERS)}
     endpoints = endpoints_from(given["endpoints"])
     return Settings(
         endpoints=endpoints,
@@ -93,4 +94,5 @@ def _settings(ctx: click.Context) -> Settings:
         timeout_s=CALL_TIMEOUT_S,
         hex=False,
         tls_settings=tls_from(endpoints, given),
+        credentials=passwords.credentials_from(given, may_ask=False),
     )

@@ -32,6 +32,9 @@ def status(settings: Settings, all_members: bool) -> int:
     from raftkv.client.methods import STATUS
 
     answers, code = _ask_all(settings, all_members, STATUS, maintenance_pb2.StatusRequest())
+    for address, answer in answers:
+        if answer.exposure:
+            click.echo(f"Warning: {address}: {answer.exposure}", err=True)
     if settings.output == "json":
         output.print_json([{"Endpoint": endpoint, "Status": output.as_json(answer)} for endpoint, answer in answers])
         return code
@@ -66,15 +69,22 @@ def status(settings: Settings, all_members: bool) -> int:
 @client_command
 def health(settings: Settings, all_members: bool) -> int:
     """Check that each endpoint can serve: one linearizable read through each."""
-    from raftkv._pb import kv_pb2
+    from raftkv._pb import cluster_pb2, kv_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import ask_each, call_endpoint
-    from raftkv.client.errors import RaftkvError
-    from raftkv.client.methods import RANGE
+    from raftkv.client.errors import AuthError, RaftkvError
+    from raftkv.client.methods import MEMBER_LIST, RANGE
 
     def read_time_s(endpoint: str) -> float:
         started = time.perf_counter()
-        call_endpoint(settings, endpoint, RANGE, kv_pb2.RangeRequest(key=b"health"))
+        try:
+            call_endpoint(settings, endpoint, RANGE, kv_pb2.RangeRequest(key=b"health"))
+        except AuthError as error:
+            if error.code == "AUTH_FAILED":
+                raise
+            # A refusal does not prove that there is a quorum. This read does, and needs no permission.
+            started = time.perf_counter()
+            call_endpoint(settings, endpoint, MEMBER_LIST, cluster_pb2.MemberListRequest(linearizable=True))
         return time.perf_counter() - started
 
     answers = ask_each(_endpoints(settings, all_members), read_time_s)

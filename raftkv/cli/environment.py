@@ -25,10 +25,11 @@ from raftkv.user_text import split_list, unquoted
 
 PREFIX = "RAFTKV_"
 # Names without RAFTKV_. The settings of a node are not among them.
-_CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY")
+_CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "USER", "PASSWORD")
 # LIFELINE is set for a node by its supervisor; LOCK_KEY, FENCE and GUARD are set by `lock` for the command it runs.
 _COMMAND_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", "LOCK_KEY", "FENCE", "GUARD")
-_NOT_UNQUOTED = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD"))  # they hold users' keys, which may have quotes
+# They hold users' keys or passwords, which may have quotes.
+_NOT_UNQUOTED = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD"))
 # Kubernetes sets these for each service of a pod's namespace, and Docker for each linked container.
 _SERVICE_NAME = re.compile(r"(\w+_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?|ENV_\w+)")
 _SERVICE_URL = re.compile(r"(tcp|udp|sctp)://.*")  # the value of RAFTKV_PORT if Kubernetes or Docker sets it

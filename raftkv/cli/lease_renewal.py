@@ -11,12 +11,14 @@ import math
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 
 import grpc
 
 from raftkv._pb import lease_pb2
-from raftkv.cli.calls import channel, endpoints_of, sdk_error
+from raftkv.cli.calls import channel, endpoints_of, sdk_error, with_token
 from raftkv.cli.options import Settings
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.coordination.keepalive import CONFIRM_SHARE, PAUSE_S, RENEW_SHARE
 from raftkv.client.errors import ConditionFailed, InvalidRequest, RaftkvError, Unavailable
 from raftkv.client.methods import LEASE_KEEP_ALIVE
@@ -62,7 +64,8 @@ def _renew(
         called = time.monotonic()
         left_s = math.inf if deadline is None else deadline - called  # until the deadline
         try:
-            return _renew_at(settings, endpoints[0], lease_id, max(0.001, min(call_timeout_s, left_s)))
+            attempt = partial(_renew_at, settings, endpoints[0], lease_id, max(0.001, min(call_timeout_s, left_s)))
+            return with_token(settings, endpoints[0], attempt)
         except (InvalidRequest, ConditionFailed):
             raise
         except RaftkvError as error:
@@ -77,7 +80,9 @@ def _renew(
                 ) from error
 
 
-def _renew_at(settings: Settings, endpoint: str, lease_id: int, timeout_s: float) -> lease_pb2.LeaseKeepAliveResponse:
+def _renew_at(
+    settings: Settings, endpoint: str, lease_id: int, timeout_s: float, metadata: TokenMetadata
+) -> lease_pb2.LeaseKeepAliveResponse:
     """Renew the lease once, at this endpoint."""
     answered = threading.Event()
 
@@ -93,7 +98,7 @@ def _renew_at(settings: Settings, endpoint: str, lease_id: int, timeout_s: float
         )
         try:
             response: lease_pb2.LeaseKeepAliveResponse = next(
-                stub(requests(), timeout=timeout_s, metadata=(("hasleader", "true"),))
+                stub(requests(), timeout=timeout_s, metadata=(("hasleader", "true"), *metadata))
             )
         except grpc.RpcError as error:
             raise sdk_error(error, endpoint) from error

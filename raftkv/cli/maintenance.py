@@ -132,7 +132,7 @@ def _receive_snapshot(settings: Settings, write: Callable[[bytes], None]) -> Non
     # `write` has to run in the main thread, so that a signal can interrupt it. `Client` allows that, because its event
     # loop runs in another thread.
     with (
-        Client(settings.endpoints[:1], tls=settings.tls) as client,
+        Client(settings.endpoints[:1], **settings.access) as client,
         progress("saving", shown=settings.output != "json") as show,
     ):
         (endpoint,) = client.endpoints

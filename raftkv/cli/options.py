@@ -16,13 +16,14 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 from click.core import ParameterSource
 
-from raftkv.cli import environment
+from raftkv.cli import environment, passwords
 from raftkv.cli.tls import OPTIONS as TLS_OPTIONS
 from raftkv.cli.tls import PARAMETERS as TLS_PARAMETERS
 from raftkv.cli.tls import TLSSettings, tls_from
 from raftkv.user_text import split_list, variable
 
 if TYPE_CHECKING:
+    from raftkv.client.connections.credentials import Credentials
     from raftkv.client.connections.tls import TLS
 
 R = TypeVar("R")
@@ -155,6 +156,12 @@ class Settings:
     timeout_s: float  # for a whole call, with its retries
     hex: bool  # whether to show keys and values in hexadecimal
     tls_settings: TLSSettings | None = None
+    credentials: Credentials | None = None
+
+    @property
+    def access(self) -> dict[str, Any]:
+        """The arguments `tls`, `user` and `password` for a client of the SDK."""
+        return {"tls": self.tls, **({} if self.credentials is None else dataclasses.asdict(self.credentials))}
 
     @property
     def tls(self) -> TLS | None:
@@ -169,6 +176,8 @@ class Settings:
         """
         scheme = "http" if self.tls_settings is None else "https"
         variables = {"RAFTKV_ENDPOINTS": ",".join(f"{scheme}://{endpoint}" for endpoint in endpoints)}
+        if self.credentials is not None:
+            variables |= {"RAFTKV_USER": self.credentials.user, "RAFTKV_PASSWORD": self.credentials.password}
         return variables if self.tls_settings is None else {**variables, **self.tls_settings.environment}
 
 
@@ -196,10 +205,11 @@ def endpoints_from(given: str | None) -> tuple[str, ...]:
     return tuple(f"http://{each}" for each in running_endpoints()) or (DEFAULT_ENDPOINT,)
 
 
-def _check_endpoints(endpoints: Iterable[str], source: str) -> None:
+def _check_endpoints(endpoints: tuple[str, ...], source: str) -> None:
     """Raise ConfigError, which names the source, if one of the texts is not an endpoint."""
-    from raftkv.client.connections.addresses import parse_endpoint
+    from raftkv.client.connections.addresses import parse_endpoint, refuse_credentials
 
+    refuse_credentials(",".join(endpoints), source)
     for each in endpoints:
         parse_endpoint(each, source, tls=each.lower().startswith("https://"))
 
@@ -255,9 +265,10 @@ _SHARED_OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] 
         help="Limit for the whole call, retries included.  [default: 5s]",
     ),
     click.option("--hex", "hex_", is_flag=True, help="Show keys and values in hexadecimal."),
+    *passwords.OPTIONS,
     *TLS_OPTIONS,
 )
-_SHARED_PARAMETERS = ("endpoints", "output", "timeout_s", "hex_", *TLS_PARAMETERS)
+_SHARED_PARAMETERS = ("endpoints", "output", "timeout_s", "hex_", *passwords.PARAMETERS, *TLS_PARAMETERS)
 
 
 def client_options(function: Callable[..., R]) -> Callable[..., R]:
@@ -289,6 +300,7 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
             timeout_s=options["timeout_s"] or 5.0,
             hex=bool(options["hex_"]),
             tls_settings=tls_from(endpoints, options),
+            credentials=passwords.credentials_from(options),
         )
         return function(settings, *args, **kwargs)
 

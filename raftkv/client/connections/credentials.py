@@ -49,13 +49,16 @@ def split_user(text: str, password: str | None) -> tuple[str, str | None]:
     return (name, rest) if colon and password is None else (text, password)
 
 
-def from_environment() -> tuple[str | None, str | None]:
-    """Name and password from RAFTKV_USER and RAFTKV_PASSWORD, else from etcdctl's variables. Either may be missing."""
+def from_environment(user: str | None = None, password: str | None = None) -> tuple[str | None, str | None]:
+    """Name and password from the arguments, else RAFTKV_USER and RAFTKV_PASSWORD, else etcdctl's variables.
+
+    Each user is `NAME[:PASSWORD]`. Either result may be missing.
+    """
+    users = [user, *(variable(f"{prefix}USER") for prefix in VARIABLE_PREFIXES)]
     # Quotes and blanks may be part of a password. Only the line end of an env file is not.
-    passwords = [os.environ.get(f"{prefix}PASSWORD", "").rstrip("\r\n") or None for prefix in VARIABLE_PREFIXES]
-    any_password = next(filter(None, passwords), None)
-    for prefix, own_password in zip(VARIABLE_PREFIXES, passwords, strict=True):
-        if text := variable(f"{prefix}USER"):
-            name, password = split_user(text, own_password)
-            return name, any_password if password is None else password
-    return None, any_password
+    passwords = [password, *(os.environ.get(f"{prefix}PASSWORD", "").rstrip("\r\n") for prefix in VARIABLE_PREFIXES)]
+    for source, text in enumerate(users):
+        if text:
+            name, passwords[source] = split_user(text, passwords[source] or None)
+            return name, next(filter(None, passwords), None)
+    return None, None

@@ -17,6 +17,7 @@ from raftkv.client import (
     LeaseNotFound,
     NoLeader,
     Overloaded,
+    PermissionDenied,
     RequestTooLarge,
     Unavailable,
 )
@@ -49,7 +50,7 @@ Code = grpc.StatusCode
         (Code.UNKNOWN, "etcdserver: request timed out, leader transfer took too long", Unavailable, False),
         (Code.INTERNAL, "boom", Unavailable, False),
         (Code.UNIMPLEMENTED, "unknown method", InvalidRequest, True),
-        (Code.PERMISSION_DENIED, "etcdserver: permission denied", InvalidRequest, True),
+        (Code.PERMISSION_DENIED, "etcdserver: permission denied", PermissionDenied, True),
         (Code.RESOURCE_EXHAUSTED, "SERVER: Received message larger than max (9 vs. 4)", RequestTooLarge, True),
         (Code.RESOURCE_EXHAUSTED, "CLIENT: Received message larger than max (9 vs. 4)", RequestTooLarge, False),
     ],
