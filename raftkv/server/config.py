@@ -28,6 +28,7 @@ from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.types import ConfState
 from raftkv.server.errors import ConfigError
+from raftkv.server.jwt_settings import TOKEN_TTL_S_MAX, load_jwt_settings
 from raftkv.server.retention import parse_retention
 from raftkv.user_text import split_list, unquoted
 
@@ -175,6 +176,19 @@ class NodeConfig:
         least=MIB,
         most=1 << 40,
     )
+    client_requests_per_s: int = _option(
+        0, "Requests a second that this node takes from each user, or address; 0: no limit.", least=0, most=1 << 30
+    )
+    client_bytes_per_s: int = _option(
+        0, "Bytes of requests and answers a second for each user, or address; 0: no limit.", least=0, most=1 << 40
+    )
+    auth_token: str = _option(
+        "simple", "The kind of tokens: simple, or jwt,priv-key=FILE,sign-method=RS256. The same on all nodes."
+    )
+    auth_token_ttl: int = _option(
+        300, "How long an unused simple token is valid, or a JWT without ttl=.", unit="s", least=1, most=TOKEN_TTL_S_MAX
+    )
+    bcrypt_cost: int = _option(10, "The cost of new password hashes; each step doubles the time.", least=4, most=16)
     apply_lag_max: int = _option(
         5_000,
         "Committed entries this node may still have to apply; further behind, it counts as restoring.",
@@ -239,6 +253,7 @@ class NodeConfig:
             set_field(self, "advertise_peer", _parse_advertised("advertise_peer", self.advertise_peer))
         if self.join:
             set_field(self, "join", _check_join(self))
+        load_jwt_settings(self.auth_token)
         parse_retention(self.auto_compaction_mode, self.auto_compaction_retention)
         for shared in set(self.listen_client.split(",")) & set(self.listen_peer.split(",")):
             raise ConfigError("listen_peer", f"{shared} is listen_client too; they must be two ports")

@@ -25,14 +25,16 @@ from raftkv.raft.types import UNKNOWN_STORE, Index, Store, StoreId, Term
 
 BLANK = "blank"
 """In place of term and index, in `raftkv-log`."""
-LEVEL = 2
+LEVEL = 3
 """The feature level of this version, which says which log entries it understands. A kind of entry that older versions
 would apply differently gets a new level, and is proposed only once all members have reached that level
 (`StoreCheck.feature_level`).
 
     1    the record of stores: the conf state says which store each voter uses
     2    leases with negative ids
+    3    restrictions: users, roles, and quotas for prefixes
 """
+RESTRICTIONS_LEVEL = 3
 
 
 @dataclass(frozen=True, slots=True)
