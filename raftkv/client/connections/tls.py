@@ -7,10 +7,8 @@ The files are read when `TLS` is created, so a bad file is reported then, by nam
 
 from __future__ import annotations
 
-import contextlib
 import os
 import ssl
-import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -21,13 +19,12 @@ from raftkv.client.connections.addresses import ENDPOINT_VARIABLES
 from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
 from raftkv.rpc.dialing import Secured
-from raftkv.user_text import as_utf8, variable
+from raftkv.rpc.tls import CERTIFICATE, PRIVATE_KEY, load_certificate, read_pem
+from raftkv.user_text import variable
 
 Pem = str | os.PathLike[str] | bytes
 """The path of a PEM file, or its contents as bytes."""
 
-CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
-PRIVATE_KEY: Final = b"PRIVATE KEY-----"
 GRPC_AUTHORITIES: Final = Path(grpc.__file__).with_name("_cython") / "_credentials" / "roots.pem"
 
 
@@ -77,7 +74,7 @@ class TLS:
             if self.cert is not None:
                 assert isinstance(self.cert, bytes)
                 assert isinstance(self.key, bytes)
-                _load_certificate(context, self.cert + b"\n" + self.key)
+                load_certificate(context, self.cert, self.key)
         except (ssl.SSLError, ValueError) as error:
             raise ConfigError(step, f"OpenSSL cannot use it: {error}") from None
         # As in gRPC: certificates may lack the extensions that only the newest rules demand.
@@ -97,17 +94,6 @@ class TLS:
         return {} if self.server_name is None else {"grpc.ssl_target_name_override": self.server_name}
 
 
-def _load_certificate(context: ssl.SSLContext, pem: bytes) -> None:
-    """Present a certificate, given with its private key. OpenSSL's binding reads them from a file only."""
-    descriptor, path = tempfile.mkstemp(prefix="raftkv-")  # readable by its owner alone
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(pem)
-        context.load_cert_chain(path)
-    finally:
-        Path(path).unlink()
-
-
 def tls_from_environment() -> TLS | None:
     """The files that RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY name, or etcdctl's variables.
 
@@ -123,24 +109,7 @@ def tls_from_environment() -> TLS | None:
 
 
 def _pem(name: str, source: Pem | None, wanted: bytes) -> bytes | None:
-    if source is None:
-        return None
-    if isinstance(source, bytes):
-        shown, pem = "the bytes", source
-    else:
-        shown = repr(os.fspath(source))
-        try:
-            pem = Path(source).read_bytes()
-        except OSError as error:
-            raise ConfigError(name, f"cannot read {shown}: {error.strerror or error}") from None
-        except ValueError as error:
-            raise ConfigError(name, f"{shown} is no path: {error}") from None
-        # PowerShell may have saved it as UTF-16. If it is not text at all, the check below reports that.
-        with contextlib.suppress(ValueError):
-            pem = as_utf8(pem)
-    if wanted not in pem:
-        kind = "private key" if wanted is PRIVATE_KEY else "certificate"
-        raise ConfigError(name, f"{shown}: no {kind} in PEM form in it")
-    if wanted is PRIVATE_KEY and b"ENCRYPTED" in pem:
-        raise ConfigError(name, f"{shown}: the key is encrypted; gRPC needs it in the clear")
-    return pem
+    try:
+        return None if source is None else read_pem(source, wanted)
+    except ValueError as error:
+        raise ConfigError(name, str(error)) from None

@@ -1,0 +1,153 @@
+"""Logins and pauses at moments that only scripted nodes can choose."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from raftkv._pb import session_pb2
+from raftkv.client import AsyncClient, Closed, ConfigError, DeadlineExceeded, OutcomeUnknown, Unauthenticated
+from raftkv.client.auth import Auth
+from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
+from raftkv.client.quotas import Quotas
+from tests.unit.client.session_nodes import nodes_of, puts_only, refusal, with_sessions
+from tests.unit.client.twins import check_twins
+
+USER = {"user": "web", "password": "secret", "timeout": 20}
+BAD_TOKEN = refusal("INVALID_AUTH_TOKEN", 16)
+
+
+class Logins:
+    """Takes the place of the call Authenticate."""
+
+    def __init__(self):
+        self.count = 0
+        self.refused_after = float("inf")
+        self.answers = asyncio.Event()
+        self.answers.set()
+
+    async def __call__(self, credentials, pool):
+        self.count += 1
+        await self.answers.wait()
+        if self.count > self.refused_after:
+            raise Unauthenticated("wrong password", code="AUTH_FAILED")
+        return f"token{self.count}"
+
+
+@pytest.fixture
+def logins(monkeypatch):
+    monkeypatch.setattr("raftkv.client.client.authenticate", made := Logins())
+    return made
+
+
+def script(cluster, *verdicts):
+    """Have the nodes treat the next puts in these ways, one after the other."""
+    left = iter(verdicts)
+    for node in nodes_of(cluster):
+        node.rule = lambda request: next(left, None) if request.method == session_pb2.SESSION_METHOD_PUT else None
+
+
+def test_the_twins_agree():
+    check_twins(BlockingAuth, Auth)
+    check_twins(BlockingQuotas, Quotas)
+
+
+@pytest.mark.parametrize(
+    ("settings", "field"),
+    [
+        ({"user": "web:secret"}, "password"),
+        ({"password": "secret"}, "user"),
+        ({"user": "web", "password": b"secret"}, "password"),
+        ({"user": "web", "password": ""}, "password"),
+        ({"endpoints": "raftkv://web:secret,x@h:1"}, "endpoints"),
+        ({"endpoints": ["http://web:secret@h:1"]}, "endpoints"),
+    ],
+)
+def test_bad_credentials_are_named_and_not_shown(settings, field):
+    with pytest.raises(ConfigError) as caught:
+        AsyncClient(**settings)
+    assert caught.value.field == field
+    assert "secret" not in str(caught.value)
+
+
+async def test_nodes_without_the_auth_service_need_no_token(make_client):
+    assert (await make_client(**USER).put("k", "v")).revision
+
+
+async def test_refused_writes_share_one_login_and_keep_their_order(cluster, make_client, logins):
+    table = await with_sessions(cluster)
+    keys = [b"%d" % number for number in range(30)]
+    script(cluster, *[BAD_TOKEN] * len(keys))
+    client = make_client(cluster.nodes[0], **USER)
+    await asyncio.gather(*(client.put(key, "") for key in keys))
+    assert (table.executed, logins.count) == (keys, 2)
+
+
+async def test_a_write_whose_answer_was_lost_is_done_once_across_a_login(cluster, make_client, logins):
+    table = await with_sessions(cluster)
+    script(cluster, "break", BAD_TOKEN)
+    await make_client(**USER).put("k", "")
+    assert (table.executed, logins.count) == ([b"k"], 2)
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "error"),
+    [
+        ((BAD_TOKEN,), Unauthenticated),
+        (("break", BAD_TOKEN), OutcomeUnknown),
+        (("break", refusal("PERMISSION_DENIED", 7)), OutcomeUnknown),
+    ],
+)
+async def test_a_refusal_does_not_hide_an_earlier_attempt(cluster, make_client, logins, verdicts, error):
+    await with_sessions(cluster)
+    script(cluster, *verdicts)
+    logins.refused_after = 1
+    with pytest.raises(error):
+        await make_client(**USER).put("k", "")
+
+
+async def test_a_node_that_refuses_every_token_is_not_flooded_with_logins(cluster, make_client, logins):
+    await with_sessions(cluster)
+    for node in nodes_of(cluster):
+        node.rule = puts_only(BAD_TOKEN, 10_000)
+    with pytest.raises((DeadlineExceeded, OutcomeUnknown)):
+        await make_client(**USER).put("k", "", timeout=0.5)
+    assert logins.count < 15
+
+
+async def test_a_login_outlives_impatient_callers(make_client, logins, tools):
+    logins.answers.clear()
+    client = make_client(**USER)
+    with pytest.raises(DeadlineExceeded):
+        await client.connect(timeout=0.01)
+    await tools.until(lambda: client.state.current.value == "connected")
+    for call in (client.put("k", "", timeout=0.05), client.range("k", prefix=True, timeout=0.05)):
+        with pytest.raises(DeadlineExceeded, match="login"):
+            await call
+    logins.answers.set()
+    await client.put("k", "")
+    assert logins.count == 1
+
+
+async def test_close_ends_the_calls_that_wait_for_a_login(make_client, logins, tools):
+    logins.answers.clear()
+    client = make_client(**USER)
+    calls = asyncio.gather(client.put("k", ""), client.range("k", prefix=True), return_exceptions=True)
+    await tools.until(lambda: logins.count and client.state.current.value == "connected")
+    await client.close()
+    assert [type(error) for error in await calls] == [Closed, Closed]
+
+
+async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(cluster, make_client):
+    await with_sessions(cluster)
+    client = make_client(timeout=20)
+    script(cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=300))
+    began = time.monotonic()
+    await client.put("k", "")
+    assert time.monotonic() - began >= 0.3
+    script(cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=3_600_000))
+    with pytest.raises(DeadlineExceeded) as caught:
+        await asyncio.wait_for(client.put("k", "", timeout=600), 20)  # at once: waiting would not help
+    assert (caught.value.code, caught.value.retry_after_s) == ("TOO_MANY_REQUESTS", 3600)
