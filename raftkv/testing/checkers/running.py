@@ -1,0 +1,32 @@
+"""Runs the checkers on a history."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from raftkv.testing.checkers import coordination, keys
+from raftkv.testing.checkers.changes import Evidence
+from raftkv.testing.checkers.history import Operation
+from raftkv.testing.checkers.result import CheckResult, Verdict, Violation
+
+# name: (the checker, the kinds of operations that it counts, what they are called)
+_CHECKERS: dict[str, tuple[Callable[[Evidence], Iterable[Violation]], tuple[str, ...], str]] = {
+    "linearizable keys": (keys.linearizable_keys, ("get", "put", "delete"), "reads and writes"),
+    "exactly-once writes": (keys.exactly_once_writes, ("put",), "puts"),
+    "fenced locks": (coordination.fenced_locks, ("hold",), "holders"),
+    "complete watches": (coordination.complete_watches, ("event",), "events"),
+    "no lease ended early": (coordination.no_lease_ended_early, ("lease",), "leases"),
+}
+CHECKERS = tuple(_CHECKERS)
+"""The names of the checkers."""
+
+
+def check(history: Iterable[Operation]) -> Verdict:
+    """Run all checkers. The time grows as n log n with the number of operations."""
+    evidence = Evidence(history)
+    return Verdict(
+        tuple(
+            CheckResult(name, len(evidence.done(*kinds)), unit, tuple(checker(evidence)))
+            for name, (checker, kinds, unit) in _CHECKERS.items()
+        )
+    )
