@@ -123,7 +123,7 @@ class ControlServer:
 
     async def _execute(self, request: dict[str, Any]) -> Any:
         cluster = self.cluster
-        operation, target = request["op"], str(request.get("target", ""))
+        operation = request["op"]
         if operation == "status":
             return [row.as_dict() for row in await cluster.status()]
         if operation == "overview":
@@ -135,24 +135,30 @@ class ControlServer:
         if cluster.upgrading:
             raise LocalClusterError(f"an upgrade is under way: {operation} when it is done, or end it with Ctrl-C")
         async with self._operation_lock:
-            match operation:
-                case "kill":
-                    return await cluster.kill(target)
-                case "stop":
-                    return await cluster.stop(target)
-                case "pause":
-                    return await cluster.pause(target)
-                case "resume":
-                    return await cluster.resume(target)
-                case "restart":
-                    return await cluster.restart(target)
-                case "power-cut":
-                    return await cluster.power_cut(target)
-                case "inject":
-                    return (await cluster.inject(request["kind"], target, request.get("amount"))).as_dict()
-                case "heal":
-                    return [fault.as_dict() for fault in await cluster.heal(request.get("id"))]
-        raise ValueError(f"op {operation!r}")
+            return await operate(cluster, request)
+
+
+async def operate(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
+    """Carry out a request that changes processes or faults. The result is made of plain values."""
+    operation, target = request["op"], str(request.get("target", ""))
+    match operation:
+        case "kill":
+            return await cluster.kill(target)
+        case "stop":
+            return await cluster.stop(target)
+        case "pause":
+            return await cluster.pause(target)
+        case "resume":
+            return await cluster.resume(target)
+        case "restart":
+            return await cluster.restart(target, wait=request.get("wait", True))
+        case "power-cut":
+            return await cluster.power_cut(target)
+        case "inject":
+            return (await cluster.inject(request["kind"], target, request.get("amount"))).as_dict()
+        case "heal":
+            return [fault.as_dict() for fault in await cluster.heal(request.get("id"))]
+    raise ValueError(f"op {operation!r}")
 
 
 def ask(directory: Path, operation: str, *, timeout_s: float = 60.0, **arguments: Any) -> Any:
