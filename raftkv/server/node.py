@@ -34,6 +34,7 @@ from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
 from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import SNAPSHOT_PATH, STREAM_PATH
 from raftkv.server.runtime import Runtime
+from raftkv.server.services.activity import ActivityService
 from raftkv.server.snapshots.receiver import SnapshotReceiver
 from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind
@@ -169,7 +170,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int
     client_server = listeners.client_server(config)
     client_server.tls = tls.client_port
     health = HealthService()
-    client_services = services.register(client_server, runtime)
+    activity = ActivityService(runtime, runtime.activity, runtime.measures, runtime.incoming.is_open)
+    client_services = services.register(client_server, runtime, activity.service())
     health.register(client_server)
     runtime.serving_status.on_change = health.update
     if config.rejoin:  # when this node's votes do not count because its disk was replaced, it asks to be taken in again

@@ -49,6 +49,7 @@ from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.replica import Replica
 from raftkv.rpc.connection import Dial, dial
+from raftkv.server.activity import Activity
 from raftkv.server.config import NodeConfig, has_port
 from raftkv.server.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.server.corruption_host import NodeCorruptionHost
@@ -123,6 +124,7 @@ class Runtime:
         self.peer_urls_lock = asyncio.Lock()
         self.stopping = False  # whether the node has begun to stop
         self.measures = Measures()
+        self.activity = Activity(replica.raft, incarnation, self.machine.revision)
         self._raft = replica.raft
         self._loop = asyncio.get_running_loop()
         self._tasks: asyncio.TaskGroup | None = None
@@ -514,6 +516,7 @@ class Runtime:
         """Messages of one peer have arrived; `store` is its data directory's identity."""
         if sender == self._leader_seen:
             self.measures.leader_heard_at = time.monotonic()
+        self.activity.on_messages(sender, messages)
         receive = self.replica.receive
         for message in messages:
             if isinstance(message, LeaseRequest):
@@ -553,6 +556,7 @@ class Runtime:
 
     def on_gone(self, peer: NodeId) -> None:
         """The process of `peer` is proved to have ended; see `LeaderProbe`."""
+        self.activity.on_gone(peer)
         self.replica.gone(peer)
         self._turn()
 
@@ -642,6 +646,7 @@ class Runtime:
 
     def applied(self) -> None:
         """Entries were applied, and their requests answered: tell watchers and followers."""
+        self.activity.on_applied(self.machine.revision, self.machine.applied_term)
         self.on_applied()
         if self._raft.role is Role.LEADER:
             self._commit_notices.committed()
@@ -774,6 +779,7 @@ class Runtime:
     def report(self, event: RaftEvent) -> None:
         """Log an event of consensus. If the leader has changed, update the health."""
         self.measures.events[event.kind] += 1
+        self.activity.on_event(event)
         fields: dict[str, object] = {"term": event.term}
         if event.leader:
             fields["leader"] = f"{event.leader:x}"
