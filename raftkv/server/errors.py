@@ -193,20 +193,16 @@ class AuthNotEnabled(RequestRefused):
     """Authentication is off: there are no tokens, and none are needed."""
 
 
-class UserNameEmpty(RequestRefused):
-    """The request names no user."""
-
-
-class UserNotFound(RequestRefused):
-    """No user has this name."""
+class AuthFailed(RequestRefused):
+    """No user has this name and this password."""
 
 
 class RoleNameEmpty(RequestRefused):
     """The request names no role."""
 
 
-class RoleNotFound(RequestRefused):
-    """No role has this name."""
+class PermissionNotGiven(RequestRefused):
+    """The request does not say which permission to grant."""
 
 
 class InvalidMemberUrls(RequestRefused):

@@ -30,6 +30,7 @@ from raftkv.rpc.trailers import (
 from raftkv.server import errors
 from raftkv.server.errors import Executed, TimeoutKind
 from raftkv.server.logs.unexpected import log_error
+from raftkv.state.prefix_quotas import QUOTAS_MAX
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.validate import InvalidCode, InvalidRequest
 
@@ -86,6 +87,37 @@ REFUSALS: Final[dict[RefusalCode, Row]] = {
         StatusCode.FAILED_PRECONDITION,
         "RESULT_NOT_KEPT",
         "raftkv: done before, but the answer was too large to be kept",
+    ),
+    RefusalCode.USER_NAME_EMPTY: _etcd(StatusCode.INVALID_ARGUMENT, "USER_NAME_EMPTY", "user name is empty"),
+    RefusalCode.INVALID_AUTH_TOKEN: _etcd(StatusCode.UNAUTHENTICATED, "INVALID_AUTH_TOKEN", "invalid auth token"),
+    RefusalCode.PERMISSION_DENIED: _etcd(StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", "permission denied"),
+    RefusalCode.USER_EXISTS: _etcd(StatusCode.FAILED_PRECONDITION, "USER_EXISTS", "user name already exists"),
+    RefusalCode.USER_NOT_FOUND: _etcd(StatusCode.FAILED_PRECONDITION, "USER_NOT_FOUND", "user name not found"),
+    RefusalCode.ROLE_EXISTS: _etcd(StatusCode.FAILED_PRECONDITION, "ROLE_EXISTS", "role name already exists"),
+    RefusalCode.ROLE_NOT_FOUND: _etcd(StatusCode.FAILED_PRECONDITION, "ROLE_NOT_FOUND", "role name not found"),
+    RefusalCode.ROLE_NOT_GRANTED: _etcd(
+        StatusCode.FAILED_PRECONDITION, "ROLE_NOT_GRANTED", "role is not granted to the user"
+    ),
+    RefusalCode.PERMISSION_NOT_GRANTED: _etcd(
+        StatusCode.FAILED_PRECONDITION, "PERMISSION_NOT_GRANTED", "permission is not granted to the role"
+    ),
+    RefusalCode.ROOT_USER_MISSING: _etcd(
+        StatusCode.FAILED_PRECONDITION, "ROOT_USER_MISSING", "root user does not exist"
+    ),
+    RefusalCode.ROOT_ROLE_MISSING: _etcd(
+        StatusCode.FAILED_PRECONDITION, "ROOT_ROLE_MISSING", "root user does not have root role"
+    ),
+    RefusalCode.INVALID_AUTH_MANAGEMENT: _etcd(
+        StatusCode.INVALID_ARGUMENT, "INVALID_AUTH_MANAGEMENT", "invalid auth management"
+    ),
+    RefusalCode.KEYS_QUOTA: Row(
+        StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED", "raftkv: the write exceeds max_keys of its prefix's quota"
+    ),
+    RefusalCode.BYTES_QUOTA: Row(
+        StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED", "raftkv: the write exceeds max_bytes of its prefix's quota"
+    ),
+    RefusalCode.TOO_MANY_QUOTAS: Row(
+        StatusCode.FAILED_PRECONDITION, "TOO_MANY_QUOTAS", f"raftkv: a cluster has at most {QUOTAS_MAX} quotas"
     ),
 }
 """Refusals by the state machine. They are the same on every node. Except for RESULT_NOT_KEPT, the request has changed
@@ -169,10 +201,11 @@ EXCEPTIONS: Final[dict[type[Exception], Row]] = {
     errors.NobodyElected: Row(StatusCode.NOT_FOUND, "NOBODY_ELECTED", "election: no leader"),
     errors.LeaderNotGiven: Row(StatusCode.INVALID_ARGUMENT, "LEADER_NOT_GIVEN", '"leader" field must be provided'),
     errors.AuthNotEnabled: _etcd(StatusCode.FAILED_PRECONDITION, "AUTH_NOT_ENABLED", "authentication is not enabled"),
-    errors.UserNameEmpty: _etcd(StatusCode.INVALID_ARGUMENT, "USER_NAME_EMPTY", "user name is empty"),
-    errors.UserNotFound: _etcd(StatusCode.FAILED_PRECONDITION, "USER_NOT_FOUND", "user name not found"),
     errors.RoleNameEmpty: _etcd(StatusCode.INVALID_ARGUMENT, "ROLE_NAME_EMPTY", "role name is empty"),
-    errors.RoleNotFound: _etcd(StatusCode.FAILED_PRECONDITION, "ROLE_NOT_FOUND", "role name not found"),
+    errors.AuthFailed: _etcd(
+        StatusCode.INVALID_ARGUMENT, "AUTH_FAILED", "authentication failed, invalid user ID or password"
+    ),
+    errors.PermissionNotGiven: _etcd(StatusCode.INVALID_ARGUMENT, "PERMISSION_NOT_GIVEN", "permission not given"),
     errors.NotSupported: Row(StatusCode.UNIMPLEMENTED, "NOT_SUPPORTED"),
     # Refusals by Raft.
     raft.NoLeader: _etcd(_UNAVAILABLE, "NO_LEADER", "no leader"),

@@ -238,3 +238,17 @@ def fill_header(node: NodeApi, header: ResponseHeader) -> None:
     header.member_id = node.node_id
     header.raft_term = node.term
     header.leader = node.leader
+
+
+class _Response(Protocol):
+    @property
+    def header(self) -> ResponseHeader: ...
+
+    def SerializeToString(self) -> bytes: ...
+
+
+def encode_response(node: NodeApi, response: _Response) -> bytes:
+    """The bytes of a response, with a header that has the present revision."""
+    response.header.revision = node.machine.revision
+    fill_header(node, response.header)
+    return response.SerializeToString()

@@ -18,6 +18,10 @@ payload has a fixed layout; decoding a protobuf message would take four times as
 
 This `seq` is the client's number for the command in its session, not the `seq` of the header. `First incomplete` is the
 lowest such number whose answer the client does not have yet.
+
+While authentication is on, each command of a client, also a SESSION_CALL, is wrapped in an AS_USER:
+
+    as user  identity (see `auth`), kind of the command u8, payload of the command
 """
 
 from __future__ import annotations
@@ -37,12 +41,14 @@ CALL_LAYOUT = "<QQQB"
 """The fields of a SESSION_CALL before the payload of its command, as a `struct` format."""
 _CALL = struct.Struct(CALL_LAYOUT)
 _CALL_BYTES = _CALL.size
+IDENTITY_BYTES = 16
+_AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 
 
 class CommandKind(enum.IntEnum):
     """What a command does. The number of a kind is on disk and on the wire, so it never changes.
 
-    8 to 15 are for leases, 16 to 23 for sessions, and 24 to 31 are reserved for authentication.
+    8 to 15 are for leases, 16 to 23 for sessions, 24 to 31 for authentication, and 40 to 47 for quotas.
     """
 
     PUT = 1
@@ -63,11 +69,18 @@ class CommandKind(enum.IntEnum):
     """Proposed by the leader, or by a client that ends its own session: a `SessionExpire`."""
     SESSION_CALL = 19  # 18 was the same in another encoding, before the first release
     """A command within a session. It is executed once, however often the client sends it: see `encode_session_call`."""
+    AS_USER = 24
+    """Another command, which is applied with the rights of a user: see `encode_as_user`."""
+    AUTH_CHANGE = 25
     MEMBER_ATTR = 32
     """Sets name and URLs of a member: a `MemberAttributes`. Sent when a member is added, is updated, or starts."""
     MEMBER_GONE = 33
     """Deletes the attributes of a removed member: a `MemberAttributes` with its id. It only comes in the context of the
     conf change that removes the member."""
+    QUOTA_SET = 40
+    QUOTA_DELETE = 41
+    QUOTA_COUNT = 42
+    """Does nothing but cause an entry, because each entry counts some keys of a new quota."""
 
 
 class Command(NamedTuple):
@@ -106,7 +119,7 @@ class MalformedBatch(ValueError):
 
 
 class MalformedCall(ValueError):
-    """The payload is no SESSION_CALL. All replicas come to the same result for the same bytes."""
+    """The payload is no SESSION_CALL or AS_USER. All replicas come to the same result for the same bytes."""
 
 
 def encode_batch(groups: Sequence[Group]) -> bytes:
@@ -186,3 +199,19 @@ def decode_session_call(data: bytes) -> tuple[int, int, int, int, bytes]:
     except struct.error as error:
         raise MalformedCall(f"a call of a session in {len(data)} bytes") from error
     return session, seq, first_incomplete, kind, data[_CALL_BYTES:]
+
+
+def encode_as_user(identity: bytes, kind: int, payload: bytes) -> bytes:
+    """The payload of an AS_USER."""
+    return _AS_USER.pack(identity, kind) + payload
+
+
+def decode_as_user(data: bytes) -> tuple[bytes, int, bytes]:
+    """Decode identity, kind and payload.
+
+    Raises:
+        MalformedCall: the data ends before the payload.
+    """
+    if len(data) < _AS_USER.size:
+        raise MalformedCall(f"a command of a user in {len(data)} bytes")
+    return data[:IDENTITY_BYTES], data[IDENTITY_BYTES], data[_AS_USER.size :]

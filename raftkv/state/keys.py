@@ -5,6 +5,7 @@ There is no index of users' keys in memory, so a node with a million keys starts
     c <key>                            a live key: its current metadata
     e/i<id>                            a session for exactly-once calls: its time to live in ms
     e/a<id>                            what the session has acknowledged, and its small stored answers; see `sessions`
+    e/o<id>                            the id of the user that owns the session
     e/r<id><seq>                       one large stored answer of a session
     h <escaped key> 00 01 <change id>  history: the key metadata that this change replaced, for reads of the past
     l/i<id>                            a lease: its time to live, and the time left at its last checkpoint, in ms
@@ -15,6 +16,9 @@ There is no index of users' keys in memory, so a node with a million keys starts
     m/conf                             the membership as of the applied index; see `StateMachine.conf`
     m/member/<id>                      what a member has published about itself
     m/alarm/<id><type>                 this alarm of this member is active; value 01 if its replica was found to differ
+    m/auth/head                        the auth revision, and the one that turned authentication on, or 0
+    m/auth/u<name>, m/auth/r<name>     a user, a role
+    m/quota/<prefix>                   limits and usage of a prefix
     r <change id>                      a record: one change, with the whole key and value
 
 A *change id* is a revision and the number of the change in that revision: 12 bytes, big-endian, so change ids sort in
@@ -56,6 +60,15 @@ MEMBER = b"m/member/"
 MEMBER_END = b"m/member0"
 ALARM = b"m/alarm/"
 ALARM_END = b"m/alarm0"
+AUTH = b"m/auth/"
+AUTH_END = b"m/auth0"
+AUTH_HEAD_KEY = b"m/auth/head"
+ROLE = b"m/auth/r"
+ROLE_END = b"m/auth/s"
+USER = b"m/auth/u"
+USER_END = b"m/auth/v"
+QUOTA = b"m/quota/"
+QUOTA_END = b"m/quota0"
 LEASE = b"l/i"
 LEASE_END = b"l/j"
 LEASE_KEY = b"l/k"
@@ -63,6 +76,8 @@ LEASES = b"l/"
 LEASES_END = b"l0"
 SESSION = b"e/i"
 SESSION_END = b"e/j"
+SESSION_OWNER = b"e/o"
+SESSION_OWNER_END = b"e/p"
 LARGE_ANSWER = b"e/r"
 SESSION_ANSWERS = b"e/a"
 SESSIONS = b"e/"
@@ -78,6 +93,8 @@ RECORD_KEY_BYTES = struct.Struct(">I")
 RECORD_KEY_BYTES_AT = 37
 STATE = struct.Struct(">BQQQqQ")  # format, applied index, applied term, revision, compact revision, rolling hash
 SIZE = struct.Struct(">QQ")  # applied index, bytes
+AUTH_HEAD = struct.Struct(">QQ")
+USER_ID = struct.Struct(">Q")
 MEMBER_ID = struct.Struct(">Q")
 ALARM_ID = struct.Struct(">QB")  # member, type
 LEASE_ID = struct.Struct(">q")  # negative ids sort behind the others
@@ -86,7 +103,9 @@ SESSION_ID = struct.Struct(">Q")
 SESSION_TTL = struct.Struct(">q")  # milliseconds
 LARGE_ANSWER_ID = struct.Struct(">QQ")  # session, and the call's number in it
 
-STATE_FORMAT = 2  # the first byte of `m/state`; a node refuses a store with another one
+STATE_FORMAT = 2  # the first byte of `m/state`; a node refuses a store with an unknown one
+RESTRICTED_FORMAT = 3
+"""The same layout, from the first user, role or quota on. A version of raftkv that would ignore them refuses it."""
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36
 RECORD_HEAD_BYTES = RECORD_HEAD.size
@@ -115,10 +134,11 @@ class Head(NamedTuple):
     revision: int
     compact_revision: int
     rolling_hash: int
+    state_format: int = STATE_FORMAT
 
     def encode(self) -> bytes:
         """The value for `m/state`."""
-        return STATE.pack(STATE_FORMAT, *self)
+        return STATE.pack(self.state_format, *self[:-1])
 
     @classmethod
     def decode(cls, stored: bytes) -> Head:
@@ -127,9 +147,10 @@ class Head(NamedTuple):
         Raises:
             StateDamaged: `stored` is not a value that this code can read.
         """
-        if len(stored) != STATE.size or stored[0] != STATE_FORMAT:
-            raise StateDamaged(f"the state's record {STATE_KEY!r} is not of format {STATE_FORMAT}: {stored[:16].hex()}")
-        return cls(*STATE.unpack(stored)[1:])
+        if len(stored) != STATE.size or stored[0] not in (STATE_FORMAT, RESTRICTED_FORMAT):
+            known = f"{STATE_FORMAT} or {RESTRICTED_FORMAT}"
+            raise StateDamaged(f"the state's record {STATE_KEY!r} is not of format {known}: {stored[:16].hex()}")
+        return cls._make((*STATE.unpack(stored)[1:], stored[0]))
 
 
 def history_prefix(key: bytes) -> bytes:

@@ -12,6 +12,7 @@ together. Invariants: they agree (rule S6), and every lease that a key names exi
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
@@ -21,6 +22,7 @@ from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.mvcc import Source
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
+from raftkv.state.rights import ALL_KEYS, KeyRanges
 from raftkv.state.store import KeyValueStore
 
 TTL_MS_MIN = 2_000
@@ -70,9 +72,13 @@ def keys_of(source: Source, lease: int) -> list[bytes]:
     """The keys attached to a lease, in order."""
     if not lease:
         return []
+    return list(_keys_from(source, lease, b""))
+
+
+def _keys_from(source: Source, lease: int, start: bytes) -> Iterator[bytes]:
     prefix = LEASE_KEY + LEASE_ID.pack(lease)
     end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
-    return [stored[_LEASE_KEY_HEAD:] for stored, _ in source.iterate(prefix, end)]
+    return (stored[_LEASE_KEY_HEAD:] for stored, _ in source.iterate(prefix + start, end))
 
 
 class Leases:
@@ -91,6 +97,21 @@ class Leases:
         """The keys attached to a lease, in order: from the cache if they are there, otherwise from `source`."""
         known = self._lease_keys.keys_of(lease)
         return keys_of(source, lease) if known is None else known
+
+    def is_within(self, source: Source, lease: int, ranges: KeyRanges) -> bool:
+        """Whether all keys of a lease are in `ranges`. That takes one seek for each range, however many keys it has."""
+        if ranges is ALL_KEYS:
+            return True
+        known = self._lease_keys.keys_of(lease)
+        if known is not None:
+            return all(map(ranges.around, known))
+        start: bytes | None = b""
+        while start is not None and (key := next(_keys_from(source, lease, start), None)) is not None:
+            found = ranges.around(key)
+            if found is None:
+                return False
+            start = found[1]
+        return True
 
     def take_events(self) -> list[LeaseEvent]:
         """The events since the last call, in order. The first call begins to collect them."""

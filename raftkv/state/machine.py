@@ -16,6 +16,7 @@ Nothing else raises it. See Z4, S1 to S5 and D5 in docs/invariants.md.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 
 from google.protobuf.message import DecodeError
 
@@ -32,20 +33,26 @@ from raftkv._pb.kv_pb2 import (
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, NONE, NOSPACE, AlarmRequest
+from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import (
+    AuthChange,
     LeaseCheckpoints,
     LeaseExpire,
     MemberAttributes,
     SessionExpire,
     SessionOpen,
+    SessionOpened,
 )
 from raftkv.state import hashing, txn
-from raftkv.state.commands import CommandKind, Group, MalformedCall, decode_session_call
+from raftkv.state.auth import AuthState
+from raftkv.state.commands import CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
 from raftkv.state.keys import (
     ALARM,
     ALARM_END,
     ALARM_ID,
+    AUTH,
+    AUTH_END,
     CHANGE_ID,
     CONF_KEY,
     LEASES,
@@ -53,10 +60,14 @@ from raftkv.state.keys import (
     MEMBER,
     MEMBER_END,
     MEMBER_ID,
+    QUOTA,
+    QUOTA_END,
     RECORD,
+    RESTRICTED_FORMAT,
     SESSIONS,
     SESSIONS_END,
     SIZE_KEY,
+    STATE_FORMAT,
     STATE_KEY,
     SWEEP_KEY,
     Head,
@@ -67,14 +78,29 @@ from raftkv.state.listing_cache import ListingCache
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.plain_puts import apply_plain_puts
+from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.ranges import read_range
 from raftkv.state.results import Done, HashKVResult, PutDone, Refusal, RefusalCode, Result
+from raftkv.state.rights import ALL_RIGHTS, KeyRanges, Rights
 from raftkv.state.sessions import SessionEvent, Sessions
 from raftkv.state.size import Size
 from raftkv.state.store import KeyValueStore, KeyValueView
 
 _PUT = int(CommandKind.PUT)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)
+_AS_USER = int(CommandKind.AS_USER)
+_NODE_COMMANDS = frozenset(
+    (
+        CommandKind.COMPACT,
+        CommandKind.ALARM,
+        CommandKind.LEASE_EXPIRE,
+        CommandKind.LEASE_CHECKPOINT,
+        CommandKind.MEMBER_ATTR,
+        CommandKind.MEMBER_GONE,
+        CommandKind.QUOTA_COUNT,
+    )
+)
+"""Nodes propose these themselves, so they need no user. If a client asks for one, its node checks for root."""
 _parse_put = PutRequest.FromString
 _PLAIN_OVERHEAD_MAX = 5
 """If a `PutRequest` with a value is at most this many bytes longer than key and value together, it has no other field.
@@ -127,6 +153,9 @@ class StateMachine:
         self._lease_keys = LeaseKeyCache()  # the keys attached to recently granted leases
         self._leases = Leases(store, self._lease_keys)
         self._sessions = Sessions(store)
+        self.auth = AuthState(store)
+        self.quotas = PrefixQuotas(store)
+        self._format = STATE_FORMAT
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
         # The change id at which the sweep continues; None if nothing is left to remove.
         self._sweep_position: bytes | None = store.get(SWEEP_KEY)
@@ -138,6 +167,7 @@ class StateMachine:
                 self.revision,
                 self.compact_revision,
                 self.rolling_hash,
+                self._format,
             ) = Head.decode(stored)
         for key, value in store.iterate(MEMBER, MEMBER_END):
             self._members[MEMBER_ID.unpack_from(key, len(MEMBER))[0]] = value
@@ -173,6 +203,8 @@ class StateMachine:
             assert index > self.applied_index, f"entry {index} is already applied"
             self._entry_index, self._entry_term = index, term
             results.append([self._apply_group(overlay, group) for group in groups])
+            if self.quotas.prefixes:
+                self.quotas.count_step(overlay, overlay.reader(self.compact_revision))
             self.revision = overlay.revision
             self.rolling_hash = hashing.chain(self.rolling_hash, index, term, hash_input)
             self.hashes.add((index, self.rolling_hash))
@@ -199,47 +231,80 @@ class StateMachine:
             if self.alarms:
                 command = next(commands, None)
             else:  # the fast path, which applies nearly all commands and returns the first one that it cannot
-                command = apply_plain_puts(commands, overlay, self._sessions, results)
+                command = apply_plain_puts(commands, overlay, self._sessions, results, self.auth, self.quotas.prefixes)
             if command is None:
                 return results
             _, kind, payload = command
+            revision_before = overlay.revision
             try:
-                if kind == _SESSION_CALL:
-                    result = self._apply_session_call(overlay, payload)
-                else:
-                    result = self._apply_command(overlay, kind, payload)
+                result = self._apply_with_rights(overlay, kind, payload)
             except (DecodeError, MalformedCall):
                 result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
             overlay.commit()
+            if self.quotas.prefixes:
+                self.quotas.account(overlay, overlay.reader(self.compact_revision), revision_before)
             if isinstance(result, Refusal):
                 # A refused command has added nothing to the hash, but replicas must agree on the refusal, too.
                 overlay.hash_input.append(b"refused" + bytes((result.code,)))
             results.append(result)
 
-    def _apply_command(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
+    def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
+        """Apply a command with the rights of its user.
+
+        The refusal of a command without a valid user is not stored in its session, so the client can log in and send
+        the same call again.
+        """
+        rights: Rights | None = ALL_RIGHTS
+        if kind == _AS_USER:
+            identity, kind, payload = decode_as_user(payload)
+            rights = self.auth.rights_of(identity)
+        elif self.auth.enabled and _needs_user(kind, payload):
+            return self._to_result(overlay, RefusalCode.USER_NAME_EMPTY)
+        if rights is None:
+            return self._to_result(overlay, RefusalCode.INVALID_AUTH_TOKEN)
+        if kind == _SESSION_CALL:
+            return self._apply_session_call(overlay, payload, rights)
+        return self._apply_command(overlay, kind, payload, rights)
+
+    def _is_allowed(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> bool:
+        """Whether a user that is not root may have this command applied."""
+        lease_is_within = partial(self._leases.is_within, overlay)
+        if kind == _PUT:
+            return rights.allow_put(_parse_put(payload), lease_is_within)
+        if kind == CommandKind.TXN:
+            return rights.allow_txn(TxnRequest.FromString(payload), lease_is_within)
+        if kind == CommandKind.DELETE_RANGE:
+            return rights.allow_delete(DeleteRangeRequest.FromString(payload))
+        if kind == CommandKind.LEASE_REVOKE:
+            return lease_is_within(LeaseRevokeRequest.FromString(payload).ID, rights.write)
+        return kind in (CommandKind.LEASE_GRANT, CommandKind.SESSION_OPEN, CommandKind.SESSION_EXPIRE)
+
+    def _apply_command(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> Result:
         """Apply a command, or the command in a SESSION_CALL. The caller commits its revision.
 
         Raises:
             DecodeError: the payload does not match the kind. Nothing has changed.
         """
+        if not rights.is_root and not self._is_allowed(overlay, kind, payload, rights):
+            return self._to_result(overlay, RefusalCode.PERMISSION_DENIED)
         if self.alarms and (code := self._stopped_by_alarm(kind, payload)):
             return Refusal(code, overlay.revision, self.compact_revision)
         if kind == _PUT:
             return self._put(overlay, payload)
-        return self._apply_other(overlay, kind, payload)
+        return self._apply_other(overlay, kind, payload, rights.user_id)
 
     def _put(self, overlay: Overlay, payload: bytes) -> Result:
         request = _parse_put(payload)
         key, value = request.key, request.value
-        if value and len(payload) - len(key) - len(value) <= _PLAIN_OVERHEAD_MAX:
+        if value and len(payload) - len(key) - len(value) <= _PLAIN_OVERHEAD_MAX and not self.quotas.prefixes:
             overlay.put(key, value, 0)
             return PutDone(overlay.revision + 1)
-        return txn.apply_put(overlay, request, self.compact_revision, self._lease_exists)
+        return txn.apply_put(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
 
-    def _apply_other(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
+    def _apply_other(self, overlay: Overlay, kind: int, payload: bytes, user_id: int) -> Result:
         if kind == CommandKind.TXN:
             request = TxnRequest.FromString(payload)
-            return txn.apply_txn(overlay, request, self.compact_revision, self._lease_exists)
+            return txn.apply_txn(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
         if kind == CommandKind.DELETE_RANGE:
             return txn.apply_delete(overlay, DeleteRangeRequest.FromString(payload), self.compact_revision)
         if kind == CommandKind.COMPACT:
@@ -254,11 +319,30 @@ class StateMachine:
             return self._apply_lease(overlay, kind, payload)
         if kind == CommandKind.SESSION_OPEN:
             opened = self._sessions.open(overlay, SessionOpen.FromString(payload), self._entry_index)
+            if isinstance(opened, SessionOpened):
+                self._sessions.claim(overlay, opened.session, user_id)
             return self._to_result(overlay, opened)
         if kind == CommandKind.SESSION_EXPIRE:
-            ended = self._sessions.expire(overlay, SessionExpire.FromString(payload), self._entry_term)
+            ended = self._sessions.expire(overlay, SessionExpire.FromString(payload), self._entry_term, user_id)
             return self._to_result(overlay, ended)
-        return Refusal(RefusalCode.UNKNOWN_COMMAND, overlay.revision, self.compact_revision)
+        return self._to_result(overlay, self._apply_restriction(overlay, kind, payload))
+
+    def _apply_restriction(self, overlay: Overlay, kind: int, payload: bytes) -> Result | RefusalCode | None:
+        """Apply a command about users, roles or quotas."""
+        result: Result | RefusalCode | None = None
+        if kind == CommandKind.AUTH_CHANGE:
+            result = self.auth.apply(overlay, AuthChange.FromString(payload))
+        elif kind == CommandKind.QUOTA_SET:
+            result = self.quotas.set(overlay, QuotaSetRequest.FromString(payload))
+        elif kind == CommandKind.QUOTA_DELETE:
+            result = self.quotas.delete(overlay, QuotaDeleteRequest.FromString(payload).prefix)
+        elif kind != CommandKind.QUOTA_COUNT:
+            return RefusalCode.UNKNOWN_COMMAND
+        elif payload:
+            return RefusalCode.MALFORMED
+        if self.auth.users or self.auth.roles or self.quotas.prefixes:
+            self._format = RESTRICTED_FORMAT
+        return result
 
     def _apply_lease(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
         leases = self._leases
@@ -273,16 +357,15 @@ class StateMachine:
             result = leases.checkpoint(overlay, LeaseCheckpoints.FromString(payload), self._entry_term)
         return self._to_result(overlay, result)
 
-    def _apply_session_call(self, overlay: Overlay, call: bytes) -> Result:
+    def _apply_session_call(self, overlay: Overlay, call: bytes, rights: Rights) -> Result:
         session, seq, first_incomplete, kind, payload = decode_session_call(call)
+        if not self._sessions.claim(overlay, session, rights.user_id):
+            return self._to_result(overlay, RefusalCode.SESSION_EXPIRED)
         answer = self._sessions.admit(overlay, session, seq, first_incomplete, kind)
         if answer is not None:
             return self._to_result(overlay, answer)
         try:
-            if kind == _PUT and not self.alarms:
-                result = self._put(overlay, payload)
-            else:
-                result = self._apply_command(overlay, kind, payload)
+            result = self._apply_command(overlay, kind, payload, rights)
         except DecodeError:
             result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
         self._sessions.keep(overlay, session, seq, result, self.compact_revision)
@@ -382,7 +465,7 @@ class StateMachine:
 
     def _head(self) -> bytes:
         return Head(
-            self.applied_index, self.applied_term, self.revision, self.compact_revision, self.rolling_hash
+            self.applied_index, self.applied_term, self.revision, self.compact_revision, self.rolling_hash, self._format
         ).encode()
 
     # Reading
@@ -391,6 +474,11 @@ class StateMachine:
     def members(self) -> dict[int, MemberAttributes]:
         """The latest attributes of each member, by id, in the order of ids."""
         return {member_id: MemberAttributes.FromString(self._members[member_id]) for member_id in sorted(self._members)}
+
+    @property
+    def has_had_restrictions(self) -> bool:
+        """Whether there is or was a user, a role or a quota. If so, every member must be able to apply them."""
+        return self._format == RESTRICTED_FORMAT
 
     def reader(self, view: KeyValueView | None = None) -> Reader:
         """A reader of the current key space.
@@ -426,6 +514,10 @@ class StateMachine:
     def lease_keys(self, lease: int) -> list[bytes]:
         """The keys attached to a lease, in order; none if there is no such lease."""
         return self._leases.keys_of(self.store, lease)
+
+    def lease_is_within(self, lease: int, ranges: KeyRanges) -> bool:
+        """Whether all keys attached to a lease are in `ranges`."""
+        return self._leases.is_within(self.store, lease, ranges)
 
     def take_lease_events(self) -> list[LeaseEvent]:
         """What happened to leases since the last call, in order.
@@ -493,4 +585,13 @@ class StateMachine:
         yield from (b"differs " + MEMBER_ID.pack(member) for member in sorted(self.differing))
         yield from (b"lease " + key + value for key, value in self.store.iterate(LEASES, LEASES_END))
         yield from (b"session " + key + value for key, value in self.store.iterate(SESSIONS, SESSIONS_END))
+        yield from (b"auth " + key + value for key, value in self.store.iterate(AUTH, AUTH_END))
+        yield from (b"quota " + key + value for key, value in self.store.iterate(QUOTA, QUOTA_END))
         yield from hashing.dump(self.reader(), self._head(), members)
+
+
+def _needs_user(kind: int, payload: bytes) -> bool:
+    """Whether only a client can have asked for this command."""
+    if kind == CommandKind.SESSION_EXPIRE:
+        return not SessionExpire.FromString(payload).proposer_term
+    return kind not in _NODE_COMMANDS

@@ -183,6 +183,11 @@ class Overlay:
         self.hash_input.append(change_id)
         self.hash_input.append(record)
 
+    def set_meta(self, store_key: bytes, value: bytes | None) -> None:
+        """Set or delete replicated data outside the key space, and add that to the rolling hash."""
+        self.pending[store_key] = value
+        self.hash_input.append(store_key + (value or b""))
+
     def commit(self) -> int:
         """End the open revision, if there is one, and return the latest revision."""
         if self._changes:

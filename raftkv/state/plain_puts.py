@@ -13,6 +13,7 @@ with everything in local variables, because calls would take most of the time. I
 
 - the store, for a key that is not in the overlay;
 - `Sessions`, for the first of consecutive calls in a session, and for acknowledgements;
+- `AuthState`, for the first of consecutive commands of a user;
 - `ListingCache`, while that has listings;
 - `history_prefix`, for a key that exists.
 """
@@ -22,15 +23,19 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from raftkv.state.commands import CALL_LAYOUT, CommandFields, CommandKind
+from raftkv.state.auth import AuthState
+from raftkv.state.commands import CALL_LAYOUT, IDENTITY_BYTES, CommandFields, CommandKind
 from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE, RECORD_HEAD, history_prefix
 from raftkv.state.overlay import ABSENT, Overlay
 from raftkv.state.results import PUT_DONE, PUT_DONE_BYTES, PutDone, Result
+from raftkv.state.rights import Span
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, PUT_ANSWER, SessionAnswers, Sessions
 from raftkv.state.size import CURRENT_BYTES, RECORD_ID_BYTES
 
 _PUT = int(CommandKind.PUT)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)
+_AS_USER = int(CommandKind.AS_USER)
+_AS_USER_BYTES = IDENTITY_BYTES + 1
 _CALL = struct.Struct(CALL_LAYOUT + "BB")  # a SESSION_CALL with the first two bytes of its PutRequest
 _CALL_BYTES = _CALL.size  # the offset of the key
 # A plain PutRequest as protobuf encodes it: _KEY_TAG, the key's length, the key, _VALUE_TAG, the value's length in one
@@ -41,6 +46,7 @@ NEW_KEY_BYTES = CURRENT_BYTES + RECORD_ID_BYTES
 """How much a put of a new key adds to the size of the key space, besides the lengths of the key and of the record."""
 OLD_KEY_BYTES = KEY_META_BYTES + RECORD_ID_BYTES
 """How much a put of an existing key adds, besides the lengths of its history key and of the record."""
+_NO_KEYS: Span = (b"", b"")
 _unpack_call = _CALL.unpack_from
 _unpack_meta = KEY_META.unpack
 _pack_meta = KEY_META.pack
@@ -49,11 +55,18 @@ _pack_answer = PUT_ANSWER.pack
 
 
 def apply_plain_puts(
-    commands: Iterator[CommandFields], overlay: Overlay, sessions: Sessions, results: list[Result]
+    commands: Iterator[CommandFields],
+    overlay: Overlay,
+    sessions: Sessions,
+    results: list[Result],
+    auth: AuthState,
+    quota_prefixes: tuple[bytes, ...],
 ) -> CommandFields | None:
     """Apply commands as long as they are plain puts, and append their results to `results`.
 
     Call this only while no alarm is active and after `Overlay.commit` has ended the revision of the previous command.
+
+    A put is not plain if it is refused, or if its key begins with one of `quota_prefixes`.
 
     Returns:
         The first command that is not plain, already consumed from `commands`; None if all were plain. The general path
@@ -69,8 +82,23 @@ def apply_plain_puts(
     last_session = -1  # the session of the previous call; no session has this id
     answers: SessionAnswers
     command: CommandFields | None
+    has_users = auth.enabled
+    checks_keys = has_users or bool(quota_prefixes)
+    last_head = b""  # identity and inner kind of the previous AS_USER
+    low, high = _NO_KEYS  # a range of keys that this identity may write
     for command in commands:
         _, kind, data = command
+        if has_users:
+            if kind != _AS_USER or len(data) < _AS_USER_BYTES:
+                break
+            if data[:_AS_USER_BYTES] != last_head:
+                rights = auth.rights_of(data[:IDENTITY_BYTES])
+                if rights is None:
+                    break
+                last_head, user_id, writable = data[:_AS_USER_BYTES], rights.user_id, rights.write
+                last_session = -1
+                low, high = _NO_KEYS
+            kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
         size = len(data)
         if kind == _SESSION_CALL and size > _CALL_BYTES:
             # These are the checks of `Sessions.admit`, in the same order. A repeated `seq` must change nothing.
@@ -78,6 +106,8 @@ def apply_plain_puts(
             if called_kind != _PUT or not seq:
                 break
             if session != last_session:
+                if has_users and sessions.owners.get(session) != user_id:
+                    break
                 found = sessions.use(session)
                 if found is None:
                     break
@@ -111,8 +141,17 @@ def apply_plain_puts(
         if value_at + value_bytes != size:
             break
 
-        # From here on, this does the same as `Overlay.put`.
         key = data[key_at:key_end]
+        if checks_keys:
+            if quota_prefixes and key.startswith(quota_prefixes):
+                break
+            if has_users and (key < low or (high is not None and key >= high)):
+                allowed = writable.around(key)
+                if allowed is None:
+                    break
+                low, high = allowed
+
+        # From here on, this does the same as `Overlay.put`.
         current_key = b"c" + key
         old_meta = pending.get(current_key, ABSENT)
         if old_meta is ABSENT:  # not in the overlay

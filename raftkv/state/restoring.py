@@ -15,6 +15,7 @@ than any of them has grown in the old cluster since the backup:
 - Leases stay and get their whole time again, because they may have been renewed after the backup.
 - Sessions are deleted, because only their calls up to the backup are known. If a client makes a further call in such a
   session, the call is refused, not executed.
+- Users, roles and quotas stay. The auth revision jumps too, and all tokens of the old cluster end.
 - The new cluster has its own members. Alarms stay until an operator deactivates them.
 
 The same backup and the same bump give the same state on every node, byte for byte.
@@ -33,6 +34,8 @@ from raftkv.state import hashing
 from raftkv.state.commands import groups_in
 from raftkv.state.compaction import sweep_start
 from raftkv.state.keys import (
+    AUTH_HEAD,
+    AUTH_HEAD_KEY,
     CONF_KEY,
     CURRENT,
     LEASE,
@@ -101,10 +104,15 @@ def renew(store: KeyValueStore, bump: int) -> Head:
     if index > ENTRY_INDEX_MAX // 2 or max(revision, term) > _NUMBER_MAX:
         raise NoRoom(f"revision {old.revision}, index {old.applied_index} and term {old.applied_term} are too high")
     hash_input = b"restored" + revision.to_bytes(8, "big")
-    new = Head(index, term, revision, revision, hashing.chain(old.rolling_hash, index, term, [hash_input]))
+    rolling_hash = hashing.chain(old.rolling_hash, index, term, [hash_input])
+    new = Head(index, term, revision, revision, rolling_hash, old.state_format)
     puts = [(STATE_KEY, new.encode()), (SWEEP_KEY, sweep_start(store.get(SWEEP_KEY), old.compact_revision))]
     for key, value in store.iterate(LEASE, LEASE_END):
         puts.append((key, LEASE_RECORD.pack(LEASE_RECORD.unpack(value)[0], 0)))
+    if (auth_head := store.get(AUTH_HEAD_KEY)) is not None:
+        auth_revision, enabled_at = AUTH_HEAD.unpack(auth_head)
+        auth_revision += bump
+        puts.append((AUTH_HEAD_KEY, AUTH_HEAD.pack(auth_revision, auth_revision if enabled_at else 0)))
     deletes = [CONF_KEY]  # without it, the membership with which the log begins is in force
     for start, stop in ((SESSIONS, SESSIONS_END), (MEMBER, MEMBER_END)):
         deletes += [key for key, _ in store.iterate(start, stop)]

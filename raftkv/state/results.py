@@ -12,6 +12,7 @@ from typing import Final
 
 from raftkv._pb.kv_pb2 import CompactionResponse, DeleteRangeResponse, PutResponse, TxnResponse
 from raftkv._pb.lease_pb2 import LeaseGrantResponse, LeaseRevokeResponse
+from raftkv._pb.quota_pb2 import QuotaDeleteResponse
 from raftkv._pb.state_pb2 import SessionOpened
 
 
@@ -50,6 +51,24 @@ class RefusalCode(enum.IntEnum):
     """The session has reached its limit for the number or size of stored answers. Nothing was executed."""
     RESULT_NOT_KEPT = 17
     """The call was executed once before, at `revision`, but its answer was too large to be stored."""
+    USER_NAME_EMPTY = 18
+    """Authentication is on, and the request comes from no user."""
+    INVALID_AUTH_TOKEN = 19
+    """The token is malformed or expired, or its identity has ended."""
+    PERMISSION_DENIED = 20
+    USER_EXISTS = 21
+    USER_NOT_FOUND = 22
+    ROLE_EXISTS = 23
+    ROLE_NOT_FOUND = 24
+    ROLE_NOT_GRANTED = 25
+    PERMISSION_NOT_GRANTED = 26
+    ROOT_USER_MISSING = 27
+    ROOT_ROLE_MISSING = 28
+    INVALID_AUTH_MANAGEMENT = 29
+    """The change would remove root, grant an empty range, or give a password to a user that must have none."""
+    KEYS_QUOTA = 30
+    BYTES_QUOTA = 31
+    TOO_MANY_QUOTAS = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +127,7 @@ Result = (
     | LeaseGrantResponse
     | LeaseRevokeResponse
     | SessionOpened
+    | QuotaDeleteResponse
     | Done
     | Refusal
 )

@@ -16,6 +16,8 @@ All small answers of a session are stored in one value, together with `acknowled
 calls of a write batch. So a client with many calls under way costs one write per batch, not two per call. Large answers
 have their own keys.
 
+While authentication is on, a session belongs to one user. For all others it does not exist.
+
 Everything is in the store. In addition, the time to live of each session and the answers of recently used sessions are
 in memory. Invariants: the `seq` of each stored answer is at least `acknowledged`; an answer is stored in the same write
 as the changes of its call. See Ongaro 6.3, and X1 to X4, Z4 and Z7 in docs/invariants.md.
@@ -35,7 +37,10 @@ from raftkv.state.keys import (
     SESSION_ANSWERS,
     SESSION_END,
     SESSION_ID,
+    SESSION_OWNER,
+    SESSION_OWNER_END,
     SESSION_TTL,
+    USER_ID,
 )
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import (
@@ -191,6 +196,11 @@ class Sessions:
             for key, value in store.iterate(SESSION, SESSION_END)
         }
         """The time to live of each session in milliseconds, by id."""
+        self.owners: dict[int, int] = {
+            SESSION_ID.unpack_from(key, len(SESSION_OWNER))[0]: USER_ID.unpack(value)[0]
+            for key, value in store.iterate(SESSION_OWNER, SESSION_OWNER_END)
+        }
+        """The id of each session's user. A session that was only used while authentication was off has none."""
         self.changed: dict[int, SessionAnswers] = {}
         """The answers that `flush` has to write, by session. Code that changes answers must add them here."""
         self._answers: dict[int, SessionAnswers] = {}  # by session; a cache, except for those that are in `changed`
@@ -226,7 +236,16 @@ class Sessions:
             self._used = 0
         return SessionOpened(session=session, ttl_ms=ttl_ms)
 
-    def expire(self, overlay: Overlay, request: SessionExpire, entry_term: int) -> RefusalCode | None:
+    def claim(self, overlay: Overlay, session: int, user_id: int) -> bool:
+        """Whether the user may use a session. One without an owner becomes the user's. The id 0 may use all."""
+        if not user_id:
+            return True
+        if session in self.ttls and session not in self.owners:
+            self.owners[session] = user_id
+            overlay.set_meta(SESSION_OWNER + SESSION_ID.pack(session), USER_ID.pack(user_id))
+        return self.owners.get(session) == user_id
+
+    def expire(self, overlay: Overlay, request: SessionExpire, entry_term: int, user_id: int = 0) -> RefusalCode | None:
         """End sessions and delete their answers.
 
         The leader of the entry's term proposes this, or a client that ends its own session (`proposer_term` 0).
@@ -234,8 +253,10 @@ class Sessions:
         if request.proposer_term not in (0, entry_term):
             return RefusalCode.STALE_TERM
         for session in request.sessions:
-            if session not in self.ttls:
+            if session not in self.ttls or not self.claim(overlay, session, user_id):
                 continue
+            if self.owners.pop(session, 0):
+                overlay.pending[SESSION_OWNER + SESSION_ID.pack(session)] = None
             answers = self._answers_of(overlay, session)
             for seq in answers.large:
                 overlay.pending[LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq)] = None

@@ -24,6 +24,7 @@ from raftkv._pb.kv_pb2 import (
 from raftkv.state.keys import KEY_META, span
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
+from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.ranges import read_range
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Refused
 
@@ -87,13 +88,15 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
 
 
 def apply_put(
-    overlay: Overlay, request: PutRequest, compact_revision: int, lease_exists: LeaseExists
+    overlay: Overlay, request: PutRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
 ) -> PutDone | PutResponse | Refusal:
     """Apply a put outside of a transaction. The caller commits the revision."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     if request.lease and not lease_exists(request.lease):
         return Refusal(RefusalCode.LEASE_NOT_FOUND, overlay.revision, compact_revision)
+    if quotas.prefixes and (code := quotas.refusal(overlay.reader(compact_revision), (request,))):
+        return Refusal(code, overlay.revision, compact_revision)
     response = PutResponse()
     refusal = _put(overlay, request, compact_revision, response)
     if refusal is not None:
@@ -111,7 +114,7 @@ def apply_delete(overlay: Overlay, request: DeleteRangeRequest, compact_revision
 
 
 def apply_txn(
-    overlay: Overlay, request: TxnRequest, compact_revision: int, lease_exists: LeaseExists
+    overlay: Overlay, request: TxnRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
 ) -> TxnResponse | Refusal:
     """Apply a transaction. The caller commits the revision."""
     reader = overlay.reader(compact_revision)
@@ -123,6 +126,8 @@ def apply_txn(
         refusal = _check_ranges(reader, branch)
     if refusal is not None:
         return refusal
+    if quotas.prefixes and (code := quotas.refusal(reader, _writes(branch))):
+        return reader.refusal(code)
     savepoint = overlay.savepoint() if may_fail else None
     response = TxnResponse()
     try:
@@ -228,6 +233,14 @@ def _operations(branch: Branch) -> Iterator[RequestOp]:
             yield from _operations(inner)
         else:
             yield op
+
+
+def _writes(branch: Branch) -> Iterator[PutRequest | DeleteRangeRequest]:
+    for op in _operations(branch):
+        if op.HasField("request_put"):
+            yield op.request_put
+        elif op.HasField("request_delete_range"):
+            yield op.request_delete_range
 
 
 def _check_puts(reader: Reader, branch: Branch, lease_exists: LeaseExists) -> tuple[Refusal | None, bool]:

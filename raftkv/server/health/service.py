@@ -2,7 +2,7 @@
 
     ""                                             SERVING while the process runs: its liveness
     KV, Lease, Watch and most others               SERVING unless `ServingStatus` has a reason against it
-    Maintenance, Auth                              SERVING until the node stops: they work without a quorum
+    Maintenance, Auth                              SERVING until the node stops: Maintenance works without a quorum
 
 Most services have two names here, one in raftkv's own package and one in etcd's.
 
@@ -34,6 +34,7 @@ NEEDS_A_HEALTHY_NODE = (
     *("raftkv.v1.Lock", "v3lockpb.Lock"),
     *("raftkv.v1.Election", "v3electionpb.Election"),
     "raftkv.v1.Session",
+    "raftkv.v1.Quota",
 )
 NEEDS_A_PROCESS = (
     *("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),

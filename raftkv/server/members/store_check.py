@@ -15,7 +15,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId, Store, StoreId
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.peers.greeting import LEVEL, Greeting
+from raftkv.server.peers.greeting import LEVEL, RESTRICTIONS_LEVEL, Greeting
 from raftkv.server.peers.links import NO_MEMBER, Peers
 
 # Why the votes of a member do not count; also shown in the member list.
@@ -75,6 +75,11 @@ class StoreCheck:
         """Take in the greeting of a new stream from `sender`; returns why the stream is refused, or an empty text."""
         raft = self._raft
         self._levels[sender] = greeting.level
+        if greeting.level < RESTRICTIONS_LEVEL and self._storage.machine.has_had_restrictions:
+            return (
+                "this cluster has users, roles or quotas, which this node's version would ignore: start the node with "
+                "the version that the others run"
+            )
         if not greeting.version:  # the sender runs a version from before the record of stores
             if raft.store_records:
                 return (

@@ -9,6 +9,8 @@ import grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from raftkv.rpc.methods import MethodServer
+from raftkv.server.auth.access import Access
+from raftkv.server.auth.passwords import Passwords
 from raftkv.server.limits import Inflight
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.auth import AuthService
@@ -21,6 +23,7 @@ from raftkv.server.services.lock import LockService
 from raftkv.server.services.lock_queue import LockQueue
 from raftkv.server.services.maintenance import MaintenanceService
 from raftkv.server.services.methods import MethodCounts, MethodRegistry, Service
+from raftkv.server.services.prefix_quotas import PrefixQuotaService
 from raftkv.server.services.quota import Quota
 from raftkv.server.services.session import SessionService
 from raftkv.server.services.watch import WatchService
@@ -45,31 +48,34 @@ class Services:
             node.fatal,
             on_watched=node.local_readers.set_watched,
         )
-        node.on_applied = self.watches.advance
-        registry = MethodRegistry(node, self.inflight)
+        access = self._access = Access(node)
+        self._passwords = Passwords(node.config.bcrypt_cost)
+        node.on_applied = self._on_applied
+        registry = MethodRegistry(node, access, self.inflight)
         self._streams = registry.streams
         self.counts: dict[str, MethodCounts] = registry.counts
         """How the calls of each method ended, by "raftkv.v1.Service/Method"."""
         quota = Quota(node, self.inflight)
-        kv = KVService(node, self._reads, quota)
-        lease = LeaseService(node, quota, self._reads)
-        self._lock_queue = LockQueue(node, self._reads, quota, self.watches)
+        kv = KVService(node, access, self._reads, quota)
+        lease = LeaseService(node, access, quota, self._reads)
+        self._lock_queue = LockQueue(node, access, self._reads, quota, self.watches)
         self.waiters = self._lock_queue.waiters
         """The calls of Lock and Campaign in progress. They may wait long, so `inflight` does not count them."""
-        election = ElectionService(node, self._lock_queue)
+        election = ElectionService(node, access, self._lock_queue)
         self.observers = election.observers
         """The calls of Observe in progress, which `inflight` does not count either."""
-        cluster = ClusterService(node)
+        cluster = ClusterService(node, access)
         every: tuple[Service, ...] = (
             kv.service(),
             lease.service(),
-            SessionService(node, kv, lease, self._reads, quota, self.inflight).service(),
+            SessionService(node, access, kv, lease, self._reads, quota, self.inflight).service(),
             cluster.service(),
-            MaintenanceService(node, self._reads).service(),
-            WatchService(node, self.watches).service(),
-            LockService(node, self._lock_queue).service(),
+            MaintenanceService(node, access, self._reads).service(),
+            WatchService(node, access, self.watches).service(),
+            LockService(node, access, self._lock_queue).service(),
             election.service(),
-            AuthService(node).service(),
+            AuthService(node, access, self._passwords).service(),
+            PrefixQuotaService(node, access).service(),
             *more,
         )
         for service in every:
@@ -83,6 +89,10 @@ class Services:
         add_reflection = reflection_pb2_grpc.add_ServerReflectionServicer_to_server
         add_reflection(servicer, cast("grpc.aio.Server", server))  # type: ignore[no-untyped-call]  # it is generated
 
+    def _on_applied(self) -> None:
+        self._access.on_applied()  # first, so that no watch gets a change from after the end of its right
+        self.watches.advance()
+
     def end_streams(self) -> None:
         """End all long-lived streams with a status, and refuse new ones, so that the server can stop at once."""
         self._streams.end()
@@ -92,6 +102,7 @@ class Services:
     def close(self) -> None:
         """Wait until no thread reads the state. Call it after the server has stopped, before the storage is closed."""
         self._lock_queue.close()
+        self._passwords.close()
         self._reads.close()
 
 

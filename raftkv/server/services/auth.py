@@ -1,104 +1,169 @@
-"""Auth: answers as an etcd on which authentication is off and no user or role exists.
+"""Auth: users, roles and logins. Same as etcd v3 Auth.
 
-raftkv does not store users and roles yet. An etcd client that was given a name and a password first asks for a token.
-The error that it gets says that authentication is not enabled, and the client goes on without a token. Requests that
-would create a user or a role, or enable authentication, are refused with UNIMPLEMENTED, so that no operator believes
-the cluster is protected.
+Changes go through the log (`raftkv.state.auth`). Reads and logins use this node's state, linearizably.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
-
-from google.protobuf.message import Message
+import secrets
+from typing import Any
 
 from raftkv._pb import auth_pb2 as pb
-from raftkv.server.errors import (
-    AuthNotEnabled,
-    NotSupported,
-    RoleNameEmpty,
-    RoleNotFound,
-    UserNameEmpty,
-    UserNotFound,
+from raftkv._pb.state_pb2 import AuthChange, StoredUser
+from raftkv.server.auth.access import Access, Caller, Needs, refused
+from raftkv.server.auth.passwords import Passwords
+from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, PermissionNotGiven, RoleNameEmpty
+from raftkv.server.limits import request_limits
+from raftkv.server.node_api import NodeApi, encode_response
+from raftkv.server.services.methods import Context, Method, Service, deadline_of
+from raftkv.server.services.restrictions import propose_restriction
+from raftkv.state.auth import ROOT, AuthState
+from raftkv.state.commands import CommandKind
+from raftkv.state.results import RefusalCode
+from raftkv.state.validate import check_size
+
+NAME_BYTES_MAX = 1024
+"""The longest name of a user or a role. A JWT contains the user's name, and must fit into a header."""
+
+_CHANGES: tuple[tuple[str, Any, str], ...] = (
+    ("AuthEnable", pb.AuthEnableRequest, "enable"),
+    ("AuthDisable", pb.AuthDisableRequest, "disable"),
+    ("UserAdd", pb.AuthUserAddRequest, "user_add"),
+    ("UserDelete", pb.AuthUserDeleteRequest, "user_delete"),
+    ("UserChangePassword", pb.AuthUserChangePasswordRequest, "user_change_password"),
+    ("UserGrantRole", pb.AuthUserGrantRoleRequest, "user_grant_role"),
+    ("UserRevokeRole", pb.AuthUserRevokeRoleRequest, "user_revoke_role"),
+    ("RoleAdd", pb.AuthRoleAddRequest, "role_add"),
+    ("RoleDelete", pb.AuthRoleDeleteRequest, "role_delete"),
+    ("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest, "role_grant_permission"),
+    ("RoleRevokePermission", pb.AuthRoleRevokePermissionRequest, "role_revoke_permission"),
 )
-from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.services.methods import Context, Method, Service
-
-AUTH_REVISION = 1
-"""What etcd gives as the revision of its users and roles (`authRevision`) before their first change."""
-
-Call = Callable[[bytes, Context], Awaitable[bytes]]
-"""Serves one method: takes the serialized request and returns the serialized response."""
+"""The method, its request, and the field of `AuthChange`."""
 
 
 class AuthService:
     """Serves raftkv.v1.Auth, which has the same methods as etcdserverpb.Auth."""
 
-    def __init__(self, node: NodeApi) -> None:
+    def __init__(self, node: NodeApi, access: Access, passwords: Passwords) -> None:
         self._node = node
+        self._access = access
+        self._passwords = passwords
+        self._limits = request_limits(node.config)
 
     def service(self) -> Service:
         """The service, ready to be registered."""
-        no_user, no_role = UserNotFound, RoleNotFound
-        calls: Sequence[tuple[str, Call]] = (
-            ("Authenticate", self._refusing(pb.AuthenticateRequest, AuthNotEnabled)),
-            ("AuthStatus", self._answering(pb.AuthStatusRequest, pb.AuthStatusResponse(authRevision=AUTH_REVISION))),
-            ("AuthDisable", self._answering(pb.AuthDisableRequest, pb.AuthDisableResponse())),
-            ("UserList", self._answering(pb.AuthUserListRequest, pb.AuthUserListResponse())),
-            ("RoleList", self._answering(pb.AuthRoleListRequest, pb.AuthRoleListResponse())),
-            ("UserGet", self._refusing(pb.AuthUserGetRequest, no_user)),
-            ("UserDelete", self._refusing(pb.AuthUserDeleteRequest, no_user)),
-            ("UserChangePassword", self._refusing(pb.AuthUserChangePasswordRequest, no_user)),
-            ("UserGrantRole", self._refusing(pb.AuthUserGrantRoleRequest, no_user)),
-            ("UserRevokeRole", self._refusing(pb.AuthUserRevokeRoleRequest, no_user)),
-            ("RoleGet", self._refusing(pb.AuthRoleGetRequest, no_role)),
-            ("RoleDelete", self._refusing(pb.AuthRoleDeleteRequest, no_role)),
-            ("RoleGrantPermission", self._refusing(pb.AuthRoleGrantPermissionRequest, no_role)),
-            ("RoleRevokePermission", self._refusing(pb.AuthRoleRevokePermissionRequest, no_role)),
-            ("AuthEnable", _auth_enable),
-            ("UserAdd", _user_add),
-            ("RoleAdd", _role_add),
+        return Service(
+            ("raftkv.v1.Auth", "etcdserverpb.Auth"),
+            (
+                Method("Authenticate", self.authenticate, limited=False, needs=Needs.NOTHING),
+                Method("AuthStatus", self.status, limited=False, needs=Needs.NOTHING),
+                Method("UserGet", self.user_get, limited=False, needs=Needs.USER),
+                Method("RoleGet", self.role_get, limited=False, needs=Needs.USER),
+                Method("UserList", self.user_list, limited=False),
+                Method("RoleList", self.role_list, limited=False),
+                *(self._change(*each) for each in _CHANGES),
+            ),
         )
-        methods = tuple([Method(name, call, limited=False) for name, call in calls])
-        return Service(("raftkv.v1.Auth", "etcdserverpb.Auth"), methods)
 
-    def _answering(
-        self,
-        request: type[Message],
-        response: pb.AuthStatusResponse | pb.AuthDisableResponse | pb.AuthUserListResponse | pb.AuthRoleListResponse,
-    ) -> Call:
-        """A method that answers each request with `response` and a current header."""
+    async def authenticate(self, raw: bytes, context: Context) -> bytes:
+        """Exchange a name and a password for a token."""
+        request = pb.AuthenticateRequest.FromString(raw)
+        if self._node.machine.auth.enabled:  # before the read, so that a flood of guesses does not reach other nodes
+            self._passwords.admit(context.peer_host, _copy_user(self._node.machine.auth, request.name).password_hash)
+        _, auth = await self._read(context)
+        if not auth.enabled:
+            raise AuthNotEnabled
+        # If the password changes during the check, the token has the old revision, and is invalid.
+        user, revision = _copy_user(auth, request.name), auth.revision
+        if not await self._passwords.check(context.peer_host, request.password, user.password_hash):
+            raise AuthFailed
+        return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
 
+    async def status(self, raw: bytes, context: Context) -> bytes:
+        """Say whether authentication is on."""
+        pb.AuthStatusRequest.FromString(raw)
+        _, auth = await self._read(context)
+        return encode_response(self._node, pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision))
+
+    async def user_get(self, raw: bytes, context: Context) -> bytes:
+        """List the roles of a user, for root and for that user."""
+        name = pb.AuthUserGetRequest.FromString(raw).name
+        caller, auth = await self._read(context)
+        rights = caller.rights()
+        caller.require(rights.is_root or auth.users_by_id[rights.user_id].name == name)
+        if name not in auth.users:
+            raise refused(self._node, RefusalCode.USER_NOT_FOUND)
+        return encode_response(self._node, pb.AuthUserGetResponse(roles=auth.users[name].roles))
+
+    async def role_get(self, raw: bytes, context: Context) -> bytes:
+        """List the permissions of a role, for root and for users that have the role."""
+        name = pb.AuthRoleGetRequest.FromString(raw).role
+        caller, auth = await self._read(context)
+        rights = caller.rights()
+        caller.require(rights.is_root or name in auth.users_by_id[rights.user_id].roles)
+        if name not in auth.roles:
+            raise refused(self._node, RefusalCode.ROLE_NOT_FOUND)
+        everything = [pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")]
+        permissions = everything if name == ROOT else auth.roles[name].keyPermission
+        return encode_response(self._node, pb.AuthRoleGetResponse(perm=permissions))
+
+    async def user_list(self, raw: bytes, context: Context) -> bytes:
+        """List the names of all users."""
+        pb.AuthUserListRequest.FromString(raw)
+        caller, auth = await self._read(context)
+        caller.check_root()
+        return encode_response(self._node, pb.AuthUserListResponse(users=sorted(auth.users)))
+
+    async def role_list(self, raw: bytes, context: Context) -> bytes:
+        """List the names of all roles."""
+        pb.AuthRoleListRequest.FromString(raw)
+        caller, auth = await self._read(context)
+        caller.check_root()
+        return encode_response(self._node, pb.AuthRoleListResponse(roles=sorted(auth.roles)))
+
+    async def _read(self, context: Context) -> tuple[Caller, AuthState]:
+        await self._node.read_barrier(deadline_of(context))
+        return self._access.caller(context), self._node.machine.auth
+
+    def _change(self, name: str, request_type: Any, field: str) -> Method:
         async def call(raw: bytes, context: Context) -> bytes:
-            request.FromString(raw)  # raises if the request is malformed
-            response.header.revision = self._node.machine.revision
-            fill_header(self._node, response.header)
-            return response.SerializeToString()
+            caller = self._access.caller(context)
+            check_size(len(raw), self._limits)
+            request = request_type.FromString(raw)
+            request.DiscardUnknownFields()
+            self._check(request)
+            if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
+                request = await self._with_hashed_password(request)
+            payload = AuthChange(**{field: request}).SerializeToString()
+            await propose_restriction(self._node, caller, CommandKind.AUTH_CHANGE, payload, deadline_of(context))
+            return encode_response(self._node, pb.AuthEnableResponse())  # all these responses have only a header
 
-        return call
+        return Method(name, call, mutates=True, limited=False)
 
-    def _refusing(self, request: type[Message], fault: type[Exception]) -> Call:
-        """A method that refuses each request with `fault`."""
+    def _check(self, request: object) -> None:
+        if isinstance(request, pb.AuthUserAddRequest) and not request.name:
+            raise refused(self._node, RefusalCode.USER_NAME_EMPTY)
+        if isinstance(request, pb.AuthRoleAddRequest) and not request.name:
+            raise RoleNameEmpty
+        if isinstance(request, pb.AuthUserAddRequest | pb.AuthRoleAddRequest):
+            size = len(request.name.encode())
+            if size > NAME_BYTES_MAX:
+                raise InvalidField("name", f"it has {size} bytes; {NAME_BYTES_MAX} are the most")
+        if isinstance(request, pb.AuthRoleGrantPermissionRequest) and not request.HasField("perm"):
+            raise PermissionNotGiven
 
-        async def call(raw: bytes, context: Context) -> bytes:
-            request.FromString(raw)
-            raise fault
-
-        return call
-
-
-async def _auth_enable(raw: bytes, context: Context) -> bytes:
-    pb.AuthEnableRequest.FromString(raw)
-    raise NotSupported("authentication cannot be enabled yet: raftkv does not store users and roles")
+    async def _with_hashed_password(
+        self, request: pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest
+    ) -> StoredUser:
+        if isinstance(request, pb.AuthUserAddRequest) and request.options.no_password:
+            return StoredUser(name=request.name)
+        password_hash = await self._passwords.hash(request.password, request.hashedPassword)
+        return StoredUser(name=request.name, password_hash=password_hash, token_key=secrets.token_bytes(32))
 
 
-async def _user_add(raw: bytes, context: Context) -> bytes:
-    if not pb.AuthUserAddRequest.FromString(raw).name:
-        raise UserNameEmpty
-    raise NotSupported("users cannot be added yet: raftkv does not store users and roles")
-
-
-async def _role_add(raw: bytes, context: Context) -> bytes:
-    if not pb.AuthRoleAddRequest.FromString(raw).name:
-        raise RoleNameEmpty
-    raise NotSupported("roles cannot be added yet: raftkv does not store users and roles")
+def _copy_user(auth: AuthState, name: str) -> StoredUser:
+    """A copy that later entries do not change; empty if there is no such user."""
+    user = StoredUser()
+    if name in auth.users:
+        user.CopyFrom(auth.users[name])
+    return user

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv.raft import errors as raft
+from raftkv.server.auth.access import Access, Caller, Needs
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout
 from raftkv.server.grpc_errors import Relayed
 from raftkv.server.members.changes import MemberChanges, members_to_wire
@@ -32,7 +33,8 @@ _RETRIED_NAMES = ("NOT_LEADER", "LEADER_CHANGED", "CONF_CHANGE_PENDING", "NO_LEA
 class ClusterService:
     """Serves raftkv.v1.Cluster, which has the methods of etcdserverpb.Cluster and `MemberReplace`."""
 
-    def __init__(self, node: NodeApi) -> None:
+    def __init__(self, node: NodeApi, access: Access) -> None:
+        self._access = access
         self._node = node
         self._changes = MemberChanges(node)
 
@@ -42,7 +44,7 @@ class ClusterService:
         return Service(
             ("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
             (
-                Method("MemberList", self.member_list, limited=False),
+                Method("MemberList", self.member_list, limited=False, needs=Needs.NOTHING),
                 *(Method(name, self._change(name), mutates=True, limited=False) for name in changes),
             ),
         )
@@ -63,11 +65,11 @@ class ClusterService:
 
     def _change(self, name: str) -> Callable[[bytes, Context], Awaitable[bytes]]:
         async def change(raw: bytes, context: Context) -> bytes:
-            return await self._carry_out(name, raw, deadline_of(context))
+            return await self._carry_out(self._access.caller(context), name, raw, deadline_of(context))
 
         return change
 
-    async def _carry_out(self, name: str, raw: bytes, deadline: float | None) -> bytes:
+    async def _carry_out(self, caller: Caller, name: str, raw: bytes, deadline: float | None) -> bytes:
         """Have the leader, which may be this node, make a change. `name` is the method, `raw` the request."""
         node, loop = self._node, asyncio.get_running_loop()
         limit = loop.time() + node.config.request_timeout_s  # no attempt goes on after this time
@@ -77,8 +79,12 @@ class ClusterService:
             fault: Exception = NoLeader()  # why this attempt failed; raised if there is no time for another one
             try:
                 if node.leader == node.node_id:
+                    caller.check_root()
                     return await self._changes.by_name[name](raw, limit)
                 if node.leader:
+                    # The leader trusts this node's check, so the check must not use an old state.
+                    await node.read_barrier(limit)
+                    caller.check_root()
                     response = await node.ask_leader(name, raw, limit)
                     with contextlib.suppress(RequestError):  # if the change removed this node, no leader answers it
                         await node.read_barrier(min(limit, loop.time() + CATCH_UP_S))

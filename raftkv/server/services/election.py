@@ -22,6 +22,7 @@ from raftkv._pb.election_pb2 import (
     ResignRequest,
     ResignResponse,
 )
+from raftkv.server.auth.access import Access, Caller, Needs
 from raftkv.server.errors import LeaderNotGiven, NobodyElected, NotElected
 from raftkv.server.limits import Inflight
 from raftkv.server.node_api import NodeApi, fill_header
@@ -38,8 +39,9 @@ do not count these streams."""
 class ElectionService:
     """Serves raftkv.v1.Election, which has the same methods as v3electionpb.Election."""
 
-    def __init__(self, node: NodeApi, queue: LockQueue) -> None:
+    def __init__(self, node: NodeApi, access: Access, queue: LockQueue) -> None:
         self._node = node
+        self._access = access
         self._queue = queue
         self.observers = Inflight(OBSERVERS_MAX, OBSERVER_BYTES_MAX, "election_observers")
 
@@ -48,20 +50,23 @@ class ElectionService:
         return Service(
             ("raftkv.v1.Election", "v3electionpb.Election"),
             (
-                Method("Campaign", self.campaign, mutates=True, limited=False),
-                Method("Proclaim", self.proclaim, mutates=True),
-                Method("Leader", self.leader),
-                Method("Observe", stream=self.observe, endless=True, limited=False),
-                Method("Resign", self.resign, mutates=True),
+                Method("Campaign", self.campaign, mutates=True, limited=False, needs=Needs.USER),
+                Method("Proclaim", self.proclaim, mutates=True, needs=Needs.USER),
+                Method("Leader", self.leader, needs=Needs.USER),
+                Method("Observe", stream=self.observe, endless=True, limited=False, needs=Needs.USER),
+                Method("Resign", self.resign, mutates=True, needs=Needs.USER),
             ),
         )
 
     async def campaign(self, raw: bytes, context: Context) -> bytes:
         """Wait until the caller is elected, and answer with its key."""
         request = CampaignRequest.FromString(raw)
+        caller = self._access.caller(context)
         try:
             with self._queue.waiters.during(len(raw)):
-                held = await self._queue.acquire(request.name, request.lease, request.value, deadline_of(context))
+                held = await self._queue.acquire(
+                    caller, request.name, request.lease, request.value, deadline_of(context)
+                )
         except KeyGone:
             raise NotElected from None
         response = CampaignResponse()
@@ -74,13 +79,14 @@ class ElectionService:
     async def proclaim(self, raw: bytes, context: Context) -> bytes:
         """Change the value of the leader's key, which `Leader` and `Observe` return."""
         request = ProclaimRequest.FromString(raw)
+        caller = self._access.caller(context)
         if not request.HasField("leader"):
             raise LeaderNotGiven
         leader = request.leader
         response = ProclaimResponse()
         try:  # `leader.rev` is the key's create_revision. No key has -1, so a request without `rev` gets NotElected.
             response.header.revision = await self._queue.proclaim(
-                leader.key, leader.rev or -1, leader.lease, request.value, deadline_of(context)
+                caller, leader.key, leader.rev or -1, leader.lease, request.value, deadline_of(context)
             )
         except KeyGone:
             raise NotElected from None
@@ -90,8 +96,9 @@ class ElectionService:
     async def leader(self, raw: bytes, context: Context) -> bytes:
         """Answer with the key of the current leader."""
         request = LeaderRequest.FromString(raw)
+        caller = self._access.caller(context)
         # The leader has the oldest of the candidates' keys.
-        kv, revision = await self._queue.oldest(request.name, deadline_of(context), keep_trying=False)
+        kv, revision = await self._queue.oldest(caller, request.name, deadline_of(context), keep_trying=False)
         if kv is None:
             raise NobodyElected
         return self._leader_response(kv, revision)
@@ -99,15 +106,16 @@ class ElectionService:
     async def observe(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
         """Send the key of the current leader, then each value it proclaims, then the same of every later leader."""
         request = LeaderRequest.FromString(raw)
+        caller = self._access.caller(context)
         with self.observers.during(len(raw)):
-            async with contextlib.aclosing(self._observe(request.name, deadline_of(context))) as leaders:
+            async with contextlib.aclosing(self._observe(caller, request.name, deadline_of(context))) as leaders:
                 async for response in leaders:
                     yield response
 
-    async def _observe(self, name: bytes, deadline: float | None) -> AsyncGenerator[bytes, None]:
+    async def _observe(self, caller: Caller, name: bytes, deadline: float | None) -> AsyncGenerator[bytes, None]:
         while True:
-            kv, revision = await self._queue.oldest(name, deadline, keep_trying=True)
-            with self._queue.listen() as listener:
+            kv, revision = await self._queue.oldest(caller, name, deadline, keep_trying=True)
+            with self._queue.listen(lambda: caller.check_read(*range_of(name))) as listener:
                 try:
                     if kv is None:  # wait until a client campaigns
                         listener.add(*range_of(name), revision + 1)
@@ -124,12 +132,15 @@ class ElectionService:
     async def resign(self, raw: bytes, context: Context) -> bytes:
         """Delete the caller's key, which ends its leadership or its campaign. Without such a key, nothing happens."""
         request = ResignRequest.FromString(raw)
+        caller = self._access.caller(context)
         if not request.HasField("leader"):
             raise LeaderNotGiven
         leader = request.leader
         response = ResignResponse()
         create_revision = leader.rev or -1  # no key has the create_revision -1, so nothing is deleted
-        _, response.header.revision = await self._queue.release(leader.key, create_revision, deadline_of(context))
+        _, response.header.revision = await self._queue.release(
+            caller, leader.key, create_revision, deadline_of(context)
+        )
         fill_header(self._node, response.header)
         return response.SerializeToString()
 

@@ -23,6 +23,7 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from raftkv.server.auth.access import Access, Caller, Needs
 from raftkv.server.errors import InvalidField, NotSupported, RequestTimeout, TimeoutKind
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
@@ -45,8 +46,9 @@ This is a constant, because making such a tuple or union for each put costs more
 class KVService:
     """Serves raftkv.v1.KV, which has the same methods as etcdserverpb.KV."""
 
-    def __init__(self, node: NodeApi, reads: BackgroundReads, quota: Quota) -> None:
+    def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: Quota) -> None:
         self._node = node
+        self._access = access
         self._reads = reads
         self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
         self._limits = request_limits(node.config)
@@ -57,11 +59,11 @@ class KVService:
         return Service(
             ("raftkv.v1.KV", "etcdserverpb.KV"),
             (
-                Method("Range", self.range),
-                Method("RangeStream", stream=self.range_stream),
-                Method("Put", self.put, mutates=True),
-                Method("DeleteRange", self.delete_range, mutates=True),
-                Method("Txn", self.txn, mutates=True),
+                Method("Range", self.range, needs=Needs.USER),
+                Method("RangeStream", stream=self.range_stream, needs=Needs.USER),
+                Method("Put", self.put, mutates=True, needs=Needs.USER),
+                Method("DeleteRange", self.delete_range, mutates=True, needs=Needs.USER),
+                Method("Txn", self.txn, mutates=True, needs=Needs.USER),
                 Method("Compact", self.compact, mutates=True),
             ),
         )
@@ -69,11 +71,16 @@ class KVService:
     async def range(self, raw: bytes, context: Context) -> bytes:
         """Read keys, linearizably unless the request is `serializable`."""
         request = self.admit_range(raw)
+        await self._wait_until_readable(request, context)
+        return await self._reads.range(request)
+
+    async def _wait_until_readable(self, request: RangeRequest, context: Context) -> None:
+        caller = self._access.caller(context)
         if not request.serializable:
             await self._node.read_barrier(deadline_of(context))
         else:
             self._node.local_readers.on_read()  # has the leader notify this node of commits at once
-        return await self._reads.range(request)
+        caller.check_read(request.key, request.range_end)
 
     async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
         """Read a range of any length in chunks. Key order only, as in etcd."""
@@ -84,10 +91,7 @@ class KVService:
         if not by_key or any(filters) or request.min_create_revision or request.max_create_revision:
             raise NotSupported("RangeStream has neither an order but by key nor revision filters; use Range")
         self._quota.check_not_corrupt()
-        if not request.serializable:
-            await self._node.read_barrier(deadline_of(context))
-        else:
-            self._node.local_readers.on_read()
+        await self._wait_until_readable(request, context)
         async for chunk in self._reads.stream(request):
             yield chunk
 
@@ -95,27 +99,30 @@ class KVService:
         """Write one key."""
         self.admit_put(raw)
         await self._quota.check_space(len(raw))
-        return self.reply(await self._node.propose(CommandKind.PUT, raw, deadline_of(context)))
+        return self.reply(await self._access.caller(context).propose(CommandKind.PUT, raw, deadline_of(context)))
 
     async def delete_range(self, raw: bytes, context: Context) -> bytes:
         """Delete keys."""
         self.admit_delete(raw)
-        return self.reply(await self._node.propose(CommandKind.DELETE_RANGE, raw, deadline_of(context)))
+        return self.reply(
+            await self._access.caller(context).propose(CommandKind.DELETE_RANGE, raw, deadline_of(context))
+        )
 
     async def txn(self, raw: bytes, context: Context) -> bytes:
         """Evaluate the comparisons, then carry out the operations for success or those for failure."""
         request = self.admit_txn(raw)
         if is_read_only(request):
-            return await self.read_txn(request, deadline_of(context))
+            return await self.read_txn(self._access.caller(context), request, deadline_of(context))
         if needs_space(request):
             await self._quota.check_space(len(raw))
-        return self.reply(await self._node.propose(CommandKind.TXN, raw, deadline_of(context)))
+        return self.reply(await self._access.caller(context).propose(CommandKind.TXN, raw, deadline_of(context)))
 
     async def compact(self, raw: bytes, context: Context) -> bytes:
         """Compact old revisions; with `physical`, wait until this node has removed them from its disk."""
         self.admit_compact(raw)
         deadline = deadline_of(context)
-        return await self.compact_reply(raw, await self._node.propose(CommandKind.COMPACT, raw, deadline), deadline)
+        result = await self._access.caller(context).propose(CommandKind.COMPACT, raw, deadline)
+        return await self.compact_reply(raw, result, deadline)
 
     # The session stream calls these too. `admit_put` and `admit_txn` leave `Quota.check_space` to their callers.
 
@@ -176,12 +183,13 @@ class KVService:
         check_size(len(raw), self._limits)
         self._quota.check_not_corrupt()
 
-    async def read_txn(self, request: TxnRequest, deadline: float | None) -> bytes:
+    async def read_txn(self, caller: Caller, request: TxnRequest, deadline: float | None) -> bytes:
         """Run a transaction that only reads."""
         if not is_serializable(request):
             await self._node.read_barrier(deadline)
         else:
             self._node.local_readers.on_read()
+        caller.check_txn(request)
         return await self._reads.txn(request)
 
     async def compact_reply(self, raw: bytes, result: Result, deadline: float | None) -> bytes:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import deque
+from functools import partial
 
 from raftkv._pb.lease_pb2 import (
     LeaseGrantRequest,
@@ -28,6 +29,7 @@ from raftkv._pb.lease_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from raftkv.replica.leases.lessor import LeaseTimeLeft
+from raftkv.server.auth.access import Access, Caller, Needs
 from raftkv.server.errors import WrongVersion
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
@@ -51,8 +53,9 @@ KEEP_ALIVES_MAX = 4_096
 class LeaseService:
     """Serves raftkv.v1.Lease, which has the same methods as etcdserverpb.Lease."""
 
-    def __init__(self, node: NodeApi, quota: Quota, reads: BackgroundReads) -> None:
+    def __init__(self, node: NodeApi, access: Access, quota: Quota, reads: BackgroundReads) -> None:
         self._node = node
+        self._access = access
         self._quota = quota
         self._reads = reads
         self._limits = request_limits(node.config)
@@ -63,11 +66,11 @@ class LeaseService:
         return Service(
             ("raftkv.v1.Lease", "etcdserverpb.Lease"),
             (
-                Method("LeaseGrant", self.grant, mutates=True),
-                Method("LeaseRevoke", self.revoke, mutates=True),
-                Method("LeaseKeepAlive", bidi=self.keep_alive),
-                Method("LeaseTimeToLive", self.time_to_live),
-                Method("LeaseLeases", self.leases),
+                Method("LeaseGrant", self.grant, mutates=True, needs=Needs.USER),
+                Method("LeaseRevoke", self.revoke, mutates=True, needs=Needs.USER),
+                Method("LeaseKeepAlive", bidi=self.keep_alive, needs=Needs.USER),
+                Method("LeaseTimeToLive", self.time_to_live, needs=Needs.USER),
+                Method("LeaseLeases", self.leases, needs=Needs.USER),
             ),
         )
 
@@ -77,7 +80,7 @@ class LeaseService:
         payload = self.admit_grant(raw)
         await self._quota.check_space(len(raw))
         while True:
-            result = await self._node.propose(CommandKind.LEASE_GRANT, payload, deadline)
+            result = await self._access.caller(context).propose(CommandKind.LEASE_GRANT, payload, deadline)
             taken = isinstance(result, Refusal) and result.code is RefusalCode.LEASE_EXISTS
             if not taken or LeaseGrantRequest.FromString(raw).ID:
                 return self.reply(result)
@@ -86,11 +89,13 @@ class LeaseService:
     async def revoke(self, raw: bytes, context: Context) -> bytes:
         """End a lease and delete its keys."""
         payload = self.admit_revoke(raw)
-        return self.reply(await self._node.propose(CommandKind.LEASE_REVOKE, payload, deadline_of(context)))
+        caller = self._access.caller(context)
+        return self.reply(await caller.propose(CommandKind.LEASE_REVOKE, payload, deadline_of(context)))
 
     async def keep_alive(self, stream: Stream) -> None:
         """Renew one lease per request. Answers come in the order of the requests."""
         node = self._node
+        caller = self._access.caller(stream.context)
         requests: deque[asyncio.Future[LeaseTimeLeft]] = deque()  # the unanswered keepalives
         changed = asyncio.Event()  # set after each change of `requests` or `ended`
         ended = False  # whether the client sends no more requests
@@ -113,6 +118,7 @@ class LeaseService:
                 while (raw := await stream.read()) is not None:
                     self._quota.check_not_corrupt()
                     request = LeaseKeepAliveRequest.FromString(raw)
+                    await caller.confirm(partial(caller.check_renewal, request.ID), None)
                     requests.append(node.ask_lease(request.ID, renew=True, deadline=deadline_of(stream.context)))
                     changed.set()
                     while len(requests) >= KEEP_ALIVES_MAX:
@@ -126,9 +132,9 @@ class LeaseService:
 
     async def time_to_live(self, raw: bytes, context: Context) -> bytes:
         """Answer with the time that a lease has left and, if requested, its keys."""
-        return await self.read_time_to_live(raw, deadline_of(context))
+        return await self.read_time_to_live(self._access.caller(context), raw, deadline_of(context))
 
-    async def read_time_to_live(self, raw: bytes, deadline: float | None) -> bytes:
+    async def read_time_to_live(self, caller: Caller, raw: bytes, deadline: float | None) -> bytes:
         """As `time_to_live`, for requests from a session stream."""
         request = LeaseTimeToLiveRequest.FromString(raw)
         node = self._node
@@ -139,6 +145,8 @@ class LeaseService:
             left = await future
         finally:
             node.abandon(future)  # even if it is done: asyncio logs an exception that was neither read nor abandoned
+        readable = caller.rights().read
+        caller.require(not request.keys or node.machine.lease_is_within(request.ID, readable))
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
         if left.granted_ms:  # 0 if the lease does not exist
             response.TTL = left.remaining_ms // 1000

@@ -29,8 +29,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
 
 from raftkv._pb.common_pb2 import KeyValue
@@ -44,6 +45,7 @@ from raftkv._pb.kv_pb2 import (
     TxnResponse,
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
+from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout, Stopping
 from raftkv.server.limits import Inflight, request_limits
 from raftkv.server.node_api import NodeApi
@@ -117,8 +119,9 @@ class KeyGone(Exception):
 class LockQueue:
     """The queues of all names, for the calls of one node."""
 
-    def __init__(self, node: NodeApi, reads: BackgroundReads, quota: Quota, hub: WatchHub) -> None:
+    def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: Quota, hub: WatchHub) -> None:
         self._node = node
+        self._access = access
         self._reads = reads
         self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
         self._hub = hub  # tells waiting calls which keys were deleted
@@ -129,7 +132,9 @@ class LockQueue:
         self.waiters = Inflight(WAITERS_MAX, WAITER_BYTES_MAX, "lock_waiters")
         """Counts the calls that wait for their turn. The services enter them here."""
 
-    async def acquire(self, name: bytes, lease: int, value: bytes | None, deadline: float | None) -> Held:
+    async def acquire(
+        self, caller: Caller, name: bytes, lease: int, value: bytes | None, deadline: float | None
+    ) -> Held:
         """Create a key for `lease` and wait until it is the oldest of `name`.
 
         If the call fails or is cancelled, the key it created is deleted, unless another call waits for the same key.
@@ -147,17 +152,18 @@ class LockQueue:
         request = _create_txn(name, lease or LEASE_MAX, value)
         check_txn(request, self._limits)
         check_size(request.ByteSize(), self._limits)
+        await caller.confirm(partial(caller.check_txn, request), deadline)
         await self._quota.check_space()
         has_written = False  # whether this call has created a lease or written a key
         try:
             if not lease:
-                lease = await self._grant_lease(deadline)
+                lease = await self._grant_lease(caller, deadline)
                 has_written = True
             key = _key_of(name, lease)
             async with self._count_call(key) as key_calls:
-                response = await self._create_key(key_calls, _create_txn(name, lease, value), lease, deadline)
+                response = await self._create_key(caller, key_calls, _create_txn(name, lease, value), lease, deadline)
                 has_written = True
-                held = await self._acquire_created(name, key, lease, response, key_calls, deadline)
+                held = await self._acquire_created(caller, name, key, lease, response, key_calls, deadline)
                 key_calls.written_revision = 0  # it is reported as held now, so no call may withdraw it
                 return held
         except RequestError as fault:
@@ -167,6 +173,7 @@ class LockQueue:
 
     async def _acquire_created(
         self,
+        caller: Caller,
         name: bytes,
         key: bytes,
         lease: int,
@@ -183,24 +190,28 @@ class LockQueue:
         oldest = response.responses[-1].response_range.kvs[0]
         if oldest.create_revision == own.create_revision and own.lease == lease:
             return Held(key, own.create_revision, lease, revision, revision)
-        held = await self._wait_until_oldest(name, key, own.create_revision, lease, deadline)
+        held = await self._wait_until_oldest(caller, name, key, own.create_revision, lease, deadline)
         if held.mod_revision != key_calls.written_revision:
-            held = await self._claim(held, deadline)
+            held = await self._claim(caller, held, deadline)
         return held
 
-    async def await_turn(self, name: bytes, lease: int, create_revision: int, deadline: float | None) -> Held:
+    async def await_turn(
+        self, caller: Caller, name: bytes, lease: int, create_revision: int, deadline: float | None
+    ) -> Held:
         """Wait until a key that the client itself has created is the oldest of `name`. The key stays if the call fails.
 
         Raises:
             KeyGone: no key with this lease was created at that revision, or it was deleted while the call waited.
             RequestError: the node gave up.
         """
-        held = await self._wait_until_oldest(name, _key_of(name, lease), create_revision, lease, deadline)
+        held = await self._wait_until_oldest(caller, name, _key_of(name, lease), create_revision, lease, deadline)
         # If the key was written again after the client created it, that may have been a call of `acquire`, which would
         # withdraw the key if it failed.
-        return held if held.mod_revision == create_revision else await self._claim(held, deadline)
+        return held if held.mod_revision == create_revision else await self._claim(caller, held, deadline)
 
-    async def proclaim(self, key: bytes, create_revision: int, lease: int, value: bytes, deadline: float | None) -> int:
+    async def proclaim(
+        self, caller: Caller, key: bytes, create_revision: int, lease: int, value: bytes, deadline: float | None
+    ) -> int:
         """Change the value of the key that was created at that revision. Returns the revision of the change.
 
         Raises:
@@ -209,12 +220,14 @@ class LockQueue:
         request = _proclaim_txn(key, create_revision, lease, value)
         check_txn(request, self._limits)
         await self._quota.check_space()
-        response = await self._propose(request, deadline)
+        response = await self._propose(caller, request, deadline)
         if not response.succeeded:
             raise KeyGone
         return response.header.revision
 
-    async def release(self, key: bytes, create_revision: int, deadline: float | None) -> tuple[bool, int]:
+    async def release(
+        self, caller: Caller, key: bytes, create_revision: int, deadline: float | None
+    ) -> tuple[bool, int]:
         """Delete the key if it was created at `create_revision`. If that is 0, delete the key whenever it was created.
 
         Returns:
@@ -223,11 +236,13 @@ class LockQueue:
         request = _release_txn(key, create_revision)
         check_txn(request, self._limits)
         self._quota.check_not_corrupt()
-        response = await self._propose(request, deadline)
+        response = await self._propose(caller, request, deadline)
         deleted = response.succeeded and response.responses[0].response_delete_range.deleted > 0
         return deleted, response.header.revision
 
-    async def oldest(self, name: bytes, deadline: float | None, *, keep_trying: bool) -> tuple[KeyValue | None, int]:
+    async def oldest(
+        self, caller: Caller, name: bytes, deadline: float | None, *, keep_trying: bool
+    ) -> tuple[KeyValue | None, int]:
         """Read the oldest key of `name`, linearizably; returns it with the store's revision at that time.
 
         Args:
@@ -236,12 +251,22 @@ class LockQueue:
         request = TxnRequest(success=[_get_oldest(name)])
         check_txn(request, self._limits)
         response = await self._read(request, deadline, keep_trying=keep_trying)
+        caller.check_txn(request)
         kvs = response.responses[0].response_range.kvs
         return (kvs[0] if kvs else None), response.header.revision
 
-    def listen(self) -> Listener:
-        """A listener for changes of keys, for use inside this node."""
-        return Listener(self._hub)
+    @contextlib.contextmanager
+    def listen(self, check: Callable[[], None]) -> Iterator[Listener]:
+        """A listener for changes of keys. It fails with `Refused` as soon as `check` finds that a right is gone."""
+
+        def recheck() -> None:
+            try:
+                check()
+            except Refused as fault:
+                listener.fail(fault)
+
+        with Listener(self._hub) as listener, self._access.rechecking(recheck):
+            yield listener
 
     def end(self) -> None:
         """The node stops: let no call wait any longer. The keys of waiting calls stay, for retries at other nodes."""
@@ -254,11 +279,11 @@ class LockQueue:
 
     # Creating a key, and withdrawing it after a failure.
 
-    async def _grant_lease(self, deadline: float | None) -> int:
+    async def _grant_lease(self, caller: Caller, deadline: float | None) -> int:
         while True:
             lease = secrets.randbelow(LEASE_MAX) + 1
             payload = LeaseGrantRequest(ID=lease, TTL=ORPHAN_TTL_S).SerializeToString()
-            result = await self._node.propose(CommandKind.LEASE_GRANT, payload, deadline)
+            result = await caller.propose(CommandKind.LEASE_GRANT, payload, deadline)
             if not isinstance(result, Refusal):
                 return lease
             if result.code is not RefusalCode.LEASE_EXISTS:
@@ -271,7 +296,7 @@ class LockQueue:
         key_calls.calls += 1
         try:
             yield key_calls
-        except (asyncio.CancelledError, RequestError) as fault:
+        except (asyncio.CancelledError, RequestError, Refused) as fault:
             must_withdraw = key_calls.calls == 1 and (key_calls.written_revision or key_calls.creating)
             if must_withdraw and not isinstance(fault, Stopping):
                 self._spawn_withdrawal(key, key_calls)
@@ -285,12 +310,12 @@ class LockQueue:
             del self._by_key[key]
 
     async def _create_key(
-        self, key_calls: _KeyCalls, request: TxnRequest, lease: int, deadline: float | None
+        self, caller: Caller, key_calls: _KeyCalls, request: TxnRequest, lease: int, deadline: float | None
     ) -> TxnResponse:
         # The write has a task of its own, which goes on when the caller is cancelled: the command may be in the log
         # already, and the key can only be withdrawn once the result is known.
         async def create() -> TxnResponse:
-            response = await self._propose(request, deadline)
+            response = await self._propose(caller, request, deadline)
             key_calls.on_created(response, lease)
             return response
 
@@ -320,7 +345,7 @@ class LockQueue:
         # for lack of a leader. Proposing the transaction twice does no harm.
         while (written := key_calls.written_revision) and not key_calls.calls:
             try:
-                await self._propose(_withdraw_txn(key, written), None)
+                await self._propose(Caller.of_node(self._node), _withdraw_txn(key, written), None)
             except (Refused, Stopping):
                 return  # the key is deleted when its lease ends
             except RequestError:
@@ -328,9 +353,9 @@ class LockQueue:
             else:
                 key_calls.written_revision = 0 if key_calls.written_revision == written else key_calls.written_revision
 
-    async def _claim(self, held: Held, deadline: float | None) -> Held:
+    async def _claim(self, caller: Caller, held: Held, deadline: float | None) -> Held:
         """Write the key again, so that no call that wrote it earlier withdraws it."""
-        response = await self._propose(_claim_txn(held.key, held.create_revision, held.lease), deadline)
+        response = await self._propose(caller, _claim_txn(held.key, held.create_revision, held.lease), deadline)
         if not response.succeeded:
             raise KeyGone
         revision = response.header.revision
@@ -339,10 +364,16 @@ class LockQueue:
     # Waiting and reading.
 
     async def _wait_until_oldest(
-        self, name: bytes, key: bytes, create_revision: int, lease: int, deadline: float | None
+        self, caller: Caller, name: bytes, key: bytes, create_revision: int, lease: int, deadline: float | None
     ) -> Held:
         request = _own_and_older_txn(name, key, create_revision)
         check_txn(request, self._limits)
+
+        def check() -> None:
+            caller.check_read(*range_of(name))
+            caller.require(caller.rights().write.covers(key))
+
+        await caller.confirm(check, deadline)
         start = self._node.mark()  # what this node had appended to the log when the call began
         has_read = False
         while True:
@@ -358,6 +389,7 @@ class LockQueue:
             else:
                 self._quota.check_not_corrupt()
                 response = await self._read_local(request)
+            check()
             has_read = True  # from now on, read linearizably
             own = response.responses[0].response_range.kvs
             older = response.responses[1].response_range.kvs
@@ -365,7 +397,7 @@ class LockQueue:
             if exists and older:
                 revision = response.header.revision
                 # Wait until either key is deleted. If the listener missed changes (HistoryGone), read again at once.
-                with contextlib.suppress(HistoryGone), self.listen() as listener:
+                with contextlib.suppress(HistoryGone), self.listen(check) as listener:
                     for awaited in (older[0].key, key):
                         listener.add(awaited, awaited + b"\0", revision + 1, no_put=True)
                     await listener.next()
@@ -402,8 +434,8 @@ class LockQueue:
         response.header.revision = machine.revision
         return response
 
-    async def _propose(self, request: TxnRequest, deadline: float | None) -> TxnResponse:
-        result = await self._node.propose(CommandKind.TXN, request.SerializeToString(), deadline)
+    async def _propose(self, caller: Caller, request: TxnRequest, deadline: float | None) -> TxnResponse:
+        result = await caller.propose(CommandKind.TXN, request.SerializeToString(), deadline)
         if isinstance(result, Refusal):
             raise Refused(result)
         assert isinstance(result, TxnResponse)

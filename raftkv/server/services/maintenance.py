@@ -28,6 +28,7 @@ from raftkv._pb.maintenance_pb2 import (
     StatusRequest,
     StatusResponse,
 )
+from raftkv.server.auth.access import Access, Needs
 from raftkv.server.errors import InvalidField, NotLeader, NotSupported
 from raftkv.server.node_api import NodeApi, SpooledSnapshot, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
@@ -52,8 +53,9 @@ other size."""
 class MaintenanceService:
     """Serves raftkv.v1.Maintenance, which has the same methods as etcdserverpb.Maintenance."""
 
-    def __init__(self, node: NodeApi, reads: BackgroundReads) -> None:
+    def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads) -> None:
         self._node = node
+        self._access = access
         self._reads = reads
 
     def service(self) -> Service:
@@ -61,8 +63,8 @@ class MaintenanceService:
         return Service(
             ("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
             (
-                Method("Alarm", self.alarm, mutates=True, limited=False),
-                Method("Status", self.status, limited=False),
+                Method("Alarm", self.alarm, mutates=True, limited=False, needs=Needs.USER),
+                Method("Status", self.status, limited=False, needs=Needs.NOTHING),
                 Method("Defragment", self.defragment, limited=False),
                 Method("Hash", self.hash, limited=False),
                 Method("HashKV", self.hash_kv, limited=False),
@@ -91,7 +93,8 @@ class MaintenanceService:
         else:
             if request.action == AlarmRequest.ACTIVATE and request.alarm == NONE:
                 raise InvalidField("alarm", "NONE (0) cannot be activated; NOSPACE (1) or CORRUPT (2) can")
-            result = await node.propose(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
+            caller = self._access.caller(context)
+            result = await caller.propose(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
             if isinstance(result, Refusal):
                 raise Refused(result)
             if request.action == AlarmRequest.ACTIVATE:
@@ -121,6 +124,7 @@ class MaintenanceService:
             raftAppliedIndex=status.applied,
             isLearner=status.is_learner,
             storageVersion=ETCD_VERSION,
+            exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),
         )
         if not status.leader:
             response.errors.append("etcdserver: no leader")
@@ -170,8 +174,10 @@ class MaintenanceService:
         """Send the state in blobs, then the SHA-256 of the whole as the last blob."""
         SnapshotRequest.FromString(raw)
         node = self._node
+        caller = self._access.caller(context)
         spool = await node.spool_snapshot()  # a copy of the state, in a file
         try:
+            caller.check_root()  # again, because the copy may be of a newer state
             digest = hashlib.sha256()
             total = -(-spool.size_bytes // PAYLOAD_UNIT) * PAYLOAD_UNIT
             sent = 0

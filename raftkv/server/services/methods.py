@@ -1,8 +1,8 @@
 """The layer between gRPC and the methods of the services.
 
 A method takes the bytes of a request and returns the bytes of the response; some methods have streams of these. This
-layer counts each call, enforces the limits on requests in progress (`Inflight`), refuses callers that require a leader
-while there is none, and turns exceptions into a gRPC status by the table in `grpc_errors`. It uses no gRPC
+layer counts each call, enforces the limits (`Inflight`), refuses callers that require a leader while there is none or
+that may not call the method, and turns exceptions into a gRPC status by the table in `grpc_errors`. It uses no gRPC
 interceptors: a single one would cost a put more than this whole layer.
 """
 
@@ -17,15 +17,17 @@ from dataclasses import dataclass, field
 import grpc
 
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
+from raftkv.server.auth.access import Access, Needs, token_of
 from raftkv.server.errors import DeadlineExceeded, NoLeader
 from raftkv.server.grpc_errors import abort, answer_to
 from raftkv.server.limits import Inflight
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.streams import Stream, Streams
+from raftkv.state.results import Refused
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
 
-__all__ = ["Context", "Method", "MethodCounts", "MethodRegistry", "Service", "Stream", "deadline_of"]
+__all__ = ["Context", "Method", "MethodCounts", "MethodRegistry", "Needs", "Service", "Stream", "deadline_of"]
 
 ANSWER_EARLY_S = 0.05
 """The node stops working for a caller this long before the caller's deadline. If the caller grants less than ten times
@@ -66,6 +68,7 @@ class Method:
         mutates: the method may change replicated state, so an error must say whether it did.
         limited: the limits on requests in progress apply. They never apply to a `bidi`, which may have limits of its
             own.
+        needs: who may call it while authentication is on.
     """
 
     name: str
@@ -75,6 +78,7 @@ class Method:
     endless: bool = False
     mutates: bool = False
     limited: bool = True
+    needs: Needs = Needs.ROOT
 
 
 @dataclass(slots=True)
@@ -101,8 +105,9 @@ class Service:
 class MethodRegistry:
     """Registers the services of one node with its gRPC server."""
 
-    def __init__(self, node: NodeApi, inflight: Inflight) -> None:
+    def __init__(self, node: NodeApi, access: Access, inflight: Inflight) -> None:
         self._node = node
+        self._access = access
         self._inflight = inflight
         self.streams = Streams(node)
         self.counts: dict[str, MethodCounts] = {}  # by "raftkv.v1.Service/Method"
@@ -136,6 +141,8 @@ class MethodRegistry:
                 try:
                     if not node.leader and requires_leader(context):
                         raise NoLeader
+                    if node.machine.auth.enabled or token_of(context):
+                        await self._admit(method, context)
                     response = await call(request, context)
                 finally:
                     inflight.leave(size)
@@ -161,6 +168,7 @@ class MethodRegistry:
             try:
                 inflight.enter(size)
                 try:
+                    await self._admit(method, context)
                     # The interrupt ends the block below if the stream is endless and the node stops. It also ends the
                     # block if the caller requires a leader and there has been none for too long.
                     with self.streams.open(
@@ -187,7 +195,13 @@ class MethodRegistry:
             counts.started += 1
             try:
                 with self.streams.open(requires_leader=requires_leader(context), endless=True) as interrupt:
-                    await bidi(Stream(context, interrupt))
+                    stream = Stream(context, interrupt)
+                    try:
+                        await self._admit(method, context)
+                    except Refused:
+                        await stream.read()  # grpcio loses a status that arrives while it writes the first request
+                        raise
+                    await bidi(stream)
             except asyncio.CancelledError:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
@@ -200,6 +214,10 @@ class MethodRegistry:
             counts.ok += 1
 
         return handle
+
+    async def _admit(self, method: Method, context: Context) -> None:
+        if method.needs is not Needs.NOTHING:
+            await self._access.admit(context, method.needs, deadline_of(context))
 
     async def _fail(
         self, fault: Exception, method: Method, counts: MethodCounts, context: Context, size: int | None = None

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
+from raftkv.server.auth.access import Access, Needs
 from raftkv.server.errors import NoSpace
 from raftkv.server.limits import Inflight
 from raftkv.server.node_api import NodeApi
@@ -38,6 +39,7 @@ class SessionService:
     def __init__(
         self,
         node: NodeApi,
+        access: Access,
         kv: KVService,
         lease: LeaseService,
         reads: BackgroundReads,
@@ -45,6 +47,7 @@ class SessionService:
         inflight: Inflight,
     ) -> None:
         self._node = node
+        self._access = access
         self._kv = kv
         self._lease = lease
         self._reads = reads
@@ -66,11 +69,12 @@ class SessionService:
 
     def service(self) -> Service:
         """The service, ready to be registered."""
-        return Service(("raftkv.v1.Session",), (Method("Stream", bidi=self.stream, mutates=True),))
+        return Service(("raftkv.v1.Session",), (Method("Stream", bidi=self.stream, mutates=True, needs=Needs.USER),))
 
     async def stream(self, stream: Stream) -> None:
         """Serve the stream of one client until it ends."""
-        await SessionStreamHandler(self._node, self._reads, self._inflight, stream, self._handlers).run_to_end()
+        caller = self._access.caller(stream.context)
+        await SessionStreamHandler(self._node, caller, self._reads, self._inflight, stream, self._handlers).run_to_end()
 
     # `request.stream` is the stream's handler. Its method `run` answers with what a coroutine returns, `wait` with the
     # result of a future, and `read` with a range.
@@ -86,7 +90,7 @@ class SessionService:
     def _txn(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
         txn = self._kv.admit_txn(payload)
         if is_read_only(txn):
-            request.stream.run(request, self._kv.read_txn(txn, request.deadline))
+            request.stream.run(request, self._kv.read_txn(request.stream.caller, txn, request.deadline))
         else:
             self._mutate(request, message, CommandKind.TXN, payload, self._kv.reply, grows=needs_space(txn))
 
@@ -96,7 +100,8 @@ class SessionService:
         kind, command = _session_command(message, CommandKind.COMPACT, payload)
 
         async def compact() -> bytes:
-            return await self._kv.compact_reply(payload, await self._node.propose(kind, command, deadline), deadline)
+            result = await request.stream.caller.propose(kind, command, deadline)
+            return await self._kv.compact_reply(payload, result, deadline)
 
         request.stream.run(request, compact())
 
@@ -116,23 +121,26 @@ class SessionService:
     def _lease_keep_alive(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
         self._quota.check_not_corrupt()
         lease = LeaseKeepAliveRequest.FromString(payload).ID
+        request.stream.caller.check_renewal(lease)
         renewed = self._node.ask_lease(lease, renew=True, deadline=request.deadline)
         request.stream.wait(request, renewed, self._lease.keep_alive_reply)
 
     def _lease_time_to_live(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
-        request.stream.run(request, self._lease.read_time_to_live(payload, request.deadline))
+        request.stream.run(request, self._lease.read_time_to_live(request.stream.caller, payload, request.deadline))
 
     def _open(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
         check_session_open(SessionOpen.FromString(payload))
         request.reply = _opened
-        self._node.submit_for(request, CommandKind.SESSION_OPEN, payload, request.deadline)
+        kind, command = request.stream.caller.command(CommandKind.SESSION_OPEN, payload)
+        self._node.submit_for(request, kind, command, request.deadline)
 
     def _close(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
         asked = SessionExpire.FromString(payload)
         # `proposer_term` stays 0: only a leader that ends expired sessions sets it.
         command = SessionExpire(sessions=asked.sessions).SerializeToString(deterministic=True)
         request.reply = _closed
-        self._node.submit_for(request, CommandKind.SESSION_EXPIRE, command, request.deadline)
+        kind, command = request.stream.caller.command(CommandKind.SESSION_EXPIRE, command)
+        self._node.submit_for(request, kind, command, request.deadline)
 
     def _mutate(
         self,
@@ -156,6 +164,8 @@ class SessionService:
             grows: whether the command needs space.
         """
         kind, payload = _session_command(message, kind, payload)
+        if self._node.machine.auth.enabled:
+            kind, payload = request.stream.caller.command(kind, payload)
         if grows:
             perhaps_done = message.perhaps_done and message.session > 0
             try:

@@ -21,6 +21,7 @@ from typing import Any
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
+from raftkv.server.auth.access import Caller
 from raftkv.server.errors import InvalidField, NotSupported, Stopping
 from raftkv.server.grpc_errors import answer_to
 from raftkv.server.limits import Inflight
@@ -103,12 +104,14 @@ class SessionStreamHandler:
     def __init__(
         self,
         node: NodeApi,
+        caller: Caller,
         reads: BackgroundReads,
         inflight: Inflight,
         stream: Stream,
         handlers: Mapping[int, RequestHandler],
     ) -> None:
         self._node = node
+        self.caller = caller
         self._reads = reads
         self._inflight = inflight
         self._stream = stream
@@ -320,15 +323,20 @@ class SessionStreamHandler:
                 continue
             if range_request.range_end:
                 self._range_reads += 1
-                self.run(request, self._reads.range(range_request)).add_done_callback(self._on_range_read)
+                self.run(request, self._read_range(range_request)).add_done_callback(self._on_range_read)
                 continue
             try:
+                self.caller.check_read(range_request.key, b"")
                 payload = self._reads.single_key(range_request)
             except Exception as fault:  # noqa: BLE001 - as in `_begin`
                 self.fail(request, fault)
             else:
                 self._remove(request)
                 self._queue_answer(request.id, payload, None)
+
+    async def _read_range(self, request: RangeRequest) -> bytes:
+        self.caller.check_read(request.key, request.range_end)
+        return await self._reads.range(request)
 
     def _on_range_read(self, _: asyncio.Task[None]) -> None:
         self._range_reads -= 1

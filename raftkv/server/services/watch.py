@@ -13,16 +13,20 @@ from __future__ import annotations
 
 import asyncio
 import random
+from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from raftkv.server.auth.access import Access, Caller, Needs
 from raftkv.server.config import MIB
 from raftkv.server.errors import TooManyRequests
+from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.methods import Method, Service, Stream
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.keys import span
+from raftkv.state.results import Refused
 from raftkv.state.validate import DEFAULT_LIMITS, InvalidRequest, RequestLimits, check_watch
 
 STREAMS_MAX = 10_000
@@ -52,8 +56,9 @@ TOO_LONG = f"raftkv: the keys watched on this node have {KEY_BYTES_MAX // MIB} M
 class WatchService:
     """Serves raftkv.v1.Watch, which has the same method as etcdserverpb.Watch."""
 
-    def __init__(self, node: NodeApi, hub: WatchHub) -> None:
+    def __init__(self, node: NodeApi, access: Access, hub: WatchHub) -> None:
         self._node = node
+        self._access = access
         self._hub = hub
         self._waker = StreamWaker(asyncio.get_running_loop().call_soon)  # wakes streams that have responses to write
         self._limits = request_limits(node.config)
@@ -62,23 +67,27 @@ class WatchService:
 
     def service(self) -> Service:
         """The service, ready to be registered."""
-        return Service(("raftkv.v1.Watch", "etcdserverpb.Watch"), (Method("Watch", bidi=self.watch, limited=False),))
+        # As in etcd, any caller may open the stream, and each watch is checked.
+        method = Method("Watch", bidi=self.watch, limited=False, needs=Needs.NOTHING)
+        return Service(("raftkv.v1.Watch", "etcdserverpb.Watch"), (method,))
 
     async def watch(self, stream: Stream) -> None:
         """Serve one stream until the client cancels it or it fails. If the client only half-closes the stream, its
         watches go on."""
+        caller = await self._access.admit(stream.context, Needs.NOTHING, None)
         if self.streams >= STREAMS_MAX:
             raise TooManyRequests("watch_streams_max")
         self.streams += 1
         buffer = StreamBuffer(self._hub, self._waker, self._header)
         watches = _Watches(self._hub, buffer, self._limits, self._node.config.watch_progress_notify_interval)
         try:
-            async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(_write(stream, buffer))
-                while (raw := await stream.read()) is not None:
-                    watches.handle(WatchRequest.FromString(raw))
-                    await buffer.wait_room()
-                await stream.wait_end()
+            with self._access.rechecking(partial(watches.cancel_forbidden, caller)):
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(_write(stream, buffer))
+                    while (raw := await stream.read()) is not None:
+                        await watches.handle_for(caller, WatchRequest.FromString(raw))
+                        await buffer.wait_room()
+                    await stream.wait_end()
         except BaseExceptionGroup as faults:
             raise faults.exceptions[0] from None
         finally:
@@ -121,6 +130,12 @@ async def _write(stream: Stream, buffer: StreamBuffer) -> None:
             await buffer.wait()
 
 
+def _status_text(fault: Refused) -> str:
+    """A status as Go prints it. etcd's clients compare `cancel_reason` with this text."""
+    row = REFUSALS[fault.refusal.code]
+    return f"rpc error: code = {row.code.name.title().replace('_', '')} desc = {row.text}"
+
+
 class _Watches:
     """The watches of one stream, by id."""
 
@@ -140,6 +155,25 @@ class _Watches:
         self._with_progress_notify: set[int] = set()  # ids of watches with progress_notify
         self._timer: asyncio.TimerHandle | None = None  # for the next progress report
         buffer.on_cancelled = self._on_cancelled
+
+    async def handle_for(self, caller: Caller, request: WatchRequest) -> None:
+        """Carry out a request, unless it creates a watch on keys that the caller may not read."""
+        if request.HasField("create_request"):
+            create = request.create_request
+            try:
+                await caller.confirm(partial(caller.check_read, create.key or b"\0", create.range_end), None)
+            except Refused as fault:
+                self._refuse(_status_text(fault))
+                return
+        self.handle(request)
+
+    def cancel_forbidden(self, caller: Caller) -> None:
+        """Cancel the watches on keys that the caller may no longer read."""
+        for watch_id, watch in list(self._by_id.items()):
+            try:
+                caller.require(caller.rights().read.covers_span(watch.key, watch.stop))
+            except Refused as fault:
+                self._cancel(watch_id, _status_text(fault))
 
     def handle(self, request: WatchRequest) -> None:
         """Carry out a request; an unknown kind is ignored.
@@ -167,7 +201,7 @@ class _Watches:
         revision = self._revision()
         reason = self._refusal(request)
         if reason:
-            self._buffer.respond(revision, watch_id=INVALID_ID, created=True, canceled=True, cancel_reason=reason)
+            self._refuse(reason)
             return
         watch_id = request.watch_id or self._free_id()
         self._buffer.respond(revision, watch_id=watch_id, created=True)
@@ -185,6 +219,9 @@ class _Watches:
         if request.progress_notify:
             self._with_progress_notify.add(watch_id)
             self._schedule_progress_report()
+
+    def _refuse(self, reason: str) -> None:
+        self._buffer.respond(self._revision(), watch_id=INVALID_ID, created=True, canceled=True, cancel_reason=reason)
 
     def _refusal(self, request: WatchCreateRequest) -> str:
         """Why the watch cannot be created; empty if it can."""
@@ -211,14 +248,14 @@ class _Watches:
         self._next_id += 1
         return self._next_id - 1
 
-    def _cancel(self, watch_id: int) -> None:
+    def _cancel(self, watch_id: int, reason: str = "") -> None:
         watch = self._by_id.get(watch_id)
         if watch is None:
             return
         self._hub.remove(watch)
         self._buffer.forget(watch)
         self._on_cancelled(watch_id)
-        self._buffer.respond(self._revision(), watch_id=watch_id, canceled=True)
+        self._buffer.respond(self._revision(), watch_id=watch_id, canceled=True, cancel_reason=reason)
 
     def _on_cancelled(self, watch_id: int) -> None:
         del self._by_id[watch_id]

@@ -295,6 +295,15 @@ class Listener:
     def __exit__(
         self, kind: type[BaseException] | None, fault: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._remove_watches()
+
+    def fail(self, fault: Exception) -> None:
+        """Take no further changes; `next` raises `fault` after the last one."""
+        self._remove_watches()
+        self._fault = fault
+        self._changed.set()
+
+    def _remove_watches(self) -> None:
         for watch in self._watches:
             self._hub.remove(watch)
 
@@ -308,7 +317,8 @@ class Listener:
         Raises:
             Stopping: the node stops.
         """
-        self._watches.append(self._hub.add(self, key, stop, start_revision=start_revision, no_put=no_put))
+        if self._fault is None:
+            self._watches.append(self._hub.add(self, key, stop, start_revision=start_revision, no_put=no_put))
 
     async def next(self) -> Change:
         """The next change.

@@ -17,6 +17,7 @@ from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2, lock_pb2_grpc
 from raftkv.client import AsyncClient, LockLost
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.lease import Lease
+from raftkv.server.auth.access import Caller
 from raftkv.server.services.lock_queue import Held, KeyGone, LockQueue
 from raftkv.server.watch.buffers import Listener
 from raftkv.state import txn as state_txn
@@ -195,9 +196,11 @@ def does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
     """M-70: a waiter without an older key before it believes that it holds the lock, without checking its own key."""
     original = LockQueue._wait_until_oldest
 
-    async def wait(self: LockQueue, name: bytes, key: bytes, created: int, lease: int, deadline: float | None) -> Held:
+    async def wait(
+        self: LockQueue, caller: Caller, name: bytes, key: bytes, created: int, lease: int, deadline: float | None
+    ) -> Held:
         try:
-            return await original(self, name, key, created, lease, deadline)
+            return await original(self, caller, name, key, created, lease, deadline)
         except KeyGone:
             return Held(key, created, lease, created, created)
 
@@ -217,8 +220,10 @@ def unlocks_whoever_holds(patch: pytest.MonkeyPatch) -> None:
     """M-71: deletes the key whatever call has created it, as etcd does."""
     original = LockQueue.release
 
-    async def release(self: LockQueue, key: bytes, create_revision: int, deadline: float | None) -> tuple[bool, int]:
-        return await original(self, key, 0, deadline)
+    async def release(
+        self: LockQueue, caller: Caller, key: bytes, create_revision: int, deadline: float | None
+    ) -> tuple[bool, int]:
+        return await original(self, caller, key, 0, deadline)
 
     patch.setattr(LockQueue, "release", release)
 

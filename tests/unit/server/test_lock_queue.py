@@ -13,6 +13,7 @@ from fake_node import Served, failure, trailers, until
 from lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, waiting
 
 from raftkv._pb import election_pb2, kv_pb2, lock_pb2
+from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout, Stopping
 from raftkv.server.services.lock_queue import Held, LockQueue
 from raftkv.server.services.quota import Quota
@@ -28,11 +29,11 @@ def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     hub = served.services.watches
     if deaf:
         hub = WatchHub(lambda: served.node.machine, asyncio.get_running_loop(), reads.begin, served.node.fatal)
-    return LockQueue(served.node, reads, Quota(served.node, served.services.inflight), hub)
+    return LockQueue(served.node, Access(served.node), reads, Quota(served.node, served.services.inflight), hub)
 
 
 def hold(at: LockQueue, lease: int, value: bytes | None, deadline: float | None = None) -> asyncio.Task[Held]:
-    return asyncio.ensure_future(at.acquire(b"l", lease, value, deadline))
+    return asyncio.ensure_future(at.acquire(Caller(at._node), b"l", lease, value, deadline))
 
 
 def transactions(served: Served) -> int:
@@ -108,7 +109,7 @@ async def test_a_slow_node_notices_late_that_its_client_has_gone(served: Served,
     await until(lambda: len(keys(served, b"l/")) == 2)
     second = hold(other, 2, value)
     await until(lambda: len(served.services.watches) == 2)
-    await other.release(b"l/1", fence, None)
+    await other.release(Caller(other._node), b"l/1", fence, None)
     held = await second
     await cancel(first)
     await settled(slow)
@@ -125,7 +126,7 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_its_holder_at_anoth
     await until(lambda: len(served.services.watches) == 2)
     second = hold(slow, 2, value)  # adopts the key, and waits
     await until(lambda: transactions(served) == 3)
-    await other.release(b"l/1", fence, None)
+    await other.release(Caller(other._node), b"l/1", fence, None)
     held = await first
     await cancel(second)
     await settled(slow)
@@ -141,7 +142,7 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_a_client_that_waits
     created = served.node.machine.revision
     adopting = hold(slow, 2, None)
     await until(lambda: transactions(served) == 2)
-    waiter = asyncio.ensure_future(other.await_turn(b"l", 2, created, None))
+    waiter = asyncio.ensure_future(other.await_turn(Caller(other._node), b"l", 2, created, None))
     await until(lambda: len(served.services.watches) == 2)
     await revoke(served, 1)
     held = await waiter
@@ -205,9 +206,9 @@ async def test_a_cancelled_call_does_not_withdraw_a_key_that_another_call_holds(
 async def test_a_free_lock_is_one_write_and_so_is_a_second_call_for_it(served: Served) -> None:
     at = node_of(served)
     await grant(served, 1)
-    first = await at.acquire(b"l", 1, None, None)
+    first = await at.acquire(Caller(at._node), b"l", 1, None, None)
     assert transactions(served) == 1
-    second = await at.acquire(b"l", 1, None, None)
+    second = await at.acquire(Caller(at._node), b"l", 1, None, None)
     assert transactions(served) == 2
     assert (second.key, second.create_revision) == (first.key, first.create_revision)
     assert second.revision == first.revision + 1
@@ -275,7 +276,7 @@ async def test_a_node_that_stops_leaves_the_keys_of_waiting_calls(served: Served
     at = node_of(served)
     at.end()
     with pytest.raises(Stopping):
-        await at.await_turn(b"l", 2, 3, None)
+        await at.await_turn(Caller(at._node), b"l", 2, 3, None)
 
 
 async def test_the_leader_of_an_election_is_read_within_the_time_limit_of_reads(served: Served) -> None:

@@ -44,7 +44,7 @@ REFUSED = [
     ("UserRevokeRole", pb.AuthUserRevokeRoleRequest(name="u", role="r"), "user name not found"),
     ("RoleGet", pb.AuthRoleGetRequest(role="r"), "role name not found"),
     ("RoleDelete", pb.AuthRoleDeleteRequest(role="r"), "role name not found"),
-    ("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name="r"), "role name not found"),
+    ("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest(name="r", perm={"key": b"k"}), "role name not found"),
     ("RoleRevokePermission", pb.AuthRoleRevokePermissionRequest(role="r"), "role name not found"),
 ]
 
@@ -54,22 +54,6 @@ async def test_users_and_roles_are_not_found_as_in_etcd(served: Served, name: st
     error = await failure(ask(served, name, request_))
     assert (error.code(), error.details()) == (Code.FAILED_PRECONDITION, f"etcdserver: {text}")
     assert trailers(error)["raftkv-executed"] == "no"
-
-
-@pytest.mark.parametrize(
-    ("name", "request_"),
-    [
-        ("AuthEnable", pb.AuthEnableRequest()),
-        ("UserAdd", pb.AuthUserAddRequest(name="root", password="p")),
-        ("RoleAdd", pb.AuthRoleAddRequest(name="root")),
-    ],
-)
-async def test_requests_that_would_protect_the_cluster_are_unimplemented(
-    served: Served, name: str, request_: Any
-) -> None:
-    error = await failure(ask(served, name, request_))
-    assert error.code() is Code.UNIMPLEMENTED
-    assert "raftkv does not store users and roles" in (error.details() or "")
 
 
 async def test_empty_names_are_refused(served: Served) -> None:

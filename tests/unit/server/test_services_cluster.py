@@ -175,7 +175,7 @@ async def test_bytes_that_are_no_request_are_refused(served: Served, method: str
 
 
 async def test_unknown_methods_are_unimplemented(served: Served) -> None:
-    for method in ("/etcdserverpb.Auth/AuthEnable", "/raftkv.v1.KV/Nothing", "/nobody/knows"):
+    for method in ("/etcdserverpb.Auth/Nothing", "/raftkv.v1.KV/Nothing", "/nobody/knows"):
         assert (await failure(served.raw(method, b""))).code() is Code.UNIMPLEMENTED
 
 

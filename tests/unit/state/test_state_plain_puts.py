@@ -21,9 +21,7 @@ from raftkv.state import machine as machines
 from raftkv.state import plain_puts, sessions
 from raftkv.state.commands import Command, CommandFields, CommandKind, Group, encode_session_call
 from raftkv.state.machine import StateMachine
-from raftkv.state.overlay import Overlay
 from raftkv.state.results import Refusal
-from raftkv.state.sessions import Sessions
 from raftkv.state.store import MemoryStore
 
 SEED = st.integers(0, 2**32 - 1)
@@ -227,8 +225,8 @@ def left(monkeypatch: pytest.MonkeyPatch) -> list[CommandFields]:
     commands_left: list[CommandFields] = []
     original = plain_puts.apply_plain_puts
 
-    def spy(commands: Iterator[CommandFields], overlay: Overlay, of: Sessions, results: list[Any]) -> Any:
-        found = original(commands, overlay, of, results)
+    def spy(commands: Iterator[CommandFields], *more: Any) -> Any:
+        found = original(commands, *more)
         if found is not None:
             commands_left.append(found)
         return found

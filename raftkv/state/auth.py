@@ -1,0 +1,202 @@
+"""Users, roles, and whether authentication is on. All of it is replicated, and all of it is in memory too.
+
+Each change raises the *auth revision* by one. An *identity* says for whom a command is applied: the id of a user, and
+the auth revision at which the user logged in. It holds no rights. They are looked up when the command is applied, so a
+change of rights takes effect with the next command of the log, on every replica alike.
+
+An identity ends when its user is deleted or gets a new password, and when authentication is turned off and on again.
+See A1 to A4 in docs/invariants.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final
+
+from raftkv._pb import auth_pb2 as pb
+from raftkv._pb.state_pb2 import AuthChange, StoredUser
+from raftkv.state.keys import AUTH_HEAD, AUTH_HEAD_KEY, ROLE, ROLE_END, USER, USER_END, span
+from raftkv.state.overlay import Overlay
+from raftkv.state.results import RefusalCode
+from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
+from raftkv.state.store import KeyValueStore
+
+ROOT: Final = "root"
+"""The role that has all rights, and the user that must have this role while authentication is on."""
+IDENTITY: Final = struct.Struct("<QQ")  # user id, auth revision of the login
+WITHOUT_LOGIN: Final = (1 << 64) - 1
+"""In place of the revision, if a certificate names the user. Such an identity ends only with its user."""
+NODE_IDENTITY: Final = IDENTITY.pack(0, 0)
+"""For a write that a node makes on its own account. No user has the id 0."""
+
+
+class AuthState:
+    """Users and roles of one replica. A refused change returns the code of its refusal and has changed nothing."""
+
+    def __init__(self, store: KeyValueStore) -> None:
+        head = store.get(AUTH_HEAD_KEY)
+        revision, enabled_at = (1, 0) if head is None else AUTH_HEAD.unpack(head)  # etcd begins with revision 1 too
+        self.revision: int = revision
+        self._enabled_at: int = enabled_at  # the auth revision that turned authentication on; 0 while it is off
+        self.enabled = bool(enabled_at)
+        users = [StoredUser.FromString(value) for _, value in store.iterate(USER, USER_END)]
+        self.users = {user.name: user for user in users}
+        self.users_by_id = {user.id: user for user in users}
+        roles = [pb.Role.FromString(value) for _, value in store.iterate(ROLE, ROLE_END)]
+        self.roles = {role.name.decode(): role for role in roles}
+        self._rights: dict[int, Rights] = {}  # a cache, by user id
+
+    def rights_of(self, identity: bytes) -> Rights | None:
+        """The present rights of an identity; None if it has ended."""
+        if not self.enabled or identity == NODE_IDENTITY:
+            return ALL_RIGHTS
+        user_id, revision = IDENTITY.unpack(identity)
+        user = self.users_by_id.get(user_id)
+        if user is None or revision < user.password_revision or revision < self._enabled_at:
+            return None
+        rights = self._rights.get(user_id)
+        if rights is None:
+            rights = self._rights[user_id] = self._merged_rights(user)
+        return rights
+
+    def _merged_rights(self, user: StoredUser) -> Rights:
+        if ROOT in user.roles:
+            return Rights(user.id, ALL_KEYS, ALL_KEYS, is_root=True)
+        granted = [each for role in user.roles for each in self.roles[role].keyPermission]
+        return Rights(
+            user.id,
+            read=KeyRanges(span(each.key, each.range_end) for each in granted if each.permType != pb.Permission.WRITE),
+            write=KeyRanges(span(each.key, each.range_end) for each in granted if each.permType != pb.Permission.READ),
+        )
+
+    def apply(self, overlay: Overlay, change: AuthChange) -> RefusalCode | None:
+        """Apply one change. Each field of `AuthChange` has a method of the same name below."""
+        name = change.WhichOneof("change")
+        if name is None:
+            return RefusalCode.MALFORMED
+        if name == ("enable" if self.enabled else "disable"):
+            return None
+        refusal: RefusalCode | None = getattr(self, f"_{name}")(overlay, getattr(change, name))
+        if refusal is None:
+            self.revision += 1
+            self._rights.clear()
+            overlay.set_meta(AUTH_HEAD_KEY, AUTH_HEAD.pack(self.revision, self._enabled_at))
+        return refusal
+
+    def _enable(self, overlay: Overlay, request: pb.AuthEnableRequest) -> RefusalCode | None:
+        if ROOT not in self.users:
+            return RefusalCode.ROOT_USER_MISSING
+        if ROOT not in self.users[ROOT].roles:
+            return RefusalCode.ROOT_ROLE_MISSING
+        self.enabled, self._enabled_at = True, self.revision + 1
+        return None
+
+    def _disable(self, overlay: Overlay, request: pb.AuthDisableRequest) -> None:
+        self.enabled, self._enabled_at = False, 0
+
+    def _user_add(self, overlay: Overlay, request: StoredUser) -> RefusalCode | None:
+        if request.name in self.users:
+            return RefusalCode.USER_EXISTS
+        user = StoredUser(name=request.name, id=self.revision + 1)
+        self.users[user.name] = self.users_by_id[user.id] = user
+        self._set_password(overlay, user, request)
+        return None
+
+    def _user_change_password(self, overlay: Overlay, request: StoredUser) -> RefusalCode | None:
+        user = self.users.get(request.name)
+        if user is None:
+            return RefusalCode.USER_NOT_FOUND
+        if not user.password_hash:  # the user was added for certificates only
+            return RefusalCode.INVALID_AUTH_MANAGEMENT
+        self._set_password(overlay, user, request)
+        return None
+
+    def _set_password(self, overlay: Overlay, user: StoredUser, request: StoredUser) -> None:
+        user.password_hash, user.token_key = request.password_hash, request.token_key
+        user.password_revision = self.revision + 1
+        _store_user(overlay, user)
+
+    def _user_delete(self, overlay: Overlay, request: pb.AuthUserDeleteRequest) -> RefusalCode | None:
+        if self.enabled and request.name == ROOT:
+            return RefusalCode.INVALID_AUTH_MANAGEMENT
+        if request.name not in self.users:
+            return RefusalCode.USER_NOT_FOUND
+        del self.users_by_id[self.users.pop(request.name).id]
+        overlay.set_meta(USER + request.name.encode(), None)
+        return None
+
+    def _user_grant_role(self, overlay: Overlay, request: pb.AuthUserGrantRoleRequest) -> RefusalCode | None:
+        user = self.users.get(request.user)
+        if user is None:
+            return RefusalCode.USER_NOT_FOUND
+        if request.role != ROOT and request.role not in self.roles:  # the role root need not be added
+            return RefusalCode.ROLE_NOT_FOUND
+        user.roles[:] = sorted({*user.roles, request.role})
+        _store_user(overlay, user)
+        return None
+
+    def _user_revoke_role(self, overlay: Overlay, request: pb.AuthUserRevokeRoleRequest) -> RefusalCode | None:
+        if self.enabled and request.name == request.role == ROOT:
+            return RefusalCode.INVALID_AUTH_MANAGEMENT
+        user = self.users.get(request.name)
+        if user is None:
+            return RefusalCode.USER_NOT_FOUND
+        if request.role not in user.roles:
+            return RefusalCode.ROLE_NOT_GRANTED
+        user.roles.remove(request.role)
+        _store_user(overlay, user)
+        return None
+
+    def _role_add(self, overlay: Overlay, request: pb.AuthRoleAddRequest) -> RefusalCode | None:
+        if request.name in self.roles:
+            return RefusalCode.ROLE_EXISTS
+        self._store_role(overlay, request.name, [])
+        return None
+
+    def _role_delete(self, overlay: Overlay, request: pb.AuthRoleDeleteRequest) -> RefusalCode | None:
+        if self.enabled and request.role == ROOT:
+            return RefusalCode.INVALID_AUTH_MANAGEMENT
+        if self.roles.pop(request.role, None) is None:
+            return RefusalCode.ROLE_NOT_FOUND
+        overlay.set_meta(ROLE + request.role.encode(), None)
+        for _, user in sorted(self.users.items()):  # the order enters the rolling hash
+            if request.role in user.roles:
+                user.roles.remove(request.role)
+                _store_user(overlay, user)
+        return None
+
+    def _role_grant_permission(
+        self, overlay: Overlay, request: pb.AuthRoleGrantPermissionRequest
+    ) -> RefusalCode | None:
+        if request.name not in self.roles:
+            return RefusalCode.ROLE_NOT_FOUND
+        key, range_end = request.perm.key, request.perm.range_end
+        is_empty = range_end != b"\0" and key >= range_end if range_end else not key
+        if is_empty or request.perm.permType not in pb.Permission.Type.values():
+            return RefusalCode.INVALID_AUTH_MANAGEMENT
+        self._store_role(overlay, request.name, [*self._other_permissions(request.name, key, range_end), request.perm])
+        return None
+
+    def _role_revoke_permission(
+        self, overlay: Overlay, request: pb.AuthRoleRevokePermissionRequest
+    ) -> RefusalCode | None:
+        if request.role not in self.roles:
+            return RefusalCode.ROLE_NOT_FOUND
+        others = self._other_permissions(request.role, request.key, request.range_end)
+        if len(others) == len(self.roles[request.role].keyPermission):
+            return RefusalCode.PERMISSION_NOT_GRANTED
+        self._store_role(overlay, request.role, others)
+        return None
+
+    def _other_permissions(self, role: str, key: bytes, range_end: bytes) -> list[pb.Permission]:
+        """The permissions of a role without the one for exactly this range."""
+        return [each for each in self.roles[role].keyPermission if (each.key, each.range_end) != (key, range_end)]
+
+    def _store_role(self, overlay: Overlay, name: str, permissions: list[pb.Permission]) -> None:
+        role = pb.Role(name=name.encode(), keyPermission=sorted(permissions, key=lambda each: each.key))
+        self.roles[name] = role
+        overlay.set_meta(ROLE + role.name, role.SerializeToString(deterministic=True))
+
+
+def _store_user(overlay: Overlay, user: StoredUser) -> None:
+    overlay.set_meta(USER + user.name.encode(), user.SerializeToString(deterministic=True))

@@ -1,0 +1,112 @@
+"""What a user may read and write, and which rights each request needs. The rules are etcd's.
+
+range, watch, compare, guard    READ on all keys of the range, whether they exist or not
+put, delete                     WRITE; with `prev_kv` also READ
+put with a lease                also WRITE on all keys that are attached to the lease
+transaction                     the rights for both branches, at any depth, whichever branch is taken
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
+from raftkv.state.keys import span
+
+Span = tuple[bytes, bytes | None]
+"""The first key, and the key after the last one; None means no end."""
+
+
+class KeyRanges:
+    """A set of keys. Ranges that overlap or touch are merged, so a request may span several permissions."""
+
+    __slots__ = ("_spans", "_starts")
+
+    def __init__(self, spans: Iterable[Span] = ()) -> None:
+        merged: list[Span] = []
+        for start, stop in sorted(spans, key=lambda each: each[0]):
+            end = merged[-1][1] if merged else b""
+            if end is None:
+                break
+            if not merged or start > end:
+                merged.append((start, stop))
+            elif stop is None or stop > end:
+                merged[-1] = (merged[-1][0], stop)
+        self._spans = merged
+        self._starts = [start for start, _ in merged]
+
+    def around(self, key: bytes) -> Span | None:
+        """The range that contains `key`; None if the key is not in the set."""
+        index = bisect_right(self._starts, key)
+        if not index:
+            return None
+        found = self._spans[index - 1]
+        return found if found[1] is None or key < found[1] else None
+
+    def covers_span(self, start: bytes, stop: bytes | None) -> bool:
+        """Whether all keys in [start, stop) are in the set."""
+        found = self.around(start or b"\0")  # no key is empty
+        return found is not None and (found[1] is None or (stop is not None and stop <= found[1]))
+
+    def covers(self, key: bytes, range_end: bytes = b"") -> bool:
+        """Whether all keys that a request means by `key` and `range_end` are in the set."""
+        return self.covers_span(*span(key, range_end))
+
+
+ALL_KEYS: Final = KeyRanges([(b"", None)])
+
+LeaseIsWithin = Callable[[int, KeyRanges], bool]
+"""Tells whether all keys of a lease are in the set."""
+
+
+@dataclass(frozen=True, slots=True)
+class Rights:
+    """The rights of one user, from all its roles together."""
+
+    user_id: int  # 0 if the rights are those of no user
+    read: KeyRanges
+    write: KeyRanges
+    is_root: bool = False
+
+    def allow_put(self, request: PutRequest, lease_is_within: LeaseIsWithin) -> bool:
+        return self._allow_write(request, b"") and (not request.lease or lease_is_within(request.lease, self.write))
+
+    def allow_delete(self, request: DeleteRangeRequest) -> bool:
+        return self._allow_write(request, request.range_end)
+
+    def allow_txn(self, request: TxnRequest, lease_is_within: LeaseIsWithin) -> bool:
+        if self.is_root:
+            return True
+        may_read = self.read.covers
+        if not self._allow_guards(request) or not all(may_read(each.key, each.range_end) for each in request.compare):
+            return False
+        for op in (*request.success, *request.failure):
+            kind = op.WhichOneof("request")
+            if kind == "request_range":
+                allowed = may_read(op.request_range.key, op.request_range.range_end)
+            elif kind == "request_put":
+                allowed = self.allow_put(op.request_put, lease_is_within)
+            elif kind == "request_delete_range":
+                allowed = self.allow_delete(op.request_delete_range)
+            else:
+                allowed = self.allow_txn(op.request_txn, lease_is_within)
+            if not allowed:
+                return False
+        return True
+
+    def _allow_write(self, request: PutRequest | DeleteRangeRequest, range_end: bytes) -> bool:
+        return (
+            self.write.covers(request.key, range_end)
+            and (not request.prev_kv or self.read.covers(request.key, range_end))
+            and self._allow_guards(request)
+        )
+
+    def _allow_guards(self, request: PutRequest | DeleteRangeRequest | TxnRequest) -> bool:
+        return all(self.read.covers(guard.key) for guard in request.guards)
+
+
+ALL_RIGHTS: Final = Rights(0, ALL_KEYS, ALL_KEYS, is_root=True)
+"""The rights of a node, and of every caller while authentication is off."""

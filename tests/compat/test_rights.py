@@ -1,0 +1,267 @@
+"""Every call against every kind of right, and the errors of auth management: the same expectations for etcd and raftkv.
+
+etcd 3.4 lacks some checks that raftkv has. In a row with `stricter`, etcd may let further callers pass.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+from google.protobuf.message_factory import GetMessageClass
+
+from raftkv._pb import session_pb2
+from raftkv.local import AsyncLocalCluster
+from raftkv.local.supervisor import NODE_COMMAND
+from tests.compat.clusters import ETCD_COMMAND
+from tests.compat.logins import BAD_TOKEN, DENIED, METHODS, NO_USER, OK, Login, under
+
+pytestmark = pytest.mark.integration
+
+KEY, PREFIX = {"key": b"app/k"}, under(b"app/")
+PERMISSIONS: dict[str, list[dict[str, Any]]] = {
+    "nothing": [],
+    "elsewhere": [under(b"other/")],
+    "one key": [KEY],
+    "read": [{**PREFIX, "permType": "READ"}],
+    "write": [{**PREFIX, "permType": "WRITE"}],
+    "both": [PREFIX],
+    "halves": [{"key": b"app/", "range_end": b"app/m"}, {"key": b"app/m", "range_end": b"app0"}],
+    "all keys": [{"key": b"\0", "range_end": b"\0"}],
+}
+ROOT = {"root"}
+ALL_KEYS = ROOT | {"all keys"}
+BOTH = ALL_KEYS | {"both", "halves"}
+READ, WRITE, ONE = BOTH | {"read"}, BOTH | {"write"}, {"one key"}
+USERS = ROOT | set(PERMISSIONS)
+ANYONE = USERS | {"no token", "bad token"}
+LEASE, EMPTY_LEASE = 1, 2  # the first has the key app/leased
+CHANGES_LEASES = {"LeaseRevoke", "Lock", "Campaign"}
+
+
+@dataclasses.dataclass
+class Row:
+    method: str
+    fields: dict[str, Any]
+    allowed: set[str]
+    answer: str = OK  # for those who are allowed
+    stricter: bool = False
+
+    def expected(self, caller: str) -> str:
+        return (
+            self.answer if caller in self.allowed else {"no token": NO_USER, "bad token": BAD_TOKEN}.get(caller, DENIED)
+        )
+
+
+def txn(branch: str = "success", **op: Any) -> dict[str, Any]:
+    return {branch: [{f"request_{name}": fields} for name, fields in op.items()]}
+
+
+NO_SUCH_USER, NO_SUCH_ROLE = "etcdserver: user name not found", "etcdserver: role name not found"
+NO_SUCH_MEMBER = "etcdserver: member not found"
+LEADER = {"leader": {"name": b"app/e", "key": b"app/e/7", "rev": 1}}
+TABLE = [
+    Row("Range", KEY, READ | ONE),
+    Row("Range", {**KEY, "serializable": True}, READ | ONE),
+    Row("Range", PREFIX, READ),
+    Row("Range", {**PREFIX, "count_only": True}, READ),
+    Row("Range", {"key": b"app/", "range_end": b"app1"}, ALL_KEYS),
+    Row("Range", {**KEY, "range_end": b"\0"}, ALL_KEYS),
+    Row("Put", {**KEY, "value": b"v"}, WRITE | ONE),
+    Row("Put", {"key": b"app0", "value": b"v"}, ALL_KEYS),
+    Row("Put", {**KEY, "prev_kv": True}, BOTH | ONE),
+    Row("Put", {**KEY, "lease": LEASE}, WRITE),
+    Row("DeleteRange", KEY, WRITE | ONE),
+    Row("DeleteRange", {**KEY, "prev_kv": True}, BOTH | ONE),
+    Row("DeleteRange", under(b"app/k"), WRITE),
+    Row("Txn", {"compare": [KEY]}, READ | ONE),
+    Row("Txn", {"compare": [PREFIX], **txn(put=KEY)}, BOTH),
+    Row("Txn", txn(range=PREFIX), READ),
+    Row("Txn", txn(put=KEY), WRITE | ONE),
+    Row("Txn", txn("failure", put=KEY), WRITE | ONE),
+    Row("Txn", txn(put=KEY, range=PREFIX), BOTH),
+    Row("Txn", txn(delete_range={**KEY, "prev_kv": True}), BOTH | ONE),
+    Row("Txn", txn(put={**KEY, "prev_kv": True}), BOTH | ONE, stricter=True),
+    Row("Txn", txn(put={**KEY, "lease": LEASE}), WRITE, stricter=True),
+    Row("Txn", txn(txn=txn(put=KEY)), WRITE | ONE, stricter=True),
+    Row("Txn", txn(txn=txn(range=KEY)), READ | ONE, stricter=True),
+    Row(
+        "Compact",
+        {"revision": 1 << 40},
+        ROOT,
+        "etcdserver: mvcc: required revision is a future revision",
+        stricter=True,
+    ),
+    Row("Watch", {"create_request": KEY}, READ | ONE),
+    Row("Watch", {"create_request": PREFIX}, READ),
+    Row("Watch", {"create_request": {**KEY, "range_end": b"\0"}}, ALL_KEYS, stricter=True),
+    Row("LeaseGrant", {"TTL": 600}, USERS, stricter=True),
+    Row("LeaseRevoke", {"ID": LEASE}, WRITE),
+    Row("LeaseRevoke", {"ID": EMPTY_LEASE}, USERS, stricter=True),
+    Row("LeaseKeepAlive", {"ID": LEASE}, WRITE, stricter=True),
+    Row("LeaseTimeToLive", {"ID": LEASE}, USERS, stricter=True),
+    Row("LeaseTimeToLive", {"ID": LEASE, "keys": True}, READ, stricter=True),
+    Row("LeaseLeases", {}, USERS, stricter=True),
+    Row("Lock", {"name": b"app/l", "lease": EMPTY_LEASE}, BOTH),
+    Row("Unlock", {"key": b"app/l/7"}, WRITE),
+    Row("Campaign", {"name": b"app/c", "lease": EMPTY_LEASE}, BOTH),
+    Row("Proclaim", LEADER, BOTH, "election: not leader"),
+    Row("Resign", LEADER, BOTH),
+    Row("Leader", {"name": b"app/e"}, READ),
+    Row("Observe", {"name": b"app/e"}, READ, stricter=True),
+    Row("MemberList", {}, ANYONE),
+    Row("MemberAdd", {"peerURLs": ["OWN"]}, ROOT, "etcdserver: Peer URLs already exists"),
+    Row("MemberRemove", {"ID": 7}, ROOT, NO_SUCH_MEMBER),
+    Row("MemberUpdate", {"ID": 7, "peerURLs": ["OWN"]}, ROOT, NO_SUCH_MEMBER),
+    Row("MemberPromote", {"ID": 7}, ROOT, NO_SUCH_MEMBER),
+    Row("Status", {}, ANYONE),
+    Row("Alarm", {}, USERS, stricter=True),
+    Row("Alarm", {"action": "DEACTIVATE", "memberID": 7, "alarm": "NOSPACE"}, ROOT, stricter=True),
+    Row("Defragment", {}, ROOT),
+    Row("Hash", {}, ROOT),
+    Row("HashKV", {}, ROOT),
+    Row("Snapshot", {}, ROOT),
+    Row("MoveLeader", {"targetID": 7}, ROOT, "etcdserver: bad leader transferee", stricter=True),
+    Row("Authenticate", {"name": "read", "password": "secret of read"}, ANYONE),
+    Row("AuthEnable", {}, ROOT),
+    Row("UserAdd", {"name": "read", "password": "p", "options": {}}, ROOT, "etcdserver: user name already exists"),
+    Row("UserGet", {"name": "read"}, ROOT | {"read"}),
+    Row("UserList", {}, ROOT),
+    Row("UserDelete", {"name": "x"}, ROOT, NO_SUCH_USER),
+    Row("UserChangePassword", {"name": "x", "password": "p"}, ROOT, NO_SUCH_USER),
+    Row("UserGrantRole", {"user": "read", "role": "x"}, ROOT, NO_SUCH_ROLE),
+    Row("UserRevokeRole", {"name": "read", "role": "write"}, ROOT, "etcdserver: role is not granted to the user"),
+    Row("RoleAdd", {"name": "read"}, ROOT, "etcdserver: role name already exists"),
+    Row("RoleGet", {"role": "read"}, ROOT | {"read"}),
+    Row("RoleList", {}, ROOT),
+    Row("RoleDelete", {"role": "x"}, ROOT, NO_SUCH_ROLE),
+    Row("RoleGrantPermission", {"name": "x", "perm": KEY}, ROOT, NO_SUCH_ROLE),
+    Row("RoleRevokePermission", {"role": "read", **KEY}, ROOT, "etcdserver: permission is not granted to the role"),
+    Row("AuthDisable", {}, ROOT),  # the last row; root is the last caller
+]
+GUARDED, LOCK_LOST = (
+    {"guards": [{"key": b"app/l/7", "token": 1}]},
+    "raftkv: lock lost: its key is gone or has another owner",
+)
+NOT_IN_3_4 = [
+    Row("RangeStream", PREFIX, READ),
+    Row("Range", {**PREFIX, "max_staleness_us": 10**9}, READ),
+    Row("Put", {**KEY, **GUARDED}, BOTH, LOCK_LOST),
+    Row("DeleteRange", {**KEY, **GUARDED}, BOTH, LOCK_LOST),
+    Row("Txn", GUARDED, READ, LOCK_LOST),
+    Row("Lock", {"name": b"app/l", "lease": 7, "fence": 2}, BOTH, "mutex: session is expired"),
+    Row("MemberReplace", {"ID": 7}, ROOT, NO_SUCH_MEMBER),
+    Row("Downgrade", {}, ROOT, "raftkv: Downgrade: there is no earlier version of raftkv to go back to"),
+    Row("AuthStatus", {}, ANYONE),
+    Row("QuotaSet", {"prefix": b"q/", "max_keys": 1}, ROOT),
+    Row("QuotaDelete", {"prefix": b"q/"}, ROOT),
+    Row("QuotaList", {}, USERS),
+]
+SESSION_METHODS = {
+    name.removeprefix("SESSION_METHOD_").title().replace("_", ""): number
+    for name, number in session_pb2.SessionMethod.items()
+}
+
+
+@pytest.fixture(params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+def kind(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+async def anonymous(kind: str, tmp_path: Path) -> AsyncIterator[Login]:
+    command = ETCD_COMMAND if kind == "etcd" else NODE_COMMAND
+    async with (
+        AsyncLocalCluster(1, directory=tmp_path, command=command, arguments=["--bcrypt-cost", "4"]) as cluster,
+        grpc.aio.insecure_channel(cluster.endpoints[0]) as channel,
+    ):
+        yield Login(channel)
+
+
+async def renew_leases(root: Login) -> None:
+    for lease in (LEASE, EMPTY_LEASE):
+        await root.outcome("LeaseRevoke", ID=lease)
+        await root("LeaseGrant", ID=lease, TTL=600)
+    await root("Put", key=b"app/leased", lease=LEASE)
+
+
+def test_the_table_has_every_call() -> None:
+    assert {row.method for row in TABLE + NOT_IN_3_4} == set(METHODS) - {"Stream"}
+
+
+async def test_every_call_against_every_right(kind: str, anonymous: Login) -> None:
+    for name, permissions in PERMISSIONS.items():
+        await anonymous.add_user(name, *permissions)
+    root = await anonymous.enable()
+    callers = {"no token": anonymous, "bad token": Login(anonymous.channel, root.token[:8])}
+    callers |= {name: await anonymous.log_in(name) for name in (*PERMISSIONS, "root")}
+    own_urls = (await root("MemberList")).members[0].peerURLs
+    await root("Put", key=b"app/e/1")
+    await renew_leases(root)
+    wrong = []
+    for row, (name, caller) in itertools.product(TABLE if kind == "etcd" else NOT_IN_3_4 + TABLE, callers.items()):
+        ways = [(row.method, {**row.fields, "peerURLs": own_urls} if "peerURLs" in row.fields else row.fields)]
+        if kind == "raftkv" and row.method in SESSION_METHODS:
+            payload = GetMessageClass(METHODS[row.method].input_type)(**row.fields).SerializeToString()
+            ways.append(("Stream", {"requests": [{"method": SESSION_METHODS[row.method], "payload": payload}]}))
+        for method, fields in ways:
+            outcome = await caller.outcome(method, **fields)
+            if outcome != row.expected(name) and not (kind == "etcd" and is_etcd_quirk(row, name, outcome)):
+                wrong.append(f"{method} {row.fields} by {name}: {outcome}")
+            if outcome == OK and row.method in CHANGES_LEASES:
+                await renew_leases(root)
+    assert not wrong, "\n".join(wrong)
+
+
+def is_etcd_quirk(row: Row, caller: str, outcome: str) -> bool:
+    if (row.method, caller) == ("Authenticate", "bad token"):
+        return outcome == BAD_TOKEN
+    # In Maintenance, etcd 3.4 sends the text of its inner error.
+    return outcome.replace("auth: ", "etcdserver: ") == row.expected(caller) or (row.stricter and outcome == row.answer)
+
+
+async def test_users_and_roles_are_managed_as_in_etcd(anonymous: Login) -> None:
+    assert await anonymous.outcome("AuthEnable") == "etcdserver: root user does not exist"
+    await anonymous("UserAdd", name="root", password="secret of root", options={})
+    assert await anonymous.outcome("AuthEnable") == "etcdserver: root user does not have root role"
+    await anonymous("RoleAdd", name="root")
+    await anonymous("UserGrantRole", user="root", role="root")
+    await anonymous("AuthEnable")
+    root = await anonymous.log_in("root")
+    for method, fields in (
+        ("UserDelete", {"name": "root"}),
+        ("RoleDelete", {"role": "root"}),
+        ("UserRevokeRole", {"name": "root", "role": "root"}),
+    ):
+        assert await root.outcome(method, **fields) == "etcdserver: invalid auth management"
+    for name in ("root", "nobody"):
+        outcome = await anonymous.outcome("Authenticate", name=name, password="wrong")
+        assert outcome == "etcdserver: authentication failed, invalid user ID or password"
+
+    await root.add_user("zoë", {"key": b"b"}, {"key": b"a"}, {"key": b"b", "permType": "READ"})
+    await root("UserGrantRole", user="zoë", role="zoë")
+    assert [(each.key, each.permType) for each in (await root("RoleGet", role="zoë")).perm] == [(b"a", 2), (b"b", 0)]
+    assert (await root("UserList")).users == (await root("RoleList")).roles == ["root", "zoë"]
+    assert (await root("UserGet", name="zoë")).roles == ["zoë"]
+    user = await root.log_in("zoë")
+    assert await user.outcome("Put", key=b"a") == OK
+    await root("RoleRevokePermission", role="zoë", key=b"a")
+    assert await user.outcome("Put", key=b"a") == DENIED
+    await root("RoleDelete", role="zoë")
+    assert (await root("UserGet", name="zoë")).roles == []
+    await root("UserChangePassword", name="zoë", password="secret of zoë")
+    assert await user.outcome("Range", key=b"b") == BAD_TOKEN
+    user = await root.log_in("zoë")
+    await root("UserDelete", name="zoë")
+    await root.add_user("zoë", {"key": b"b"})
+    assert await user.outcome("Range", key=b"b") == BAD_TOKEN
+
+    await root("AuthDisable")
+    assert await anonymous.outcome("Put", key=b"a") == OK
+    await anonymous("AuthEnable")
+    assert await root.outcome("UserList") == BAD_TOKEN
