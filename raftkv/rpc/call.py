@@ -19,7 +19,7 @@ from raftkv.rpc.frames import Window
 Metadata = Sequence[tuple[str, str]]
 """Names and values of headers or trailers."""
 
-_PREFIX_BYTES: Final = 5  # before each message: one byte says whether it is compressed, four are its length
+PREFIX_BYTES: Final = 5  # before each message: one byte says whether it is compressed, four are its length
 _COMPRESSED_MIN: Final = 1 << 32  # a message is compressed if its prefix, read as one number, is at least this
 _BYTE_ORDER: Final = "big"
 
@@ -135,7 +135,7 @@ class Call:
         if self.ended is None:
             unsent = self.unsent
             for message in messages:
-                unsent += len(message).to_bytes(_PREFIX_BYTES, _BYTE_ORDER)
+                unsent += len(message).to_bytes(PREFIX_BYTES, _BYTE_ORDER)
                 unsent += message
             self._connection.send_pending(self)
 
@@ -292,12 +292,12 @@ class Call:
         size = len(data)
         if (
             not self._partial
-            and size >= _PREFIX_BYTES
-            and int.from_bytes(data[:_PREFIX_BYTES], _BYTE_ORDER) == size - _PREFIX_BYTES
+            and size >= PREFIX_BYTES
+            and int.from_bytes(data[:PREFIX_BYTES], _BYTE_ORDER) == size - PREFIX_BYTES
         ):
-            if size - _PREFIX_BYTES > self._connection.message_bytes_max:
-                raise self._too_large(size - _PREFIX_BYTES)
-            self._on_message(data[_PREFIX_BYTES:])  # exactly one message, the usual case
+            if size - PREFIX_BYTES > self._connection.message_bytes_max:
+                raise self._too_large(size - PREFIX_BYTES)
+            self._on_message(data[PREFIX_BYTES:])  # exactly one message, the usual case
         else:
             self._partial += data
             self._take_messages()
@@ -306,18 +306,18 @@ class Call:
     def _take_messages(self) -> None:
         partial = self._partial
         offset = 0
-        while len(partial) - offset >= _PREFIX_BYTES:
-            length = int.from_bytes(partial[offset : offset + _PREFIX_BYTES], _BYTE_ORDER)
+        while len(partial) - offset >= PREFIX_BYTES:
+            length = int.from_bytes(partial[offset : offset + PREFIX_BYTES], _BYTE_ORDER)
             if length >= _COMPRESSED_MIN:
                 raise CallStatus(
                     grpc.StatusCode.INTERNAL, "raftkv: a message is compressed, and the call did not say how"
                 )
             if length > self._connection.message_bytes_max:
                 raise self._too_large(length)
-            if len(partial) - offset < _PREFIX_BYTES + length:
+            if len(partial) - offset < PREFIX_BYTES + length:
                 break
-            self._on_message(bytes(partial[offset + _PREFIX_BYTES : offset + _PREFIX_BYTES + length]))
-            offset += _PREFIX_BYTES + length
+            self._on_message(bytes(partial[offset + PREFIX_BYTES : offset + PREFIX_BYTES + length]))
+            offset += PREFIX_BYTES + length
         del partial[:offset]
 
     def _too_large(self, size: int) -> CallStatus:

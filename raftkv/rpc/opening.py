@@ -6,6 +6,7 @@ import asyncio
 import socket
 import ssl
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -13,6 +14,8 @@ from raftkv.rpc.tls import HANDSHAKE_BYTE, common_name_of, failure_text
 
 OPENING_S: Final = 30.0
 """A client has this long for the TLS handshake and its first bytes."""
+READS_AFTER_ALERT_MAX: Final = 4
+"""A client that was refused may have sent this often before it has read why."""
 _HTTP2: Final = b"PRI "  # how the preface of HTTP/2 begins
 _USE_HTTPS: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
@@ -32,6 +35,34 @@ class OpeningFailed(Exception):
     """The connection is not served. The text is the reason for the log; it is empty if the client just left."""
 
 
+_failures: ContextVar[list[ssl.SSLError]] = ContextVar("failures")  # of the handshake that this task waits for
+
+
+class _AlertingSSLObject(ssl.SSLObject):
+    """Lets a client learn why its handshake has failed.
+
+    After an error, asyncio and uvloop drop the connection without the alert that OpenSSL has prepared. They do send it
+    if the handshake seems to go on. The client then closes the connection.
+    """
+
+    _failed: list[ssl.SSLError] | None = None
+
+    def do_handshake(self) -> None:
+        if self._failed is None:
+            self._failed = _failures.get([])
+        if len(self._failed) > READS_AFTER_ALERT_MAX:
+            raise self._failed[0]
+        try:
+            if self._failed:
+                raise self._failed[0]
+            super().do_handshake()
+        except ssl.SSLWantReadError:
+            raise
+        except ssl.SSLError as fault:
+            self._failed.append(fault)
+            raise ssl.SSLWantReadError from None
+
+
 async def open_accepted(
     accepted: socket.socket, tls: ServerTls | None, protocol_for: Callable[[bool], asyncio.Protocol]
 ) -> None:
@@ -43,26 +74,27 @@ async def open_accepted(
         OpeningFailed: the connection is closed.
     """
     first = _FirstBytes(protocol_for, tls.allowed_names if tls else frozenset())
+    failures: list[ssl.SSLError] = []
     try:
         async with asyncio.timeout(OPENING_S):
             settings: dict[str, Any] = {}
             if tls is not None and await _begins_tls(accepted, tls):
-                settings["ssl"] = tls.context()
+                settings["ssl"] = context = tls.context()
+                _failures.set(failures)
+                context.sslobject_class = _AlertingSSLObject
             await asyncio.get_running_loop().connect_accepted_socket(lambda: first, accepted, **settings)
             await first.decided.wait()
     except TimeoutError:
         first.refusal = f"it sent no request within {OPENING_S:g} s"
-    except ssl.SSLError as fault:
-        first.refusal = failure_text(fault)
     except OSError:
-        first.refusal = ""  # the client has left
+        first.refusal = ""  # the client has left, or the handshake has failed
     finally:
         if first.transport is None:
             accepted.close()
         elif not first.is_handed_over:
             first.transport.abort()
     if not first.is_handed_over:
-        raise OpeningFailed(first.refusal)
+        raise OpeningFailed(failure_text(failures[0]) if failures else first.refusal)
 
 
 async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:

@@ -27,6 +27,7 @@ from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import EXIT_FATAL, Joined, NodeStorage, exit_fatal, must_join, with_node_name
 from raftkv.server.errors import RequestError, Stopping
 from raftkv.server.health.service import HealthService
+from raftkv.server.http.ports import HttpPorts
 from raftkv.server.logs import exceptions, writer
 from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, join
 from raftkv.server.members.rejoin import rejoin
@@ -177,6 +178,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int
     if config.rejoin:  # when this node's votes do not count because its disk was replaced, it asks to be taken in again
         runtime.store_check.on_uncounted = lambda: runtime.spawn(rejoin(runtime, runtime.store_check), "rejoin")
     await listeners.bind(client_server, config.listen_client, "listen_client")
+    http = HttpPorts(runtime, client_services, client_server, tls)
+    await http.start()
     runtime.on_wrong_state = lambda: None if stop.done() else stop.set_result("the replica differs")
     async with asyncio.TaskGroup() as tasks:
         await peer_server.start()
@@ -201,6 +204,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int
         await asyncio.sleep(LINGER_S)
         client_services.end_streams()
         await client_server.stop(DRAIN_S)
+        await http.stop()
         publish.cancel()
         await peer_server.stop(0)
         runtime.end_tasks()

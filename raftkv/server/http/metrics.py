@@ -1,0 +1,202 @@
+"""/metrics: a node's figures for Prometheus, under etcd's names where etcd has one. docs/metrics.md lists them.
+
+Everything is read when it is asked for, so a node that is never scraped only keeps its `Measures`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import Any, Final
+
+from grpc import StatusCode
+from prometheus_client import ProcessCollector
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.exposition import choose_encoder
+
+import raftkv
+from raftkv._pb.maintenance_pb2 import CORRUPT, NOSPACE, AlarmType
+from raftkv.raft.ready import EVENT_KINDS
+from raftkv.raft.types import Role
+from raftkv.rpc.server import Server
+from raftkv.server.grpc_errors import REFUSALS
+from raftkv.server.http.connection import HttpConnection, Request
+from raftkv.server.measures import Histogram
+from raftkv.server.runtime import Runtime
+from raftkv.server.services import Services
+from raftkv.server.services.maintenance import ETCD_VERSION
+from raftkv.server.tls import NodeTls
+from raftkv.state.results import RefusalCode
+
+_BOUNDS: Final = (*map(str, Histogram.bounds), "+Inf")
+_METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+_CODE_NAMES: Final = {code: code.name.title().replace("_", "") for code in StatusCode} | {
+    StatusCode.OK: "OK",
+    StatusCode.CANCELLED: "Canceled",
+}
+"""As Go spells them."""
+_ALERTED: Final = (
+    StatusCode.UNAVAILABLE,
+    StatusCode.DEADLINE_EXCEEDED,
+    StatusCode.RESOURCE_EXHAUSTED,
+    StatusCode.INTERNAL,
+)
+"""These series exist from the start. Prometheus sees no increase in the first value of a series."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Scrape:
+    """The figures of one moment, in the form of a collector."""
+
+    families: Sequence[Metric]
+
+    def collect(self) -> Iterator[Metric]:
+        yield from self.families
+        yield from ProcessCollector(registry=None).collect()
+
+
+class Metrics:
+    """The metrics of one node."""
+
+    def __init__(self, runtime: Runtime, services: Services, client_server: Server, tls: NodeTls) -> None:
+        self._runtime = runtime
+        self._services = services
+        self._server = client_server
+        self._tls = tls
+        self._encoding = asyncio.Lock()  # many scrapes at a time must not take many threads
+
+    async def answer(self, connection: HttpConnection, request: Request) -> None:
+        """Answer a scrape. The figures are read on the event loop, and written as text in a thread."""
+        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        async with self._encoding:
+            scrape = _Scrape([*self._consensus(), *self._state(), *self._network(), *self._calls(), *self._process()])
+            text = await asyncio.to_thread(encode, scrape)
+        connection.respond(HTTPStatus.OK, text, content_type)
+
+    def _consensus(self) -> Iterator[Metric]:
+        runtime, measures, raft = self._runtime, self._runtime.measures, self._runtime.replica.raft
+        status, tick_s = raft.status(), runtime.config.tick_ms / 1000
+        yield _gauge("etcd_server_has_leader", "1 if this node knows a leader.", bool(runtime.leader))
+        yield _gauge("etcd_server_is_leader", "1 if this node leads.", runtime.leader == runtime.node_id)
+        yield _gauge("etcd_server_is_learner", "1 if this node has no vote.", not status.conf.is_voter(status.id))
+        yield _counter("etcd_server_leader_changes_seen", "Leaders that this node has seen.", measures.leader_changes)
+        yield _counter("etcd_server_proposals_committed", "The commit index.", status.commit)
+        yield _counter("etcd_server_proposals_applied", "The applied index.", runtime.machine.applied_index)
+        yield _gauge("etcd_server_proposals_pending", "Writes that wait here.", runtime.requests.command_count)
+        yield _counter("etcd_server_proposals_failed", "Writes that got no result.", measures.writes_failed)
+        yield _gauge("raftkv_term", "The term of this node.", status.term)
+        yield _gauge("raftkv_voters", "Members with a vote.", len(status.conf.voters))
+        yield _histogram("raftkv_failover_duration_seconds", "Time between two leaders.", measures.failovers)
+        patience = raft.learned_timeout.ticks or raft.election_timeout
+        silence = 0 if status.role is Role.LEADER else raft.election_elapsed
+        suspicion = min(1.0, silence / patience) if status.leader else 1.0
+        yield _gauge("raftkv_leader_suspicion_ratio", "The leader's silence, as a part of the timeout.", suspicion)
+        yield _gauge("raftkv_election_timeout_seconds", "The silence that this node tolerates.", patience * tick_s)
+        events = {kind: measures.events[kind] for kind in sorted(EVENT_KINDS)}
+        yield _counter("raftkv_raft_events", "Events of consensus.", events, "kind")
+        lags = {f"{peer:x}": status.last - known.match for peer, known in status.progress.items()}
+        yield _gauge("raftkv_peer_lag_entries", "At the leader: entries that a peer lacks.", lags, "To")
+        snapshots = {outcome: measures.snapshots[outcome] for outcome in ("sent", "failed", "installed")}
+        yield _counter("raftkv_snapshots", "Snapshots between nodes.", snapshots, "outcome")
+
+    def _state(self) -> Iterator[Metric]:
+        runtime, machine, status = self._runtime, self._runtime.machine, self._runtime.status()
+        measures, watches = runtime.measures, self._services.watches
+        yield _gauge("etcd_server_quota_backend_bytes", "The largest state.", runtime.config.quota_backend_bytes)
+        yield _gauge("etcd_mvcc_db_total_size_in_bytes", "The state on disk.", status.state_bytes)
+        yield _gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The state in use.", status.state_bytes_in_use)
+        yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Synced writes of the log.", measures.fsyncs)
+        yield _histogram("etcd_disk_backend_commit_duration_seconds", "Applying a batch of entries.", measures.applies)
+        yield _gauge("etcd_debugging_mvcc_current_revision", "The revision.", machine.revision)
+        yield _gauge("etcd_debugging_mvcc_compact_revision", "The last compaction.", max(0, machine.compact_revision))
+        yield _gauge("raftkv_watches", "Watches at this node.", len(watches))
+        yield _gauge("raftkv_watches_behind", "Watches that read history or wait for their client.", watches.behind)
+        yield _gauge("raftkv_leases", "Leases in the cluster.", len(machine.leases))
+        yield _gauge("raftkv_sessions", "Sessions of exactly-once writes in the cluster.", len(machine.sessions))
+        armed = {kind for _, kind in machine.alarms}
+        alarms = {AlarmType.Name(kind): kind in armed for kind in (NOSPACE, CORRUPT)}
+        yield _gauge("raftkv_alarm", "1 while the alarm is armed.", alarms, "alarm")
+
+    def _network(self) -> Iterator[Metric]:
+        runtime, server = self._runtime, self._server
+        links = {f"{link.peer:x}": link for link in runtime.peers.links()}
+        active = {(f"{runtime.node_id:x}", peer): link.is_connected for peer, link in links.items()}
+        yield _gauge("etcd_network_active_peers", "1 while the stream to a peer is open.", active, "Local", "Remote")
+        sent = {peer: link.measures.sent_bytes for peer, link in links.items()}
+        yield _counter("etcd_network_peer_sent_bytes", "Bytes of messages to a peer.", sent, "To")
+        received = {peer: runtime.incoming.received_bytes.get(link.peer, 0) for peer, link in links.items()}
+        yield _counter("etcd_network_peer_received_bytes", "Bytes of messages from a peer.", received, "From")
+        dropped = {peer: link.measures.dropped for peer, link in links.items()}
+        yield _counter("etcd_network_peer_sent_failures", "Messages that found no stream to a peer.", dropped, "To")
+        trips = {peer: link.measures.round_trips for peer, link in links.items()}
+        yield _histogram("etcd_network_peer_round_trip_time_seconds", "Pings to a peer.", trips, "To")
+        yield _counter("etcd_network_client_grpc_sent_bytes", "Bytes to gRPC clients.", server.traffic.sent)
+        yield _counter("etcd_network_client_grpc_received_bytes", "Bytes from gRPC clients.", server.traffic.received)
+        yield _gauge("raftkv_client_connections", "Open connections of clients.", server.connection_count)
+        yield _counter("raftkv_client_connections_refused", "Connections beyond the limit.", server.refused)
+
+    def _calls(self) -> Iterator[Metric]:
+        methods = {counts.labels: counts for counts in self._services.counts.values()}
+        started = {labels: counts.started for labels, counts in methods.items()}
+        yield _counter("grpc_server_started", "Calls that have begun.", started, *_METHOD_LABELS)
+        handled = {
+            (*labels, _CODE_NAMES[code]): count
+            for labels, counts in methods.items()
+            for code, count in {StatusCode.OK: counts.ok, **dict.fromkeys(_ALERTED, 0), **counts.failed}.items()
+        }
+        yield _counter("grpc_server_handled", "Calls that have ended.", handled, *_METHOD_LABELS, "grpc_code")
+        durations = {labels: counts.durations for labels, counts in methods.items() if counts.durations.count}
+        yield _histogram("grpc_server_handling_seconds", "Unary calls.", durations, *_METHOD_LABELS)
+        waits = {"write": self._runtime.measures.writes, "read": self._runtime.measures.reads}
+        yield _histogram("raftkv_request_duration_seconds", "Time that requests wait for consensus.", waits, "kind")
+        reasons: Counter[str] = sum((counts.reasons for counts in methods.values()), Counter())
+        yield _counter("raftkv_request_errors", "Errors that callers got.", reasons, "reason")
+        fenced = reasons[REFUSALS[RefusalCode.GUARD_FAILED].name]
+        yield _counter("raftkv_fence_refusals", "Writes refused because their lock had moved on.", fenced)
+        yield _gauge("raftkv_lock_waiters", "Calls of Lock and Campaign that wait.", self._services.waiters.requests)
+
+    def _process(self) -> Iterator[Metric]:
+        runtime = self._runtime
+        yield _gauge("etcd_server_version", "The etcd that raftkv behaves as.", {ETCD_VERSION: 1}, "server_version")
+        yield _gauge("etcd_server_id", "The id of this member.", {f"{runtime.node_id:x}": 1}, "server_id")
+        yield _gauge(
+            "raftkv_node_info", "This node.", {(runtime.config.name, raftkv.__version__): 1}, "name", "version"
+        )
+        yield _gauge("raftkv_serving", "1 while gRPC's health is SERVING.", not runtime.not_serving_reasons)
+        yield _histogram("raftkv_event_loop_lag_seconds", "How late the ticks came.", runtime.measures.loop_lag)
+        ends = {setting: at.timestamp() for port in self._tls.ports for setting, at in port.expiries.items()}
+        yield _gauge("raftkv_certificate_expiry_timestamp_seconds", "When a certificate expires.", ends, "setting")
+
+
+# With labels, `values` is a mapping. Its keys are the value of the one label, or tuples with the values of several.
+
+
+def _gauge(name: str, text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
+    family = GaugeMetricFamily(name, text, labels=labels)
+    for key, value in _series(values):
+        family.add_metric(key, value)
+    return family
+
+
+def _counter(name: str, text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
+    family = CounterMetricFamily(name, text, labels=labels)
+    for key, value in _series(values):
+        family.add_metric(key, value)
+    return family
+
+
+def _histogram(name: str, text: str, values: Histogram | Mapping[Any, Histogram], *labels: str) -> Metric:
+    family = HistogramMetricFamily(name, text, labels=labels)
+    for key, each in _series(values):
+        family.add_metric(key, list(zip(_BOUNDS, itertools.accumulate(each.buckets), strict=True)), each.sum)
+    return family
+
+
+def _series(values: object) -> list[tuple[Sequence[str], Any]]:
+    if not isinstance(values, Mapping):
+        return [((), values)]
+    return [((key,) if isinstance(key, str) else key, value) for key, value in values.items()]

@@ -1,0 +1,113 @@
+"""/version, /health, /livez and /readyz, with etcd's checks and answers.
+
+A node that gRPC's health service reports as NOT_SERVING is neither healthy nor ready here. Beyond that, each of these
+two probes makes a linearizable read, as in etcd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import parse_qs
+
+import orjson
+
+from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmType
+from raftkv.server.errors import RequestError
+from raftkv.server.http.connection import JSON, Handler, HttpConnection, Request
+from raftkv.server.node_api import NodeApi
+from raftkv.server.services.maintenance import ETCD_VERSION, NO_LEADER_REASONS
+from raftkv.state.store import StateDamaged
+from raftkv.storage.errors import NodeFatal
+
+READ_S: Final = 3.0
+"""How long the read of a probe may take."""
+
+Check = Callable[[], Awaitable[str]]
+"""Returns what is wrong; empty if nothing is."""
+
+
+async def version(connection: HttpConnection, request: Request) -> None:
+    """The version of etcd that raftkv behaves as."""
+    versions = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_VERSION)
+    connection.respond(HTTPStatus.OK, orjson.dumps(versions), JSON)
+
+
+class Probes:
+    """The probes of one node."""
+
+    def __init__(self, node: NodeApi) -> None:
+        self._node = node
+
+    def pages(self) -> dict[str, Handler]:
+        """The handlers by path. Each check of /livez and /readyz has a path of its own, too."""
+        live: dict[str, Check] = {"serializable_read": self._serializable_read}
+        ready: dict[str, Check] = {
+            "data_corruption": self._data_corruption,
+            **live,
+            "linearizable_read": self._linearizable_read,
+            "non_learner": self._non_learner,
+        }
+        pages: dict[str, Handler] = {"/health": self._health}
+        for path, checks in (("/livez", live), ("/readyz", ready)):
+            pages[path] = partial(_run_checks, checks)
+            pages.update({f"{path}/{name}": partial(_run_checks, {name: check}) for name, check in checks.items()})
+        return pages
+
+    async def _health(self, connection: HttpConnection, request: Request) -> None:
+        query = parse_qs(request.query)
+        reason = await self._unhealthy(query.get("exclude", []), query.get("serializable") == ["true"])
+        body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
+        connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
+
+    async def _unhealthy(self, excluded_alarms: list[str], is_serializable: bool) -> str:
+        for alarm in self._alarms():
+            if (name := AlarmType.Name(AlarmType.ValueType(alarm))) not in excluded_alarms:
+                return f"ALARM {name}"
+        if not is_serializable and self._node.not_serving_reasons & NO_LEADER_REASONS:
+            return "RAFT NO LEADER"
+        failure = await (self._serializable_read() if is_serializable else self._linearizable_read())
+        return failure and f"RANGE ERROR:{failure}"
+
+    def _alarms(self) -> list[int]:
+        """The alarms that concern this node. Another replica that differs is repaired, and stops only itself."""
+        machine = self._node.machine
+        others = machine.differing - {self._node.node_id}
+        return sorted({kind for member, kind in machine.alarms if kind != CORRUPT or member not in others})
+
+    async def _data_corruption(self) -> str:
+        return "alarm activated: CORRUPT" if CORRUPT in self._alarms() or self._node.machine.differs else ""
+
+    async def _serializable_read(self) -> str:
+        try:
+            self._node.machine.reader().range(RangeRequest(key=b"\0", keys_only=True))
+        except (NodeFatal, StateDamaged) as fault:
+            self._node.fatal(fault)
+            return "the state cannot be read"
+        return ""
+
+    async def _linearizable_read(self) -> str:
+        if reasons := self._node.not_serving_reasons:
+            return ", ".join(sorted(reasons))
+        try:
+            await self._node.read_barrier(asyncio.get_running_loop().time() + READ_S)
+        except RequestError:
+            return "etcdserver: request timed out"
+        return ""
+
+    async def _non_learner(self) -> str:
+        return "" if self._node.conf.is_voter(self._node.node_id) else "not supported for learner"
+
+
+async def _run_checks(checks: Mapping[str, Check], connection: HttpConnection, request: Request) -> None:
+    query = parse_qs(request.query, keep_blank_values=True)
+    failures = {name: await check() for name, check in checks.items() if name not in query.get("exclude", ())}
+    lines = "".join(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in failures.items())
+    if any(failures.values()):
+        connection.respond(HTTPStatus.SERVICE_UNAVAILABLE, f"{lines}\n".encode())
+    else:
+        connection.respond(HTTPStatus.OK, f"{lines if 'verbose' in query else ''}ok\n".encode())
