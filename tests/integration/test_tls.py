@@ -12,11 +12,11 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
-from tests.integration.nodes import Nodes
 
 import raftkv
 from raftkv.local.certificates import NODE_NAME, Authority
 from tests.compat.clusters import until
+from tests.integration.nodes import Nodes
 
 pytestmark = pytest.mark.integration
 
@@ -133,7 +133,7 @@ def test_a_node_joins_over_tls(secured, user):
         until(lambda: any(each.name == "n4" and not each.is_learner for each in client.cluster.members()), 60)
         (added,) = [each for each in client.cluster.members() if each.name == "n4"]
         assert list(added.peer_urls) == [f"https://{secured.peer['n4']}"]
-        secured.remove(client, added)
+        client.cluster.remove(added.id)
 
 
 def test_changed_files_serve_new_connections_and_old_ones_go_on(tmp_path):

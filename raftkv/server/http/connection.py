@@ -248,7 +248,7 @@ class HttpConnection(asyncio.Protocol):
             await self._handler(self, request)
         except h11.RemoteProtocolError as fault:
             self._refuse_malformed(fault)
-        except Exception:  # ends one connection, not the process
+        except Exception:  # noqa: BLE001 - ends one connection, not the process
             LOG.exception("raftkv: an HTTP request of %s failed", self.peer_name)
             self._refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "an internal error")
         if self._task is asyncio.current_task():  # the listener answers

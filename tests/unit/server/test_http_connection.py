@@ -1,0 +1,212 @@
+"""HTTP/1.1 and the gateway over real sockets, with clients that are slow, gone, hasty or wrong."""
+
+import asyncio
+import contextlib
+import random
+
+import grpc
+import pytest
+
+from raftkv._pb.common_pb2 import KeyValue
+from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
+from raftkv._pb.watch_pb2 import WatchRequest, WatchResponse
+from raftkv.rpc import opening
+from raftkv.rpc.call import CallStatus
+from raftkv.rpc.server import Server
+from raftkv.server.http import connection, gateway, probes
+from raftkv.server.http.router import Router
+
+VERSION = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"
+WATCH = b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+def post(body, headers=b"", path=b"kv/range"):
+    return b"POST /v3/%b HTTP/1.1\r\nHost: a\r\n%bContent-Length: %d\r\n\r\n%b" % (path, headers, len(body), body)
+
+
+def chunk(data):
+    return b"%x\r\n%b\r\n" % (len(data), data)
+
+
+async def until(condition):
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 - there is no event for it
+            await asyncio.sleep(0.005)
+
+
+class Port:
+    """Range answers with its key and a value of `limit` bytes. Watch answers with each id, and fails for 13."""
+
+    def __init__(self):
+        self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
+        self.gateway = gateway.Gateway(self.server.serve, 100_000, 0)
+        self.server.http1 = Router({"/version": probes.version}, self.gateway, ["https://app.example"]).connection
+        self.calls, self.writers = [], []
+
+    async def range(self, call):
+        self.calls.append(call)
+        request = RangeRequest.FromString(await call.read())
+        call.send(RangeResponse(kvs=[KeyValue(key=request.key, value=bytes(request.limit))]).SerializeToString())
+
+    async def watch(self, call):
+        self.calls.append(call)
+        while (raw := await call.read()) is not None:
+            if (number := WatchRequest.FromString(raw).create_request.watch_id) == 13:
+                raise CallStatus(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
+            call.send(WatchResponse(watch_id=number).SerializeToString())
+        await call.wait_end()
+
+    async def open(self, data=b""):
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.number)
+        self.writers.append(writer)
+        writer.write(data)
+        return reader, writer
+
+    async def exchange(self, data):
+        reader, writer = await self.open(data)
+        writer.write_eof()
+        return await reader.read()
+
+
+@pytest.fixture
+async def port(caplog):
+    port = Port()
+    port.number = await port.server.bind("127.0.0.1:0")
+    await port.server.start()
+    yield port
+    for writer in port.writers:
+        writer.transport.abort()
+    await until(lambda: not port.server.connection_count and not port.server._tasks and port.gateway._room == 200_000)
+    await port.server.stop(0)
+    port.gateway.close()
+    assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
+
+
+async def test_requests_sent_together_are_answered_in_order_after_the_client_has_closed_its_side(port):
+    answers = await port.exchange(
+        post(b'{"key":"AAAA","limit":500000}') + VERSION + post(b"{") + post(b'{"key":"BBBB"}')
+    )
+    places = [answers.index(part) for part in (b'"AAAA"', b"etcdserver", b"unexpected EOF", b'"BBBB"')]
+    assert places == sorted(places)
+
+
+async def test_a_request_may_come_byte_by_byte(port):
+    reader, writer = await port.open()
+    for byte in post(b'{"key":"AAAA"}'):
+        writer.write(bytes([byte]))
+        await asyncio.sleep(0.001)
+    assert b"200 OK" in await reader.readuntil(b'"AAAA"')
+
+
+async def test_a_load_balancer_may_speak_http_1_0(port):
+    reader, _ = await port.open(b"GET /version HTTP/1.0\r\n\r\n")
+    assert b"etcdserver" in await reader.read()
+
+
+async def test_a_client_that_asks_first_is_told_to_go_on(port):
+    reader, writer = await port.open(post(b"{}", b"Expect: 100-continue\r\n")[:-2])
+    assert b" 100 " in await reader.readuntil(b"\r\n\r\n")
+    writer.write(b"{}")
+    assert b" 200 " in await reader.readline()
+
+
+async def test_a_stream_takes_requests_while_it_answers_and_ends_with_its_error(port):
+    reader, writer = await port.open(
+        WATCH + chunk(b'{"create_request":{"watch_id":1}} {"create_request":{"prev_kv":tr')
+    )
+    await reader.readuntil(chunk(b'{"result":{"watch_id":"1"}}\n'))
+    writer.write(chunk(b'ue,"watch_id":2}') + chunk(b'}\n{"create_request":{"watch_id":13}}'))
+    await reader.readuntil(chunk(b'{"result":{"watch_id":"2"}}\n'))
+    end = await reader.readuntil(b"\r\n0\r\n\r\n")
+    assert b'{"error":{"grpc_code":14,"http_code":503,"message":"etcdserver: no leader"' in end
+
+
+@pytest.mark.parametrize("padding", [0, 150_000])
+async def test_a_stream_ends_when_its_client_leaves(port, padding):
+    reader, writer = await port.open(post(b" " * padding + b"{}", path=b"watch"))
+    await reader.readuntil(b"result")
+    writer.close()
+    assert (await port.calls[0].wait_end()).code is grpc.StatusCode.CANCELLED
+
+
+@pytest.mark.parametrize(
+    ("limit", "sent", "answer"),
+    [
+        ((opening, "OPENING_S"), b"", b""),
+        ((opening, "OPENING_S"), b"PR", b""),
+        ((connection, "HEAD_S"), VERSION[:-2], b"HTTP/1.1 408"),
+        ((connection, "IDLE_S"), VERSION, b"HTTP/1.1 200"),
+        ((gateway, "BODY_S"), post(b"{}")[:-1], b"HTTP/1.1 408"),
+        ((gateway, "BODY_S"), WATCH + chunk(b"{"), b"HTTP/1.1 408"),
+    ],
+)
+async def test_a_client_that_falls_silent_is_dropped(port, monkeypatch, limit, sent, answer):
+    monkeypatch.setattr(*limit, 0.2)
+    monkeypatch.setattr(connection, "LINGER_S", 0.01)
+    reader, _ = await port.open(sent)
+    assert (await reader.read())[:12] == answer
+
+
+async def test_a_client_that_does_not_read_gets_no_further_answers_and_is_dropped(port, monkeypatch):
+    monkeypatch.setattr(connection, "IDLE_S", 0.05)
+    monkeypatch.setattr(connection, "UNREAD_S", 0.05)
+    await port.open(post(b'{"limit":10000000}') * 5)
+    await until(lambda: port.calls and not port.server.connection_count)
+    assert len(port.calls) == 1
+
+
+async def test_large_bodies_share_a_budget_and_small_ones_pass(port):
+    large = post(b" " * 150_000 + b"{}")
+    reader, writer = await port.open(large[:-1])
+    await until(lambda: port.gateway._room < 50_000)
+    assert b"Retry-After: 1" in await port.exchange(large)
+    assert b"200 OK" in await port.exchange(post(b"{}"))
+    writer.write(large[-1:])
+    assert b"200 OK" in await reader.readline()
+
+
+async def test_a_chunked_body_has_the_limit_too(port):
+    assert b"larger than max" in await port.exchange(WATCH.replace(b"watch", b"kv/range") + chunk(b" " * 300_000))
+
+
+async def test_only_pages_of_a_named_origin_get_in(port):
+    assert b"Access-Control" not in await port.exchange(VERSION)
+    assert b" 403 " in await port.exchange(post(b"{}", b"Origin: https://other.example\r\n"))
+    assert not port.calls
+    allowed = post(b"{}", b"Origin: https://app.example\r\n")
+    for request in (allowed, allowed.replace(b"POST", b"OPTIONS")):
+        assert b"Access-Control-Allow-Origin: https://app.example" in await port.exchange(request)
+
+
+async def test_a_full_port_answers_pages_only(port):
+    port.server.connections_max = 0
+    assert b" 200 " in await port.exchange(VERSION)
+    assert b" 503 " in await port.exchange(post(b"{}"))
+
+
+async def test_a_malformed_request_is_not_quoted(port, caplog):
+    answer = await port.exchange(post(b"{}", b"Authorization secret\r\n"))
+    await until(lambda: caplog.text)
+    assert answer.startswith(b"HTTP/1.1 400")
+    assert "secret" not in answer.decode() + caplog.text
+    assert b" 431 " in await port.exchange(VERSION[:-2] + b"Long: " + b"x" * 400_000)
+
+
+async def test_damaged_requests_leave_no_error_and_nothing_open(port):
+    chance = random.Random(1)
+    whole = [
+        VERSION,
+        post(b'{"key":"AAAA"}'),
+        WATCH + chunk(b"{}") + chunk(b""),
+        b"CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n",
+        post(b"{}", b"Connection: Upgrade\r\nUpgrade: h2c\r\n"),
+    ]
+    for _ in range(300):
+        data = bytearray(b"".join(chance.choices(whole, k=3)))
+        for _ in range(chance.randrange(3)):
+            at = chance.randrange(len(data))
+            data[at : at + chance.randrange(9)] = chance.randbytes(chance.randrange(3))
+        with contextlib.suppress(ConnectionError):
+            await port.exchange(bytes(data))
+        port.writers.pop().close()
+    assert b" 200 " in await port.exchange(VERSION)
