@@ -78,6 +78,8 @@ class PeerMessage(_message.Message):
     HASH_ASK_FIELD_NUMBER: _builtins.int
     HASH_ANSWER_FIELD_NUMBER: _builtins.int
     HASH_VERDICT_FIELD_NUMBER: _builtins.int
+    TRACE_ASK_FIELD_NUMBER: _builtins.int
+    TRACE_ANSWER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def pre_vote(self) -> Global___RaftPreVote: ...
     @_builtins.property
@@ -112,6 +114,10 @@ class PeerMessage(_message.Message):
     def hash_answer(self) -> Global___HashAnswer: ...
     @_builtins.property
     def hash_verdict(self) -> Global___HashVerdict: ...
+    @_builtins.property
+    def trace_ask(self) -> Global___TraceAsk: ...
+    @_builtins.property
+    def trace_answer(self) -> Global___TraceAnswer: ...
     def __init__(
         self,
         *,
@@ -132,16 +138,70 @@ class PeerMessage(_message.Message):
         hash_ask: Global___HashAsk | None = ...,
         hash_answer: Global___HashAnswer | None = ...,
         hash_verdict: Global___HashVerdict | None = ...,
+        trace_ask: Global___TraceAsk | None = ...,
+        trace_answer: Global___TraceAnswer | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "timeout_now", b"timeout_now", "trace_answer", b"trace_answer", "trace_ask", b"trace_ask", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "timeout_now", b"timeout_now", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "timeout_now", b"timeout_now", "trace_answer", b"trace_answer", "trace_ask", b"trace_ask", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["pre_vote", "pre_vote_reply", "vote", "vote_reply", "append", "append_reply", "heartbeat", "heartbeat_reply", "timeout_now", "read_index", "read_index_reply", "forward", "lease_ask", "lease_answer", "hash_ask", "hash_answer", "hash_verdict"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["pre_vote", "pre_vote_reply", "vote", "vote_reply", "append", "append_reply", "heartbeat", "heartbeat_reply", "timeout_now", "read_index", "read_index_reply", "forward", "lease_ask", "lease_answer", "hash_ask", "hash_answer", "hash_verdict", "trace_ask", "trace_answer"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___PeerMessage: _TypeAlias = PeerMessage  # noqa: Y015
+
+@_typing.final
+class TraceAsk(_message.Message):
+    """To the leader: time the forwarded command that has this CRC-32."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    checksum: _builtins.int
+    def __init__(
+        self,
+        *,
+        checksum: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TraceAsk: _TypeAlias = TraceAsk  # noqa: Y015
+
+@_typing.final
+class TraceAnswer(_message.Message):
+    """Times count from the arrival of the TraceAsk."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKSUM_FIELD_NUMBER: _builtins.int
+    PROPOSED_US_FIELD_NUMBER: _builtins.int
+    SYNCED_US_FIELD_NUMBER: _builtins.int
+    COMMITTED_US_FIELD_NUMBER: _builtins.int
+    checksum: _builtins.int
+    proposed_us: _builtins.int
+    synced_us: _builtins.int
+    """0 if the leader's own disk did not have the entry yet."""
+    committed_us: _builtins.int
+    def __init__(
+        self,
+        *,
+        checksum: _builtins.int = ...,
+        proposed_us: _builtins.int = ...,
+        synced_us: _builtins.int = ...,
+        committed_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checksum", b"checksum", "committed_us", b"committed_us", "proposed_us", b"proposed_us", "synced_us", b"synced_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TraceAnswer: _TypeAlias = TraceAnswer  # noqa: Y015
 
 @_typing.final
 class HashAsk(_message.Message):

@@ -69,6 +69,7 @@ class SessionRequest(_message.Message):
     SEQ_FIELD_NUMBER: _builtins.int
     FIRST_INCOMPLETE_FIELD_NUMBER: _builtins.int
     PERHAPS_DONE_FIELD_NUMBER: _builtins.int
+    TRACEPARENT_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The client's own number, to match the response; any order of responses is possible."""
     method: Global___SessionMethod.ValueType
@@ -85,6 +86,8 @@ class SessionRequest(_message.Message):
     """An earlier attempt of this call may have been carried out: the state alone says what became of it, so the node does
     not refuse it for want of space. Means nothing without a session.
     """
+    traceparent: _builtins.str
+    """As the W3C's header of this name; set if the request is traced."""
     def __init__(
         self,
         *,
@@ -96,10 +99,11 @@ class SessionRequest(_message.Message):
         seq: _builtins.int = ...,
         first_incomplete: _builtins.int = ...,
         perhaps_done: _builtins.bool = ...,
+        traceparent: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_incomplete", b"first_incomplete", "id", b"id", "method", b"method", "payload", b"payload", "perhaps_done", b"perhaps_done", "seq", b"seq", "session", b"session", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_incomplete", b"first_incomplete", "id", b"id", "method", b"method", "payload", b"payload", "perhaps_done", b"perhaps_done", "seq", b"seq", "session", b"session", "timeout_ms", b"timeout_ms", "traceparent", b"traceparent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
