@@ -1,33 +1,52 @@
 """Semaphores, queues and other tools for processes that work together, built on the client. They work with etcd too.
 
 The recipes here are for asyncio and take a `raftkv.AsyncClient`. The recipes in `raftkv.recipes.blocking` are for
-threads and take a `raftkv.Client`. Each recipe is one file that calls only the client, and can be read as an example.
-The recipes share the modules `names`, `waiting` and `recipe_lock`.
+threads and take a `raftkv.Client`. The recipes call only the client, and can be read as examples. docs/recipes.md lists
+them by task.
 """
 
 from __future__ import annotations
 
+from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.barrier import Barrier
+from raftkv.recipes.codec import Codec
 from raftkv.recipes.counter import Counter
 from raftkv.recipes.double_barrier import DoubleBarrier
+from raftkv.recipes.event_log import EventLog, LogEvent, VersionConflict
+from raftkv.recipes.event_snapshots import LogState
 from raftkv.recipes.following import FollowedKeys, follow
+from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
+from raftkv.recipes.idempotency import current_attempt, once
+from raftkv.recipes.ids import IdParts, Ids
 from raftkv.recipes.leader_task import LeaderTask
 from raftkv.recipes.priority_queue import PriorityQueue
 from raftkv.recipes.queue import Claim, Item, Queue
 from raftkv.recipes.read_write_lock import ReadLock, ReadWriteLock, WriteLock
 from raftkv.recipes.registry import Instance, Registration, Registry
+from raftkv.recipes.saga.saga import Saga
+from raftkv.recipes.saga.state import SagaEntry, SagaState
+from raftkv.recipes.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
 from raftkv.recipes.scheduled_task import ScheduledRun, ScheduledTask
 from raftkv.recipes.semaphore import Permit, Semaphore
 
 __all__ = [
+    "Attempt",
     "Barrier",
     "Claim",
+    "Codec",
     "Counter",
     "DoubleBarrier",
+    "EventLog",
     "FollowedKeys",
+    "HybridClock",
+    "IdParts",
+    "Ids",
     "Instance",
     "Item",
     "LeaderTask",
+    "LogEvent",
+    "LogState",
+    "NeedsPerson",
     "Permit",
     "PriorityQueue",
     "Queue",
@@ -35,9 +54,19 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Registry",
+    "Saga",
+    "SagaEntry",
+    "SagaState",
     "ScheduledRun",
     "ScheduledTask",
     "Semaphore",
+    "Step",
+    "StepAttempt",
+    "StepRefused",
+    "Timestamp",
+    "VersionConflict",
     "WriteLock",
+    "current_attempt",
     "follow",
+    "once",
 ]

@@ -6,10 +6,13 @@ dot, two recipes never see each other's keys, even if one is named `a` and the o
 
 from __future__ import annotations
 
+from uuid import UUID
+
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, OutcomeUnknown
 from raftkv.client.keys import Text, to_bytes
 
 TRIES_MAX = 20  # how often a call is tried if its outcome is unknown and repeating it does no harm
+ID_BYTES_MAX = 1024
 
 
 def prefix_of(name: Text, kind: str) -> bytes:
@@ -24,6 +27,17 @@ def prefix_of(name: Text, kind: str) -> bytes:
     if name_bytes.startswith(b".") or b"/." in name_bytes:
         raise ConfigError("name", f"{name_bytes!r}: no part of it may begin with '.', such parts belong to the recipes")
     return name_bytes + b"/." + kind.encode() + b"/"
+
+
+def id_text(id: object, parameter: str) -> str:
+    """The id of a request or a saga, as the end of a key. Raises ConfigError, which names `parameter`."""
+    # Not `str` of anything: all requests whose id is None by mistake would get the first one's answer.
+    if not isinstance(id, (str, int, UUID)) or isinstance(id, bool):
+        raise ConfigError(parameter, f"an id is a str, an int or a UUID, not {type(id).__name__}")
+    size = len(to_bytes(str(id), parameter))
+    if not 1 <= size <= ID_BYTES_MAX:
+        raise ConfigError(parameter, f"an id has 1 to {ID_BYTES_MAX} bytes, not {size}")
+    return str(id)
 
 
 async def check_same_number(client: AsyncClient, key: bytes, number: int, parameter: str) -> None:

@@ -13,6 +13,7 @@ Nearly every object here has a *twin*: the object of `raftkv.recipes` that does 
 
 from __future__ import annotations
 
+from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.blocking.coordination import (
     Barrier,
     BlockingClaim,
@@ -29,20 +30,51 @@ from raftkv.recipes.blocking.coordination import (
     Semaphore,
     follow,
 )
+from raftkv.recipes.blocking.event_log import EventLog
+from raftkv.recipes.blocking.idempotency import once
+from raftkv.recipes.blocking.ids import Ids
+from raftkv.recipes.blocking.saga import Saga
+from raftkv.recipes.codec import Codec
+from raftkv.recipes.event_log import LogEvent, VersionConflict
+from raftkv.recipes.event_snapshots import LogState
+from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
+from raftkv.recipes.idempotency import current_attempt
+from raftkv.recipes.ids import IdParts
+from raftkv.recipes.saga.state import SagaEntry, SagaState
+from raftkv.recipes.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
 
 __all__ = [
+    "Attempt",
     "Barrier",
     "BlockingClaim",
     "BlockingHolding",
+    "Codec",
     "Counter",
     "DoubleBarrier",
+    "EventLog",
+    "HybridClock",
+    "IdParts",
+    "Ids",
     "LeaderTask",
+    "LogEvent",
+    "LogState",
+    "NeedsPerson",
     "PriorityQueue",
     "Queue",
     "ReadWriteLock",
     "Registration",
     "Registry",
+    "Saga",
+    "SagaEntry",
+    "SagaState",
     "ScheduledTask",
     "Semaphore",
+    "Step",
+    "StepAttempt",
+    "StepRefused",
+    "Timestamp",
+    "VersionConflict",
+    "current_attempt",
     "follow",
+    "once",
 ]

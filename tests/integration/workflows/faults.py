@@ -1,0 +1,45 @@
+"""Faults that the tests of this folder cause at a chosen moment."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Coroutine
+from typing import Any
+
+from raftkv import AsyncClient, OutcomeUnknown, TxnResult
+from raftkv.client.txn import Branches
+
+
+def lose_answers(client: AsyncClient) -> None:
+    """From now on, each transaction that writes is carried out, but its first answer is lost."""
+    commit, seen = client.commit, set()
+
+    async def lossy(branches: Branches, **options: Any) -> TxnResult:
+        result = await commit(branches, **options)
+        if branches.writes() and branches not in seen:
+            seen.add(branches)
+            raise OutcomeUnknown("the answer was lost")
+        return result
+
+    client.commit = lossy
+
+
+async def expire_owners(client: AsyncClient) -> None:
+    """End the leases of all owners in the client's namespace. Their workers do not know it yet."""
+    leases = {item.lease for item in await client.range("", prefix=True) if b"/owners/" in item.key}
+    assert leases
+    for lease in leases:
+        await client.revoke_lease(lease)
+
+
+@contextlib.asynccontextmanager
+async def running(coroutine: Coroutine[Any, Any, Any]) -> AsyncIterator[asyncio.Task[Any]]:
+    """Run `coroutine` during the block, and cancel it then."""
+    task = asyncio.create_task(coroutine)
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
