@@ -30,6 +30,10 @@ ON_A_CLUSTER = {
     "scheduled_task": "6 times, each once",
     "service_registry": "billing: nobody",
     "follow_config": "the program works with {'uploads': 7}",
+    "once": "5 calls, 1 run, 1 answer",
+    "saga": "1 of 3 trips booked, 9 of 10 seats left",
+    "event_log": "balance 10 at version 4; it was 70 at version 2",
+    "ids": "200000 ids of 2 workers, all different",
 }
 BY_ITSELF = {"stock"}
 
@@ -57,8 +61,9 @@ def test_every_example_is_meant_here() -> None:
 
 def test_the_page_has_every_recipe_and_every_example() -> None:
     page = (ROOT / "docs" / "recipes.md").read_text()
-    made = {name for name in recipes.__all__ if hasattr(blocking, name)} - {"Registration"}
-    assert made == set(re.findall(r"^\| `(\w+)\(client", page, flags=re.MULTILINE))
+    twins = {name for name in recipes.__all__ if getattr(blocking, name, None) not in (None, getattr(recipes, name))}
+    table = page[page.index("| you want to |") :].split("\n\n")[0]
+    assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)\(", table)) <= set(recipes.__all__)
     assert {path.name for path in EXAMPLES.glob("*.py")} == set(re.findall(r"\.\./examples/(\w+\.py)", page))
 
 

@@ -1,0 +1,124 @@
+"""Ids in a second, the cost of `once` and of sagas, and an event log with a million events."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+from common import Report, kinds, make_cluster, make_parser, summary
+
+from raftkv import AsyncClient, Client, Put
+from raftkv.recipes import EventLog, Ids, LogEvent, Saga, Step, StepAttempt, blocking, current_attempt, once
+
+IDS = 2_000_000
+SAGAS = 500
+
+
+async def median_ms(call: Callable[[int], Awaitable[object]], count: int = 100) -> float:
+    """The median time of `call(0)`, `call(1)` and so on."""
+    times = []
+    for number in range(count):
+        started = time.perf_counter()
+        await call(number)
+        times.append((time.perf_counter() - started) * 1000)
+    return summary(times)["p50"]
+
+
+def ids_in_a_thread(endpoints: Sequence[str]) -> float:
+    """Ids in a second from the blocking recipe."""
+    with Client(endpoints) as client, blocking.Ids(client) as ids:
+        started = time.perf_counter()
+        for _ in range(IDS):
+            ids.next()
+        return round(IDS / (time.perf_counter() - started))
+
+
+async def measure_ids(client: AsyncClient) -> dict[str, float]:
+    """Ids in a second, in one process."""
+    async with Ids(client) as ids:
+        started = time.perf_counter()
+        for _ in range(IDS):
+            await ids.next()
+        rate = round(IDS / (time.perf_counter() - started))
+    return {"asyncio_per_s": rate, "thread_per_s": await asyncio.to_thread(ids_in_a_thread, client.endpoints)}
+
+
+async def measure_once(client: AsyncClient) -> dict[str, float]:
+    """One put without `once`, with it, and repeated."""
+
+    @once(client, key="number")
+    async def put(number: int) -> None:
+        current_attempt().write(Put(f"once/{number}", "x"))
+
+    plain_ms = await median_ms(lambda number: client.put(f"plain/{number}", "x"))
+    return {"plain_ms": plain_ms, "first_ms": await median_ms(put), "repeated_ms": await median_ms(put)}
+
+
+async def measure_sagas(client: AsyncClient) -> dict[str, float]:
+    """Sagas of three steps that write a key each: one at a time, and many at once."""
+
+    async def put(step: StepAttempt) -> None:
+        step.write(Put(f"steps/{step.id}", "x"))
+
+    saga = Saga(client, "saga", [Step(put, name=name) for name in "abc"])
+    all_ms = await median_ms(lambda _: asyncio.gather(*(saga.run(f"many/{n}") for n in range(SAGAS))), 1)
+    return {"one_ms": await median_ms(saga.run, 50), "per_s": round(SAGAS / all_ms * 1000)}
+
+
+async def measure_log(client: AsyncClient, options: argparse.Namespace) -> dict[str, float]:
+    """Fill a log, and then use it."""
+    log, chance = EventLog(client, "log"), random.Random(1)
+    event = {"kind": "deposited", "amount": 1}
+
+    def apply(total: int, event: LogEvent) -> int:
+        return total + int(event.data["amount"])
+
+    async def read(_: int) -> object:
+        after = chance.randrange(options.events)
+        return [each async for each in log.read(after=after, until=after + 100)]
+
+    figures = {"append_when_empty_ms": await median_ms(lambda _: log.append(event))}
+    started, version = time.time(), 0
+    while version < options.events:
+        version = await log.append(*[event] * options.batch)
+    filled = time.time()
+    state = await log.rebuild(apply, 0)
+    figures |= {"fill_s": round(filled - started, 2), "rebuild_all_s": round(time.time() - filled, 2)}
+    await log.save_snapshot("total", state)
+    return figures | {
+        "append_when_full_ms": await median_ms(lambda _: log.append(event)),
+        "read_100_ms": await median_ms(read),
+        "find_time_ms": await median_ms(lambda _: log.version(at=chance.uniform(started, filled)), 20),
+        "rebuild_from_snapshot_ms": await median_ms(lambda _: log.rebuild(apply, 0, snapshots="total"), 20),
+        "lost": version - state.state,
+    }
+
+
+async def main() -> int:
+    parser = make_parser(__doc__)
+    parser.add_argument("--events", type=int, default=1_000_000, help="number of events in the log")
+    parser.add_argument("--batch", type=int, default=1000, help="events in each append that fills the log")
+    options = parser.parse_args()
+    report = Report("workflows", options)
+    for kind in kinds(options):
+        async with make_cluster(kind, options) as cluster, AsyncClient(cluster.endpoints, timeout=60) as client:
+            figures = {
+                "ids": await measure_ids(client),
+                "once": await measure_once(client),
+                "sagas": await measure_sagas(client),
+                "event log": await measure_log(client, options),
+            }
+        report.add(kind, figures)
+        for name, each in figures.items():
+            report.line(f"{kind} {name}: {each}")
+    slowest = min(report.content["raftkv"]["ids"].values())
+    report.goal(f"a million ids a second in a process: {slowest:,}", slowest >= 1e6)
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(main()))
