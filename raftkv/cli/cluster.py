@@ -24,7 +24,7 @@ from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.local.faults.kinds import KINDS
 
 if TYPE_CHECKING:
-    from raftkv.local.layout import Topology
+    from raftkv.local.layout import Layout, Topology
     from raftkv.local.node_code import CodeOrigin
     from raftkv.local.status import NodeRow
     from raftkv.local.supervisor import AsyncLocalCluster
@@ -79,6 +79,11 @@ def cluster() -> None:
 )
 @_python_option
 @_command_option
+@click.option(
+    "--tls/--no-tls",
+    default=None,
+    help="Mutual TLS on all ports, from a throw-away authority.  [default: as before in --dir, else none]",
+)
 @click.option("--detach", is_flag=True, help="Leave it running and return; `raftkv cluster down` ends it.")
 @click.option(
     "--supervise", "ready_fd", type=int, hidden=True, help="For the detached process: where to report the start."
@@ -90,6 +95,7 @@ def up(
     config: Path | None,
     python: str | None,
     command: str | None,
+    tls: bool | None,
     detach: bool,
     ready_fd: int | None,
 ) -> None:
@@ -101,7 +107,7 @@ def up(
 
     directory = _resolve_directory(directory)
     topology = layouts.read_topology(config) if config is not None else layouts.Topology()
-    topology = topology.with_options(nodes, base_port)
+    topology = topology.with_options(nodes, base_port, tls)
     # A cluster that exists keeps its ports. A new one gets the default ports.
     if topology.base_port is None and layouts.read_state_file(directory)[0] is None:
         topology = topology.with_options(None, layouts.DEFAULT_BASE_PORT)
@@ -137,6 +143,7 @@ async def _supervise(directory: Path, topology: Topology, origin: CodeOrigin | N
             host=topology.host,
             arguments=topology.arguments,
             command=code.command,
+            tls=topology.tls,
         )
         started = time.monotonic()
         if ready_fd is None:
@@ -197,6 +204,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, code_optio
 
     options = [] if topology.nodes is None else ["--nodes", str(topology.nodes)]
     options += [] if topology.base_port is None else ["--base-port", str(topology.base_port)]
+    options += [] if topology.tls is None else ["--tls" if topology.tls else "--no-tls"]
     options += [] if config is None else ["--config", str(config)]
     supervisor, pipe = start_supervisor(directory, "up", [*options, *code_options])
     try:
@@ -213,14 +221,18 @@ def _detach(directory: Path, topology: Topology, config: Path | None, code_optio
         raise click.ClickException(error)
     layout, _ = layouts.read_state_file(directory)
     assert layout is not None
-    endpoints = ",".join(layout.client(node) for node in layout.nodes)
     for line in table_lines(fetch_status(directory)):
         click.echo(line)
     click.echo()
     down = layouts.command_text("down", directory)
     click.echo(f"running in {directory} (supervisor pid {supervisor.pid}); `{down}` ends it")
-    click.echo(f"export RAFTKV_ENDPOINTS={endpoints}")
+    click.echo("\n".join(_export_lines(layout)))
     supervisor.returncode = 0  # otherwise Popen would warn that the supervisor still runs, which is intended
+
+
+def _export_lines(layout: Layout) -> list[str]:
+    """The lines for a shell with which clients reach the cluster."""
+    return [f"export {name}={shlex.quote(value)}" for name, value in layout.client_environment().items()]
 
 
 # ---- status and logs ----
@@ -585,7 +597,7 @@ async def _show_live_table(
     click.echo(
         f"{len(local_cluster.names)} nodes up in {took_s:.1f} s. Ctrl-C stops them all. From another terminal:\n"
     )
-    click.echo(f"  export RAFTKV_ENDPOINTS={','.join(local_cluster.endpoints)}")
+    click.echo("\n".join(f"  {line}" for line in _export_lines(local_cluster.layout)))
     click.echo("  raftkv put greeting hello; raftkv get greeting")
     kill, restart = (command_text(words, local_cluster.directory) for words in ("kill leader", "restart n1"))
     click.echo(f"  {kill}; {restart}\n")

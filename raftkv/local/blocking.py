@@ -14,7 +14,7 @@ import os
 import threading
 from collections.abc import Coroutine, Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.kinds import Fault
@@ -23,6 +23,9 @@ from raftkv.local.process import NodeProcess
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import NODE_COMMAND, AsyncLocalCluster
 from raftkv.local.upgrade import NODE_TIMEOUT_S, StepCallback
+
+if TYPE_CHECKING:
+    from raftkv.client.connections.tls import TLS
 
 T = TypeVar("T")
 
@@ -40,6 +43,7 @@ class LocalCluster:
         arguments: Sequence[str] = (),
         environment: dict[str, str] | None = None,
         command: Sequence[str] = NODE_COMMAND,
+        tls: bool | None = None,
     ) -> None:
         self._cluster = AsyncLocalCluster(
             nodes,
@@ -49,6 +53,7 @@ class LocalCluster:
             arguments=arguments,
             environment=environment,
             command=command,
+            tls=tls,
         )
         self._loop: asyncio.AbstractEventLoop | None = None  # in which the calls run; None before the first call
         self._thread: threading.Thread | None = None  # in which `_loop` runs
@@ -96,6 +101,11 @@ class LocalCluster:
     def endpoints(self) -> tuple[str, ...]:
         """host:port of every node for clients."""
         return self._cluster.endpoints
+
+    @property
+    def tls(self) -> TLS | None:
+        """For `Client(cluster.endpoints, tls=cluster.tls)`. None if the cluster has no TLS."""
+        return self.layout.client_tls()
 
     @property
     def directory(self) -> Path:

@@ -230,10 +230,16 @@ def fetch_status(directory: Path) -> list[NodeRow]:
 
 def running_endpoints() -> list[str]:
     """Client addresses of the cluster in the default directory; empty if none runs there. Never raises."""
+    layout = running_layout()
+    return [] if layout is None else [layout.client(node) for node in layout.nodes]
+
+
+def running_layout() -> layouts.Layout | None:
+    """The cluster in the default directory, if it runs. Never raises."""
     try:
         layout, supervisor = layouts.read_state_file(layouts.default_directory())
         if layout is None or not supervisor or not supervisor_record.is_alive(supervisor):
-            return []
+            return None
     except (OSError, LocalClusterError, ValueError, KeyError, TypeError, AttributeError):
-        return []
-    return [layout.client(node) for node in layout.nodes]
+        return None
+    return layout

@@ -5,6 +5,7 @@ DIR/cluster.lock    locked by the supervisor
 DIR/upgrade.lock    locked by a new supervisor while it upgrades the nodes and takes them over
 DIR/supervisor.log  what a detached supervisor wrote to stdout and stderr
 DIR/code/           a copy of the code that the nodes run (node_code.py)
+DIR/cluster-tls/    with TLS: the certificates of the nodes and of a client (certificates.py)
 DIR/n1/node.log     what the node wrote to stderr, one JSON object a line
 DIR/n1/data/        the node's data directory
 """
@@ -18,12 +19,16 @@ import json
 import os
 import shlex
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from raftkv.local.errors import LocalClusterError
 from raftkv.private_files import opener
 from raftkv.user_text import read_toml, variable
 
+if TYPE_CHECKING:
+    from raftkv.client.connections.tls import TLS
+
+TLS_FOLDER = "cluster-tls"  # not "tls", which may be a folder of the user: this one is deleted with the cluster
 STATE_FILE = "cluster.json"
 LOCK_FILE = "cluster.lock"
 UPGRADE_LOCK_FILE = "upgrade.lock"
@@ -51,6 +56,8 @@ class Layout:
     directory: Path
     host: str
     nodes: tuple[NodeSpec, ...]
+    tls: bool = False
+    """Whether all ports have mutual TLS."""
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -84,11 +91,40 @@ class Layout:
             *("--initial-cluster", cluster),
         ]
 
+    def tls_arguments(self) -> list[str]:
+        """The arguments of `raftkv node` for TLS, if the cluster has it. Missing certificates are made."""
+        if not self.tls:
+            return []
+        from raftkv.local.certificates import cluster_certificates
+
+        return cluster_certificates(self.directory / TLS_FOLDER, self.host)[0].node_arguments()
+
+    def client_files(self) -> dict[str, str]:
+        """The files that a client needs, by the names of their options: cacert, cert, key. Empty without TLS."""
+        names = {"cacert": "ca.pem", "cert": "root.pem", "key": "root-key.pem"} if self.tls else {}
+        return {option: str(self.directory / TLS_FOLDER / name) for option, name in names.items()}
+
+    def client_tls(self) -> TLS | None:
+        """The option `tls` for a client of the SDK. The certificate's common name is root."""
+        if not (files := self.client_files()):
+            return None
+        from raftkv.client.connections.tls import TLS
+
+        return TLS(ca=files["cacert"], cert=files["cert"], key=files["key"])
+
+    def client_environment(self) -> dict[str, str]:
+        """The variables with which commands and the SDK reach this cluster."""
+        endpoints = ",".join(("https://" if self.tls else "") + self.client(node) for node in self.nodes)
+        return {
+            f"RAFTKV_{name.upper()}": text for name, text in {"endpoints": endpoints, **self.client_files()}.items()
+        }
+
     def save(self, supervisor: dict[str, Any] | None) -> None:
         """Write the state file. `supervisor` is its record (see supervisor_record.py), or None if none runs."""
         content = {
             "version": VERSION,
             "host": self.host,
+            "tls": self.tls,
             "nodes": [
                 {
                     **dataclasses.asdict(node),
@@ -123,18 +159,20 @@ class Topology:
     host: str = "127.0.0.1"
     arguments: tuple[str, ...] = ()
     """More arguments for every `raftkv node`."""
+    tls: bool | None = None
 
-    def with_options(self, nodes: int | None, base_port: int | None) -> Topology:
+    def with_options(self, nodes: int | None, base_port: int | None, tls: bool | None = None) -> Topology:
         """A copy in which each option that is given (not None) replaces the topology's own setting."""
         return dataclasses.replace(
             self,
             nodes=self.nodes if nodes is None else nodes,
             base_port=self.base_port if base_port is None else base_port,
+            tls=self.tls if tls is None else tls,
         )
 
 
 # The keys of a topology file. The table `node` contains further options of `raftkv node`.
-_TOPOLOGY_TYPES: dict[str, type] = {"nodes": int, "base_port": int, "host": str, "node": dict}
+_TOPOLOGY_TYPES: dict[str, type] = {"nodes": int, "base_port": int, "host": str, "tls": bool, "node": dict}
 # The supervisor sets these options for each node, so the table must not contain them.
 _SET_BY_SUPERVISOR = ("name", "data_dir", "listen_client", "listen_peer", "initial_cluster")
 
@@ -154,7 +192,7 @@ def read_topology(path: Path) -> Topology:
         if expected_type is None:
             nearest = difflib.get_close_matches(key, _TOPOLOGY_TYPES, 1) or [", ".join(_TOPOLOGY_TYPES)]
             raise LocalClusterError(f"{path}: unknown key {key!r} (known: {nearest[0]})")
-        if not isinstance(value, expected_type) or isinstance(value, bool):
+        if type(value) is not expected_type:
             type_name = "a table" if expected_type is dict else expected_type.__name__
             raise LocalClusterError(f"{path}: {key}: {value!r} is not {type_name}")
     arguments: list[str] = []
@@ -191,7 +229,7 @@ def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | No
         if content["version"] != VERSION:
             raise LocalClusterError(f"{path}: version {content['version']} is not {VERSION}, which this raftkv writes")
         nodes = tuple(NodeSpec(each["name"], each["client_port"], each["peer_port"]) for each in content["nodes"])
-        return Layout(directory, content["host"], nodes), content["supervisor"]
+        return Layout(directory, content["host"], nodes, content.get("tls", False)), content["supervisor"]
     except FileNotFoundError:
         return None, None
     except (ValueError, KeyError, TypeError) as error:

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftkv._pb import maintenance_pb2
+    from raftkv.client.connections.tls import TLS
 
 _CHANNEL_OPTIONS = (
     # Reconnect to a restarted node at once, not after gRPC's default backoff of seconds.
@@ -35,7 +36,7 @@ class NoAnswer(LocalClusterError):
 
 
 class NotAllowed(NoAnswer):
-    """A node refused because authentication is enabled. The supervisor is no user."""
+    """A node refused because authentication is enabled. Without TLS, the supervisor is no user."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -85,7 +86,8 @@ class Probe:
     The gRPC methods have etcd's names, so that the supervisor can run etcd too, as the benchmarks do.
     """
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, tls: TLS | None = None) -> None:
+        self._tls = tls
         self.address = address
         self._channel: grpc.Channel | None = None
 
@@ -142,7 +144,9 @@ class Probe:
         """Call a method, such as "Maintenance/Status", whose answer has the type `answer`. Raises NoAnswer."""
         import grpc
 
-        if self._channel is None:
+        if self._channel is None and self._tls is not None:
+            self._channel = grpc.secure_channel(self.address, self._tls.credentials(), options=_CHANNEL_OPTIONS)
+        elif self._channel is None:
             self._channel = grpc.insecure_channel(self.address, options=_CHANNEL_OPTIONS)
         stub: Any = self._channel.unary_unary(
             f"/etcdserverpb.{method}",

@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import contextlib
+import dataclasses
 import fcntl
 import os
 import re
@@ -49,6 +50,7 @@ from raftkv.local.upgrade import NODE_TIMEOUT_S, StepCallback, Upgrade
 
 if TYPE_CHECKING:
     from raftkv._pb import maintenance_pb2
+    from raftkv.client.connections.tls import TLS
 
 NODE_COMMAND = (sys.executable, "-m", "raftkv", "node")
 NODES_DEFAULT = 5
@@ -75,6 +77,7 @@ class AsyncLocalCluster:
         arguments: more arguments for every `raftkv node`.
         environment: more environment variables for every node.
         command: what to run instead of `python -m raftkv node`.
+        tls: whether all ports have mutual TLS, from a throw-away authority. None means as before in `directory`.
     """
 
     def __init__(
@@ -87,6 +90,7 @@ class AsyncLocalCluster:
         arguments: Sequence[str] = (),
         environment: dict[str, str] | None = None,
         command: Sequence[str] = NODE_COMMAND,
+        tls: bool | None = None,
     ) -> None:
         if nodes is not None and not 1 <= nodes <= MEMBERS_MAX:
             raise LocalClusterError(f"nodes: {nodes} is not from 1 to {MEMBERS_MAX}")
@@ -99,6 +103,7 @@ class AsyncLocalCluster:
         self._host = host
         self._arguments = tuple(arguments)
         self._environment = environment or {}
+        self._tls = tls
         self._command = tuple(command)
         self._layout: Layout | None = None  # None unless the cluster is started
         self._processes: dict[str, NodeProcess] = {}
@@ -127,6 +132,11 @@ class AsyncLocalCluster:
     def endpoints(self) -> tuple[str, ...]:
         """host:port of every node for clients, in the order of `names`."""
         return tuple(self.layout.client(node) for node in self.layout.nodes)
+
+    @property
+    def tls(self) -> TLS | None:
+        """For `Client(cluster.endpoints, tls=cluster.tls)`. None if the cluster has no TLS."""
+        return self.layout.client_tls()
 
     @property
     def directory(self) -> Path:
@@ -489,7 +499,9 @@ class AsyncLocalCluster:
     def new_process(self, name: str, command: Sequence[str]) -> NodeProcess:
         """A process for this node that will run `command`. It is not started yet."""
         node = next(node for node in self.layout.nodes if node.name == name)
-        command_line = [*command, *self.layout.arguments(node), *self._arguments]
+        # After a takeover, `_arguments` has those for TLS already.
+        tls = [word for word in self.layout.tls_arguments() if word not in self._arguments]
+        command_line = [*command, *self.layout.arguments(node), *tls, *self._arguments]
         process = NodeProcess(name, command_line, self.layout.log(name), self._environment)
         if self._injector is not None:
             process.fault_channel.settings = self._injector.settings(name)
@@ -577,6 +589,11 @@ class AsyncLocalCluster:
                 self._reservation = self._reserve_fixed(self._layout.nodes)
             else:
                 self._layout = Layout(directory, self._host, self._choose_ports())
+            if self._tls is not None:
+                self._layout = dataclasses.replace(self._layout, tls=self._tls)
+            for node in self._layout.nodes:
+                self._processes[node.name] = self.new_process(node.name, self._command)
+                self._probes[node.name] = Probe(self._layout.client(node), self.tls)
             self._layout.save(supervisor_record.of_this_process(None))
         except BaseException:
             self._layout = None
@@ -584,9 +601,6 @@ class AsyncLocalCluster:
             if self._directory is None:
                 shutil.rmtree(directory, ignore_errors=True)
             raise
-        for node in self._layout.nodes:
-            self._processes[node.name] = self.new_process(node.name, self._command)
-            self._probes[node.name] = Probe(self._layout.client(node))
         self.kill_at_exit()
         return stored is None
 
@@ -670,6 +684,7 @@ def _remove_files(layout: Layout) -> None:
     for name in layout.names:
         shutil.rmtree(layout.directory / name, ignore_errors=True)
     shutil.rmtree(layout.directory / node_code.CODE_FOLDER, ignore_errors=True)
+    shutil.rmtree(layout.directory / layouts.TLS_FOLDER, ignore_errors=True)
     files = [layouts.STATE_FILE, layouts.SUPERVISOR_LOG_FILE]
     files += [path.name for path in layout.directory.glob("cluster*.sock")]  # left by supervisors that were killed
     # The locks come last: without them, another supervisor can start a cluster here.

@@ -182,7 +182,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
             for row in rows:
                 log = layout.log(row["name"])
                 self._processes[row["name"]] = AdoptedProcess(row["name"], log, row["pid"], self._former)
-                self._probes[row["name"]] = Probe(row["client"])
+                self._probes[row["name"]] = Probe(row["client"], layout.client_tls())
             self._arguments = _common_arguments([row["pid"] for row in rows if row["pid"]])
             self._layout, self._host = layout, layout.host
             self.kill_at_exit()
