@@ -81,17 +81,21 @@ class KV:
         """
         context = self._context
         purpose = context.read_purpose(serializable)
+        request = RangeRequest()  # setting only the fields that are needed takes half the time
         try:
-            request = RangeRequest(
-                key=context.namespace.key(key), revision=revision, serializable=purpose is Purpose.STALE_READ
-            )
+            request.key = context.namespace.key(key)
+            if revision:
+                request.revision = revision
+            if purpose is Purpose.STALE_READ:
+                request.serializable = True
         except ValueError as error:
             raise encoding_error(error) from None
         if max_staleness is not None or min_revision or context.consistency == "read-your-writes":
             response = await read_within(context, request, serializable, max_staleness, min_revision, timeout)
         else:
             response = await context.call(RANGE, request, purpose, timeout)
-        return context.namespace.item(response.kvs[0]) if response.kvs else None
+        found = response.kvs
+        return context.namespace.item(found[0]) if found else None
 
     async def range(
         self,

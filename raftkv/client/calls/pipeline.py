@@ -429,8 +429,12 @@ class Pipeline:
 
     def _next_message(self) -> session_pb2.SessionRequests | None:
         """The next message with everything that can be sent now; None if there is nothing."""
-        message = session_pb2.SessionRequests(cancelled=self._cancelled_ids)
-        self._cancelled_ids.clear()
+        if not (self._queue or self._reads or self._cancelled_ids):
+            return None
+        message = session_pb2.SessionRequests()
+        if self._cancelled_ids:
+            message.cancelled.extend(self._cancelled_ids)
+            self._cancelled_ids.clear()
         now = self._loop.time()
         # If both kinds wait, each gets half of the message, so that neither has to wait for the other.
         share = BATCH_CALLS_MAX // 2 if self._reads else BATCH_CALLS_MAX
@@ -441,7 +445,7 @@ class Pipeline:
             if not call.future.done():
                 self._add_request(message, call, now)
                 count += 1
-        return message if message.requests or message.cancelled else None
+        return message if count or message.requests or message.cancelled else None
 
     def _add_mutations(self, message: session_pb2.SessionRequests, calls_max: int, now: float) -> int:
         """Add queued mutations to a message, as far as the sessions have room. Returns how many."""
