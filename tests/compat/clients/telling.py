@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
 import sys
 import threading
 import time
@@ -27,6 +28,11 @@ def main(stories: Mapping[str, Story]) -> None:
     if inspect.iscoroutine(done):
         asyncio.run(done)
     print("told", flush=True)
+
+
+def credentials() -> tuple[str, str]:
+    """For the story `login`: name and password of a user that may touch only the story's prefix."""
+    return os.environ["STORY_USER"], os.environ["STORY_PASSWORD"]
 
 
 def until_input_ends() -> threading.Event:

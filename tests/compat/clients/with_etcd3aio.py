@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+import pytest
 from etcd3aio import Etcd3Client
 from etcd3aio._protobuf import Compare
 from etcd3aio.kv import KVService, SortOrder, SortTarget, prefix_range_end
 from etcd3aio.watch import WatchFilter
-from telling import check_seen, main, persist_async, until_input_ends, wait_until
+from telling import check_seen, credentials, main, persist_async, until_input_ends, wait_until
 
 
 async def readme(prefix: str, endpoints: list[str]) -> None:
@@ -180,5 +181,18 @@ async def kills(prefix: str, endpoints: list[str]) -> None:
         check_seen(seen, written)
 
 
+async def login(prefix: str, endpoints: list[str]) -> None:
+    async with Etcd3Client(endpoints) as client, client.token_refresher(*credentials()):
+        async with client.lock(f"{prefix}l"):
+            put = await client.kv.put(f"{prefix}k", "v")
+        assert (await client.kv.get(f"{prefix}k")).kvs[0].value == b"v"
+        async for response in client.watch.watch(f"{prefix}k", start_revision=put.header.revision):
+            assert not response.canceled
+            if response.events:
+                break
+        with pytest.raises(Exception, match="permission denied"):
+            await client.kv.get("elsewhere")
+
+
 if __name__ == "__main__":
-    main({story.__name__: story for story in (readme, kv, txn, lease, lock, election, watch, kills)})
+    main({story.__name__: story for story in (readme, kv, txn, lease, lock, election, watch, kills, login)})

@@ -15,6 +15,7 @@ from etcd_client import (
     Compare,
     CompareOp,
     CondVar,
+    ConnectOptions,
     EtcdLockOption,
     GRPCStatusError,
     LeaseKeepAliveError,
@@ -22,7 +23,7 @@ from etcd_client import (
     TxnOp,
     WatchEventType,
 )
-from telling import main, persist_async, until_input_ends
+from telling import credentials, main, persist_async, until_input_ends
 
 
 def client_of(endpoints: list[str]) -> Client:
@@ -169,5 +170,15 @@ async def kills(prefix: str, endpoints: list[str]) -> None:
         assert await communicator.keys_prefix(p + b"l/") == [held]
 
 
+async def login(prefix: str, endpoints: list[str]) -> None:
+    p = prefix.encode()
+    etcd = Client([f"http://{endpoints[0]}"], ConnectOptions().with_user(*credentials()))
+    async with etcd.with_lock(EtcdLockOption(lock_name=p + b"l", ttl=30)) as communicator:
+        await communicator.put(p + b"k", b"v")
+        assert bytes(await communicator.get(p + b"k")) == b"v"
+        with pytest.raises(GRPCStatusError, match="permission denied"):
+            await communicator.get(b"elsewhere")
+
+
 if __name__ == "__main__":
-    main({story.__name__: story for story in (readme, kv, txn, lease, lock, watch, kills)})
+    main({story.__name__: story for story in (readme, kv, txn, lease, lock, watch, kills, login)})

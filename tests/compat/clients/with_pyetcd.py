@@ -8,7 +8,7 @@ import time
 
 import pyetcd
 import pytest
-from telling import check_seen, main, persist, until_input_ends, wait_until
+from telling import check_seen, credentials, main, persist, until_input_ends, wait_until
 
 
 def client_of(endpoints: list[str]) -> pyetcd.MultiEndpointEtcd3Client:
@@ -148,5 +148,21 @@ def kills(prefix: str, endpoints: list[str]) -> None:
     check_seen(seen, written)
 
 
+def login(prefix: str, endpoints: list[str]) -> None:
+    host, port = endpoints[0].split(":")
+    user, password = credentials()
+    etcd = pyetcd.client(host=host, port=int(port), user=user, password=password)
+    etcd.call_credentials = None  # gRPC sends those only over TLS; the token is in the metadata too
+    events, cancel = etcd.watch(f"{prefix}k")
+    granted = etcd.lease(30)
+    with etcd.lock(f"{prefix}l"):
+        etcd.put(f"{prefix}k", "v", lease=granted)
+    assert etcd.get(f"{prefix}k")[0] == next(events).value == b"v"
+    cancel()
+    assert granted.refresh()[0].TTL == 30
+    with pytest.raises(Exception, match="permission denied"):
+        etcd.get("elsewhere")
+
+
 if __name__ == "__main__":
-    main({story.__name__: story for story in (readme, kv, lease, lock, watch, kills)})
+    main({story.__name__: story for story in (readme, kv, lease, lock, watch, kills, login)})

@@ -1,0 +1,144 @@
+"""`raftkv auth`, `user` and `role`, and the other commands with a user."""
+
+from __future__ import annotations
+
+import os
+import pty
+import subprocess
+import sys
+from collections.abc import Iterator
+
+import psutil
+import pytest
+from click.testing import CliRunner
+
+from raftkv.cli import run
+from tests.compat.clusters import Cluster, Etcdctl
+from tests.compat.users import PASSWORD, add_user, cluster_with_auth
+
+pytestmark = pytest.mark.integration
+
+RAFTKV = (sys.executable, "-m", "raftkv")
+STORY = (
+    "role add r",
+    "role grant-permission r read a/ --prefix",
+    "role grant-permission r WRITE b",
+    "role grant-permission r readwrite c e",
+    "role grant-permission r read x --from-key",
+    "user add u --interactive=false",
+    "user passwd u --interactive=false",
+    "user grant-role u r",
+    "role get r",
+    "user get u",
+    "user get u --detail",
+    "user list",
+    "role list",
+    "role revoke-permission r b",
+    "role revoke-permission r c e",
+    "role revoke-permission r x --from-key",
+    "user revoke-role u r",
+    "user delete u",
+    "role delete r",
+    "user add n --no-password",
+    "user delete n",
+    "auth disable",
+    "auth enable",
+)
+
+
+@pytest.fixture(scope="module", params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster_with_auth(request.param, tmp_path_factory.mktemp("auth"), 1) as running:
+        add_user(running, "web", "shop/")
+        yield running
+
+
+@pytest.fixture(autouse=True)
+def _environment(cluster, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", cluster.endpoints[0])
+    monkeypatch.setenv("RAFTKV_TIMEOUT", "30")
+
+
+def raftkv(line: str, *, code: int = 0, stdin: str | bytes = "", **variables: str | None) -> str:
+    """Run a command in this process, as root unless `variables` say otherwise. Returns stdout and stderr."""
+    with CliRunner().isolation(stdin, {"ETCDCTL_USER": f"root:{PASSWORD}", **variables}) as streams:
+        ended = run(line.split())
+        text = "".join(stream.getvalue().decode() for stream in streams[:2] if stream)
+    assert ended == code, text
+    assert PASSWORD not in text
+    return text
+
+
+@pytest.mark.system
+def test_the_output_is_that_of_etcdctl(cluster):
+    etcdctl = Etcdctl(cluster.endpoints)
+    theirs = [etcdctl(f"--user=root:{PASSWORD}", *line.split(), stdin="word\n") for line in STORY]
+    assert [raftkv(line, stdin="word\n") for line in STORY] == theirs
+
+
+def test_enable_gives_root_its_role_and_says_if_root_is_missing():
+    raftkv("auth disable")
+    raftkv("user delete root")
+    assert "raftkv user add root" in raftkv("auth enable", code=1)
+    raftkv("user add root", stdin=f"{PASSWORD}\r\n".encode("utf-16"))
+    assert raftkv("auth enable") == "Authentication Enabled\n"
+    assert raftkv("user get root") == "User: root\nRoles: root\n"
+
+
+def test_formats():
+    assert "| READWRITE | shop/ |     shop0 |" in raftkv("role get web -o table")
+    assert '"perm":[{"permType":2,"key":"c2hvcC8=","range_end":"c2hvcDA="}]' in raftkv("role get web -o json")
+    assert '"User" : "web"' in raftkv("user list -o fields")
+
+
+def test_a_flag_goes_before_our_variables_and_those_before_etcdctls():
+    web = {"RAFTKV_USER": "web", "RAFTKV_PASSWORD": PASSWORD + "\r"}
+    raftkv("put shop/k v", **web)
+    assert "permission denied" in raftkv("put k v", code=1, **web)
+    raftkv("--user root put k v", **web)
+    assert "invalid user ID or password" in raftkv("get k", code=1, RAFTKV_USER="web:wrong")
+    assert "give a user" in raftkv("get k", code=1, ETCDCTL_USER=None)
+
+
+def test_bad_usage():
+    assert "RAFTKV_PASSWORD" in raftkv("put k --user web", code=2, stdin="a value\n")
+    assert "must not be empty" in raftkv("get k --user=", code=2)
+    assert "empty" in raftkv("user add u", code=2)
+    assert "not UTF-8" in raftkv("user add u", code=2, stdin=b"caf\xe9\n")
+    assert "hunter" not in raftkv("get k --endpoints web:hunter,2@127.0.0.1:1", code=2)
+
+
+def test_commands_that_ask_one_node(tmp_path):
+    lease = raftkv("lease grant 60").split()[1]
+    for line in ("hash", "defrag", "health", f"snapshot save {tmp_path}/backup", f"lease keep-alive {lease} --once"):
+        raftkv(line)
+    for line in ("status", "health", "member list"):
+        raftkv(line, ETCDCTL_USER=None)
+    raftkv("health", RAFTKV_USER=f"web:{PASSWORD}")
+
+
+def test_a_password_leaves_the_process_list_and_reaches_the_command_under_a_lock():
+    script = '"$@" put shop/k v --guard "$RAFTKV_GUARD" && cat'
+    command = [*RAFTKV, "lock", "shop/l", "--user", f"web:{PASSWORD}", "--", "sh", "-c", script, "sh", *RAFTKV]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "OK\n"
+        assert " ".join(psutil.Process(process.pid).cmdline()).strip() == "raftkv lock"
+    assert process.returncode == 0
+
+
+def test_a_password_is_asked_for_at_a_terminal_and_not_shown():
+    ours, theirs = pty.openpty()
+    command = [*RAFTKV, "--user", "web", "put", "shop/k", "v"]
+    with (
+        subprocess.Popen(command, stdin=theirs, stdout=theirs, stderr=theirs, start_new_session=True) as process,
+        os.fdopen(ours, "r+b", buffering=0) as terminal,
+    ):
+        os.close(theirs)
+        shown = b""
+        while b"Password: " not in shown:
+            shown += terminal.read(100)
+        terminal.write(PASSWORD.encode() + b"\n")
+        while b"OK" not in shown:
+            shown += terminal.read(100)
+        assert process.wait(30) == 0
+    assert PASSWORD.encode() not in shown

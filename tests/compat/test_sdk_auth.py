@@ -1,0 +1,215 @@
+"""The SDK with users and roles: it logs in by itself, and again whenever the cluster refuses its token."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import pickle
+import traceback
+from collections.abc import AsyncIterator, Iterator
+from urllib.parse import quote
+
+import pytest
+
+from raftkv.client import (
+    AsyncClient,
+    AuthError,
+    Client,
+    InvalidRequest,
+    Permission,
+    PermissionDenied,
+    Retry,
+    Unauthenticated,
+    User,
+)
+from tests.compat.clusters import Cluster
+from tests.compat.users import PASSWORD, ROOT, add_user, cluster_with_auth
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module", params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster_with_auth(request.param, tmp_path_factory.mktemp("auth"), 3, "--auth-token-ttl", "2") as running:
+        yield running
+
+
+@pytest.fixture
+async def root(cluster: Cluster) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(cluster.endpoints, timeout=30, **ROOT) as client:
+        yield client
+
+
+@pytest.fixture
+def settings(cluster: Cluster, prefix: str) -> dict:
+    """Of a client whose user may touch the test's prefix. The user and its role are named as the prefix."""
+    add_user(cluster, prefix, prefix)
+    return {"endpoints": cluster.endpoints, "timeout": 30, "namespace": prefix, "user": prefix, "password": PASSWORD}
+
+
+async def end_tokens(root: AsyncClient, user: str) -> None:
+    await root.auth.change_password(user, PASSWORD)
+
+
+def test_users_and_roles(cluster):
+    with Client(cluster.endpoints, timeout=30, **ROOT) as client:
+        auth = client.auth
+        auth.add_user("zoë", None)
+        auth.add_role("readers")
+        auth.grant_role("zoë", "readers")
+        auth.grant_permission("readers", "read", "a/", prefix=True)
+        auth.grant_permission("readers", "write", "b")
+        client.with_options(namespace="n/").auth.grant_permission("readers", "readwrite", "c", "e")
+        assert auth.user("zoë") == User("zoë", ("readers",))
+        assert "zoë" in auth.users()
+        assert "readers" in auth.roles()
+        granted = (Permission("read", b"a/", b"a0"), Permission("write", b"b"), Permission("readwrite", b"n/c", b"n/e"))
+        assert auth.role("readers").permissions == granted
+        auth.revoke_permission("readers", "a/", prefix=True)
+        assert auth.role("readers").permissions == granted[1:]
+        auth.revoke_role("zoë", "readers")
+
+        def code(call, *arguments):
+            with pytest.raises(InvalidRequest) as caught:
+                call(*arguments)
+            return caught.value.code
+
+        assert code(auth.add_user, "zoë", "x") == "USER_EXISTS"
+        assert code(auth.add_role, "readers") == "ROLE_EXISTS"
+        assert code(auth.revoke_role, "zoë", "readers") == "ROLE_NOT_GRANTED"
+        assert code(auth.revoke_permission, "readers", "z") == "PERMISSION_NOT_GRANTED"
+        assert code(auth.delete_user, "root") == "INVALID_AUTH_MANAGEMENT"
+        with Client(cluster.endpoints, timeout=30, user="zoë", password="x") as zoe, pytest.raises(Unauthenticated):
+            zoe.connect()
+        auth.delete_user("zoë")
+        auth.delete_role("readers")
+        assert (code(auth.user, "zoë"), code(auth.role, "readers")) == ("USER_NOT_FOUND", "ROLE_NOT_FOUND")
+
+
+@pytest.mark.parametrize(
+    ("change", "error", "text"),
+    [
+        ({"password": PASSWORD + "!"}, Unauthenticated, "invalid user ID or password"),
+        ({"user": None, "password": None}, Unauthenticated, "give a user and a password"),
+        ({"namespace": "elsewhere/"}, PermissionDenied, "permission denied"),
+    ],
+    ids=["wrong", "none", "denied"],
+)
+async def test_refusals_are_clear_and_show_no_secret(settings, change, error, text, caplog):
+    caplog.set_level(logging.DEBUG)
+    async with AsyncClient(**settings | change) as client:
+        shown = [repr(client), repr(vars(client))]
+        for call in (
+            lambda: client.put("k", "v"),
+            lambda: client.get("k"),
+            lambda: client.range("k", prefix=True),
+            lambda: client.watch("k").__aenter__(),
+            lambda: client.lock("l").acquire(),
+            client.auth.users,
+        ):
+            with pytest.raises(error, match=text) as caught:
+                await call()
+            shown += traceback.format_exception(caught.value)
+        secrets = [PASSWORD, *(token for _, token in client._context.pool.login.metadata)]
+    assert not [secret for secret in secrets if secret in "".join(shown) + caplog.text]
+
+
+@pytest.mark.parametrize("more", [{}, {"retry": None}, {"channel_options": [("grpc.primary_user_agent", "test")]}])
+async def test_each_kind_of_call_logs_in_again(root, settings, more):
+    async with AsyncClient(**settings | more) as client:
+        await client.connect()
+        for call in (
+            lambda: client.put("k", "1"),
+            lambda: client.with_options(retry=Retry(attempts_max=1)).put("k", "2"),
+            lambda: client.get("k"),
+            lambda: client.get("k", serializable=True),
+            lambda: client.range("k", prefix=True),
+            lambda: client.watch("k").__aenter__(),
+            lambda: client.lock("l").acquire(),
+        ):
+            await end_tokens(root, settings["user"])
+            await call()
+        assert (await client.get("k")).version == 2
+
+
+async def test_maintenance_logs_in_again(root, tmp_path):
+    await end_tokens(root, "root")
+    assert len(await root.maintenance.hash_kv()) == 3
+    await end_tokens(root, "root")
+    assert (await root.maintenance.save_snapshot(tmp_path / "backup")).size_bytes
+
+
+async def test_writes_a_watch_and_locks_go_on_while_tokens_end(root, settings):
+    async with AsyncClient(**settings) as client, client.watch("k") as watch:
+        held = await client.lock("l", ttl=4).acquire()
+        waiting = asyncio.create_task(client.lock("l", ttl=4).acquire())
+        written = []
+        is_over = False
+
+        async def write():
+            while not is_over:
+                written.append((await client.put("k", "v", guards=[held.guard()])).revision)
+
+        async def disturb(change):
+            await change
+            enough = len(written) + 40
+            while len(written) < enough:  # noqa: ASYNC110 - the writers tell nobody
+                await asyncio.sleep(0.01)
+
+        async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+            for _ in range(8):
+                group.create_task(write())
+            lease = held._current().lease
+            began = lease.confirmed
+            while lease.confirmed == began:  # until a renewal has gone through too
+                await disturb(end_tokens(root, settings["user"]))
+                await disturb(root.auth.grant_permission(settings["user"], "read", "other"))
+            is_over = True
+        await held.release()
+        async with asyncio.timeout(60):
+            assert (await waiting).held
+            assert [(await anext(watch)).revision for _ in written] == sorted(written)
+        assert (await client.get("k")).version == len(written)
+        assert client.stats().retries
+
+
+async def test_a_token_expires(settings):
+    async with AsyncClient(**settings) as client:
+        await client.connect()
+        first = client._context.pool.login.metadata
+        async with asyncio.timeout(60):
+            while client._context.pool.login.metadata == first:
+                await asyncio.sleep(3.2)  # each use may extend a token's life
+                async with client.watch("k"):
+                    await client.put("k", "v")
+
+
+async def test_authentication_is_switched_on_and_off_under_a_client(root, settings):
+    await root.auth.disable()
+    async with AsyncClient(**settings) as client, client.watch("k") as watch, client.lock("l", ttl=20) as lock:
+        for switch in (root.auth.enable, root.auth.disable, root.auth.enable):
+            await switch()
+            put = await client.put("k", "v", guards=[lock.guard()])
+            assert (await asyncio.wait_for(anext(watch), 30)).revision == put.revision
+
+
+async def test_a_user_that_is_gone_is_told_so(root, settings):
+    async with AsyncClient(**settings) as client:
+        await client.put("k", "1")
+        await root.auth.delete_user(settings["user"])
+        with pytest.raises(AuthError):
+            await client.put("k", "2")
+    assert (await root.get(settings["namespace"] + "k")).text == "1"
+
+
+def test_credentials_from_a_url_the_environment_and_a_copy(cluster, monkeypatch):
+    endpoints = ",".join(cluster.endpoints)
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", endpoints)
+    monkeypatch.setenv("ETCDCTL_USER", f"root:{PASSWORD}")
+    from_url = Client.from_url(f"raftkv://root:{quote(PASSWORD, safe='')}@{endpoints}?timeout=30")
+    for client in (Client(timeout=30), pickle.loads(pickle.dumps(from_url)), copy.copy(from_url), from_url):
+        with client:
+            assert "root" in client.auth.users()
+    with Client(endpoints, timeout=30) as other_cluster, pytest.raises(Unauthenticated):
+        other_cluster.get("k")
