@@ -11,6 +11,7 @@ from . import common_pb2 as _common_pb2
 from .common_pb2 import Event as Event
 from .common_pb2 import KeyValue as KeyValue
 from .common_pb2 import ResponseHeader as ResponseHeader
+from .common_pb2 import TraceStep as TraceStep
 import builtins as _builtins
 import sys
 import typing as _typing

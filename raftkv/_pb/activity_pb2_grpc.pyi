@@ -9,6 +9,7 @@ from . import activity_pb2 as _activity_pb2
 from .common_pb2 import Event as Event
 from .common_pb2 import KeyValue as KeyValue
 from .common_pb2 import ResponseHeader as ResponseHeader
+from .common_pb2 import TraceStep as TraceStep
 import abc as _abc_1
 import grpc as _grpc
 import sys
