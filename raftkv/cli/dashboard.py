@@ -1,0 +1,145 @@
+"""The command `raftkv dashboard`, and the same page for the option `--open` of local clusters."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import socket
+import sys
+import threading
+import webbrowser
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, TypeVar
+
+import click
+
+from raftkv.cli.errors import explain_missing_package
+from raftkv.cli.options import ClientCommand, Settings, client_command
+from raftkv.cli.signals import run_until_signal
+
+if TYPE_CHECKING:
+    from raftkv.dashboard.live import LiveCluster
+    from raftkv.dashboard.server import Page
+    from raftkv.local.supervisor import AsyncLocalCluster
+
+R = TypeVar("R")
+
+LISTEN = "127.0.0.1:0"
+
+
+def page_options(function: Callable[..., R]) -> Callable[..., R]:
+    """Add the options of a command that serves the page."""
+    listen = click.option(
+        "--listen",
+        default=LISTEN,
+        metavar="HOST:PORT",
+        help="Where to serve the page.  [default: a free port on loopback]",
+    )
+    return listen(click.option("--no-open", is_flag=True, help="Only print the address; start no browser.")(function))
+
+
+@click.command(cls=ClientCommand)
+@page_options
+@click.option(
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Show the local cluster in this directory, as in `raftkv cluster up --dir`.",
+)
+@client_command
+def command(settings: Settings, listen: str, no_open: bool, directory: Path | None) -> None:
+    """Show the cluster live in a browser, until Ctrl-C.
+
+    The page has the nodes and their messages, the story of each failover, keys, locks and leases. For a cluster of
+    `raftkv cluster up`, it also has buttons that kill nodes and cut the network.
+    """
+    with explain_missing_package("the dashboard"):
+        import raftkv.dashboard.routes  # noqa: F401 - a missing library shows before anything is started
+    from raftkv.cli.calls import client_of
+    from raftkv.dashboard.live import LiveCluster
+    from raftkv.local.control import fetch_status
+    from raftkv.local.layout import default_directory
+
+    endpoints = settings.endpoints if directory is None else tuple(row.client for row in fetch_status(directory))
+    live = LiveCluster(
+        lambda some: client_of(replace(settings, endpoints=tuple(some))), endpoints, directory or default_directory()
+    )
+
+    async def show() -> None:
+        async with client_of(replace(settings, endpoints=endpoints)) as client:
+            await client.cluster.members(linearizable=False)  # a wrong address or password ends the command
+        await show_until_ended(_served(live, listen), no_open)
+
+    run_until_signal(show())
+
+
+async def show_until_ended(served: AbstractAsyncContextManager[Page], no_open: bool) -> None:
+    """Serve a page, print its address, and open it."""
+    async with served as page:
+        click.echo(f"{page_line(page.url)}\nCtrl-C ends it.")
+        if not no_open:
+            _open_browser(page)
+        await asyncio.Event().wait()
+
+
+@contextlib.asynccontextmanager
+async def opened(cluster: AsyncLocalCluster, *, wanted: bool = True) -> AsyncIterator[str]:
+    """Serve and open the page of a local cluster, with a light test load. Gives the line to print, if `wanted`.
+
+    Faults need a `ControlServer` for the cluster.
+    """
+    if not wanted:
+        yield ""
+        return
+    from raftkv.client import AsyncClient
+    from raftkv.dashboard.live import LiveCluster
+    from raftkv.dashboard.load import RATES
+
+    live = LiveCluster(AsyncClient, cluster.endpoints, cluster.directory, RATES[1])
+    async with _served(live, LISTEN) as page:
+        _open_browser(page)
+        yield page_line(page.url)
+
+
+def page_line(url: str) -> str:
+    """The line that tells the user where the page is."""
+    return f"The page is at {url}"
+
+
+@contextlib.asynccontextmanager
+async def _served(live: LiveCluster, listen: str) -> AsyncIterator[Page]:
+    from raftkv.dashboard.routes import live_routes
+    from raftkv.dashboard.server import serve
+
+    listener = listen_on(listen)
+    following = asyncio.create_task(live.run())  # in no task group: if it fails, the nodes of `cluster up` run on
+    try:
+        async with serve(live_routes(live), {"endpoints": live.client.endpoints}, listener) as page:
+            yield page
+    finally:
+        following.cancel()
+        await asyncio.wait([following])
+        if not following.cancelled():
+            following.result()
+
+
+def listen_on(address: str) -> socket.socket:
+    """A socket that listens at the value of --listen."""
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > 65535:
+        raise click.BadParameter(f"{address!r} is not HOST:PORT with a port from 0 to 65535", param_hint="--listen")
+    try:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        return socket.create_server((host.strip("[]"), int(port)), family=family)
+    except OSError as error:
+        raise click.ClickException(f"--listen: {error.strerror}") from error
+
+
+def _open_browser(page: Page) -> None:
+    # Without a desktop, `webbrowser` would start a text browser, which takes over the terminal.
+    if sys.platform != "linux" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
+        threading.Thread(target=webbrowser.open, args=(page.ticket_url,), daemon=True).start()  # it may wait

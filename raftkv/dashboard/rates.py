@@ -1,0 +1,51 @@
+"""Requests a second and their latency, summed up from the reports of all nodes."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Iterable
+from typing import TypedDict
+
+from raftkv._pb.activity_pb2 import LatencyBucket
+
+WINDOW_S = 1.0
+
+
+class Summary(TypedDict):
+    """The requests of the last second. Latencies are milliseconds; None if there was no request."""
+
+    rate: int
+    p50: float | None
+    p99: float | None
+
+
+class Rate:
+    """The recent requests of one kind."""
+
+    def __init__(self) -> None:
+        self._buckets: deque[tuple[float, LatencyBucket]] = deque()
+
+    def add(self, at: float, buckets: Iterable[LatencyBucket]) -> None:
+        """A node has reported requests."""
+        self._buckets.extend((at, bucket) for bucket in buckets)
+
+    def summary(self, at: float) -> Summary:
+        """Sum up the second before `at`, and forget what is older."""
+        while self._buckets and self._buckets[0][0] <= at - WINDOW_S:
+            self._buckets.popleft()
+        counts: Counter[tuple[float, float]] = Counter()
+        for _, bucket in self._buckets:
+            counts[bucket.low, bucket.high] += bucket.count
+        return Summary(
+            rate=round(counts.total() / WINDOW_S), p50=_quantile_ms(counts, 0.5), p99=_quantile_ms(counts, 0.99)
+        )
+
+
+def _quantile_ms(counts: Counter[tuple[float, float]], share: float) -> float | None:
+    """Assumes that latencies are spread evenly within a bucket, as Prometheus does."""
+    rank = counts.total() * share
+    for (low, high), count in sorted(counts.items()):
+        if rank <= count:
+            return round(1000 * (low + (high - low) * rank / count), 3)
+        rank -= count
+    return None

@@ -1,0 +1,24 @@
+// Numbers and times as text.
+const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const tenths = new Intl.NumberFormat("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
+const timeOfDay = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const TERM_COLOURS = 6;
+
+export const number = (value) => (value == null ? "–" : whole.format(value));
+export const plural = (count, word) => `${number(count)} ${word}${count === 1 ? "" : "s"}`;
+export const milliseconds = (value) => (value == null ? "–" : `${(value < 10 ? tenths : whole).format(value)} ms`);
+export const moment = (ms) => `${ms < 0 ? "−" : ""}${tenths.format(Math.abs(ms))} ms`;
+export const clock = (seconds) => timeOfDay.format(seconds * 1000);
+export const exactClock = (seconds) => `${clock(seconds)}.${String(Math.floor(seconds * 1000)).slice(-3)}`;
+export const termClass = (term) => `term-${term % TERM_COLOURS}`;
+export const share = (value, from, to) => (to > from ? Math.min(1, Math.max(0, (value - from) / (to - from))) : 1);
+export const percent = (value, from, to) => `${100 * share(value, from, to)}%`;
+
+export function duration(seconds) {
+  if (seconds < 120) return `${number(Math.max(0, seconds))} s`;
+  if (seconds < 7200) return `${number(seconds / 60)} min`;
+  return seconds < 172_800 ? `${number(seconds / 3600)} h` : `${number(seconds / 86_400)} days`;
+}
+
+/** What a node is now, in one word. */
+export const standing = (node) => (node.process === "up" ? node.role : node.process);

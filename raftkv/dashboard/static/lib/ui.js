@@ -1,0 +1,48 @@
+// Preact with tagged templates in the place of JSX, and our general hooks.
+import { useEffect, useRef, useState } from "../vendor/hooks.js";
+import htm from "../vendor/htm.js";
+import { h } from "../vendor/preact.js";
+
+export { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor/hooks.js";
+export { render } from "../vendor/preact.js";
+export const html = htm.bind(h);
+
+export const prefersStillness = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
+
+/** A reference to the value of the latest render, for callbacks that outlive theirs. */
+function useLatest(value) {
+  const latest = useRef();
+  latest.current = value;
+  return latest;
+}
+
+export function useListener(target, type, listener) {
+  const latest = useLatest(listener);
+  useEffect(() => {
+    const call = (event) => latest.current(event);
+    target.addEventListener(type, call);
+    return () => target.removeEventListener(type, call);
+  }, [target, type]);
+}
+
+/** While `active`, calls `onFrame` before each repaint with the milliseconds since the previous one. */
+export function useFrames(active, onFrame) {
+  const latest = useLatest(onFrame);
+  useEffect(() => {
+    if (!active) return;
+    let previous;
+    let request = requestAnimationFrame(function frame(now) {
+      request = requestAnimationFrame(frame);
+      latest.current(Math.min(now - (previous ?? now), 200)); // a hidden tab gets no frames, and must not jump
+      previous = now;
+    });
+    return () => cancelAnimationFrame(request);
+  }, [active]);
+}
+
+/** The part of the address after "#". */
+export function useHash() {
+  const [, setHash] = useState();
+  useListener(window, "hashchange", () => setHash(location.hash));
+  return location.hash.slice(1);
+}

@@ -1,0 +1,20 @@
+// Starts the page, for a live cluster or for the simulator.
+//
+//   lib/     helpers that draw nothing
+//   parts/   components that several views use
+//   views/   one file for each view
+//
+// All text reaches the document through Preact, which never reads it as HTML.
+import { greet } from "./lib/api.js";
+import { html, render } from "./lib/ui.js";
+import { Empty, Shell } from "./parts/shell.js";
+import { Live } from "./views/live.js";
+import { Simulator } from "./views/simulator.js";
+
+const root = document.getElementById("app");
+try {
+  const hello = await greet();
+  render(html`<${hello.lessons ? Simulator : Live} hello=${hello} />`, root);
+} catch (error) {
+  render(html`<${Shell}><${Empty} title="This page cannot show the cluster">${error.message}<//><//>`, root);
+}

@@ -1,0 +1,43 @@
+// The story of one failover (see `failover.py`): its result, and its replay.
+import { milliseconds } from "../lib/format.js";
+import { sceneAt, usePlayback } from "../lib/playback.js";
+import { html } from "../lib/ui.js";
+import { Flights, Legend } from "./flights.js";
+import { Steps, Transport } from "./player.js";
+import { Ring } from "./ring.js";
+import { Card, Heading } from "./shell.js";
+
+export function Outcome({ story }) {
+  const figure = (value, what) =>
+    html`<p><b class="figure">${milliseconds(value)}</b> <span class="muted">${what}</span></p>`;
+  return html`
+    <div class="outcome">
+      ${story.gap != null && figure(story.gap, "without a write")} ${figure(story.elected, "to a new leader")}
+    </div>
+    <p class="callers">${story.callers.join(" ") || "This page saw no call at that time."}</p>
+  `;
+}
+
+export function Story({ story, children }) {
+  const playback = usePlayback(story);
+  const scene = sceneAt(story, playback.time);
+  const step = story.steps.findLast((each) => each.at <= playback.time);
+  const when = new Date(story.began * 1000).toLocaleString();
+  return html`
+    <${Heading} title=${story.title} detail="Term ${story.term}, ${when}">${children}<//>
+    <div class="columns">
+      <${Card} title="Replay" kind="stage">
+        <p class="narration" aria-live="polite">${step?.text ?? "Press play, or step with the arrow keys."}</p>
+        <${Ring} ...${scene} selected=${step?.node}>
+          <${Flights} nodes=${scene.nodes} flights=${story.flights} time=${playback.time} />
+        <//>
+        <${Legend} />
+        <${Transport} recording=${story} playback=${playback} />
+      <//>
+      <div class="stack">
+        <${Card} title="What callers saw"><${Outcome} story=${story} /><//>
+        <${Card} title="Steps" kind="fill"><${Steps} steps=${story.steps} playback=${playback} /><//>
+      </div>
+    </div>
+  `;
+}

@@ -1,0 +1,144 @@
+// The first view: the cluster at a glance, and the buttons that break it.
+import { post } from "../lib/api.js";
+import { clock, duration, exactClock, milliseconds, moment, number, termClass } from "../lib/format.js";
+import { html, prefersStillness, useState } from "../lib/ui.js";
+import { FaultList, NodeFaults, QuickFaults } from "../parts/faults.js";
+import { Legend } from "../parts/flights.js";
+import { LiveFlights } from "../parts/live_flights.js";
+import { Logs } from "../parts/logs.js";
+import { StepList } from "../parts/player.js";
+import { Ring } from "../parts/ring.js";
+import { Card, Choice, Empty, Heading, Problem } from "../parts/shell.js";
+import { Outcome } from "../parts/story.js";
+
+const HISTORY_S = 60;
+const LEADERS_SHOWN = 5;
+
+function headline({ nodes, members, leader, at }) {
+  const answering = `${nodes.filter((node) => node.process === "up").length} of ${nodes.length} nodes answer`;
+  const majority = Math.floor(members.filter((member) => !member.is_learner).length / 2) + 1;
+  if (!leader) return { title: "No leader", detail: `${answering}. Writes wait until ${majority} of them elect one.` };
+  const since = leader.since ? `Since ${clock(leader.since)}, for ${duration(at - leader.since)}. ` : "";
+  return {
+    title: `${leader.name} leads term ${leader.term}`,
+    detail: `${since}${answering}; a write needs ${majority}.`,
+  };
+}
+
+function Rate({ title, summary, values }) {
+  const top = 1.15 * Math.max(1, ...values);
+  const left = HISTORY_S - values.length;
+  const points = values.map((value, index) => `${left + index},${1 - value / top}`).join(" ");
+  return html`
+    <div class="rate ${title}">
+      <p><b class="figure">${number(summary.rate)}</b> <span class="muted">${title}/s</span></p>
+      <svg
+        viewBox="0 0 ${HISTORY_S - 1} 1"
+        preserveAspectRatio="none"
+        role="img"
+        aria-label="${title} in the last minute"
+      >
+        <polygon points="${left},1 ${points} ${HISTORY_S - 1},1" />
+        <polyline points=${points} />
+      </svg>
+      <p class="muted small">
+        <span>median ${milliseconds(summary.p50)}</span> <span>p99 ${milliseconds(summary.p99)}</span>
+      </p>
+    </div>
+  `;
+}
+
+function Requests({ cluster, onLoad }) {
+  const { rates, history, load, measured } = cluster;
+  const options = load.rates.map((rate) => [rate, rate ? `${number(rate)}/s` : "off"]);
+  const choice =
+    onLoad && html`<${Choice} label="Test load" options=${options} value=${load.rate} onChange=${onLoad} />`;
+  return html`
+    <${Card} title="Requests" aside=${choice}>
+      ${
+        measured
+          ? html`<div class="rates">
+              <${Rate} title="writes" summary=${rates.writes} values=${history.map(([, writes]) => writes)} />
+              <${Rate} title="reads" summary=${rates.reads} values=${history.map(([, , reads]) => reads)} />
+            </div>`
+          : html`<p class="muted">
+              These nodes tell only their status. Requests, messages and stories need a current raftkv, and the role
+              root if it has users.
+            </p>`
+      }
+    <//>
+  `;
+}
+
+function LastFailover({ story, mayBreak }) {
+  return html`
+    <${Card}
+      title="Last failover"
+      kind="fill"
+      aside=${story && html`<a href="#failovers/${story.term}">Step through it</a>`}
+    >
+      ${
+        story
+          ? html`<${Outcome} story=${story} /><${StepList} steps=${story.summary} format=${moment} />`
+          : html`<${Empty} title=${mayBreak ? "Go on, kill the leader" : "No failover so far"}>
+              When the leader fails, the others elect a new one. The story will stand here, to the millisecond.
+            <//>`
+      }
+    <//>
+  `;
+}
+
+function Leaders({ leaders, at }) {
+  const item = ({ name, term, since }, index) => html`
+    <li
+      class=${termClass(term)}
+      style=${{ flexGrow: Math.log2(2 + Math.max(0, Math.round((leaders[index + 1]?.since ?? at) - since))) }}
+    >
+      <b>${name}</b> term ${term}<br /><time>${clock(since)}</time>
+    </li>
+  `;
+  return html`<ol class="leaders" aria-label="Who has led since when">
+    ${leaders.map(item).slice(-LEADERS_SHOWN)}
+  </ol>`;
+}
+
+export function Cluster({ cluster, mayChange }) {
+  const { nodes, links, faults, actions } = cluster;
+  const [selected, setSelected] = useState(null);
+  const [moving, setMoving] = useState(!prefersStillness());
+  const [problem, setProblem] = useState("");
+  const mayBreak = mayChange && actions.length > 0;
+  const change = (path, body) => post(path, body).catch((error) => setProblem(error.message));
+  const act = async (...pairs) => {
+    setProblem("");
+    for (const [action, target] of pairs) await change("faults", { action, target });
+  };
+  const motion = html`<label
+    ><input type="checkbox" checked=${moving} onChange=${() => setMoving(!moving)} /> Messages, slowed down</label
+  >`;
+  return html`
+    <${Heading} ...${headline(cluster)}>
+      ${mayBreak && html`<${QuickFaults} ...${{ nodes, faults, act }} leader=${cluster.leader?.name ?? null} />`}
+    <//>
+    <${Problem} text=${problem} />
+    <div class="columns">
+      <${Card} title="Who hears whom" kind="stage" aside=${motion}>
+        <${Ring} ...${{ nodes, links, faults, selected }} onSelect=${mayBreak && setSelected}>
+          ${moving && html`<${LiveFlights} nodes=${nodes} messages=${cluster.messages} />`}
+        <//>
+        <${Legend} />
+        ${mayBreak && html`<${NodeFaults} ...${{ nodes, selected, actions, act }} />`}
+        <${FaultList} faults=${faults} act=${mayBreak && act} />
+      <//>
+      <div class="stack">
+        <${Requests} cluster=${cluster} onLoad=${mayChange && ((rate) => change("load", { rate }))} />
+        <${LastFailover} story=${cluster.stories[0]} mayBreak=${mayBreak} />
+      </div>
+      <${Logs} nodes=${nodes} />
+      <${Card} title="Leaders and events" kind="fill">
+        <${Leaders} leaders=${cluster.leaders} at=${cluster.at} />
+        <${StepList} steps=${cluster.events} format=${exactClock} />
+      <//>
+    </div>
+  `;
+}
