@@ -267,6 +267,10 @@ class SimCluster:
             self.note(f"{node.id} -> {receiver}  {describe_any_message(message)}")
         if not isinstance(message, LeaseRequest | LeaseReply):  # lease messages say nothing about the log
             self.invariants.sending(node, receiver, message)
+        self.transmit(node, receiver, message)
+
+    def transmit(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
+        """Hand a message that has passed the checks to the network."""
         self.network.send(node.id, receiver, message, node.store)
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
