@@ -1,0 +1,37 @@
+"""The age that a node reports is never too low."""
+
+from __future__ import annotations
+
+from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv.server.freshness import AGE_UNKNOWN_US, Freshness
+from raftkv.server.pending_requests import Waiter
+
+SECOND = 1_000_000
+
+
+def resolved(freshness: Freshness, **bounds: int) -> tuple[bool, int]:
+    request = RangeRequest(**bounds)
+    freshness.resolve(request, 7)
+    return request.serializable, request.max_staleness_us
+
+
+def test_the_age_counts_from_the_question_to_the_leader_and_not_from_its_answer() -> None:
+    reads: list[Waiter] = []
+    now = 0.0
+    freshness = Freshness(reads.append, lambda: now)
+    assert resolved(freshness, max_staleness_us=999 * SECOND) == (False, 0)
+    now = 100.0  # the process was paused, and the answer has waited in a buffer
+    freshness.refresh()
+    reads.pop().set_result(None)
+    assert resolved(freshness, max_staleness_us=999 * SECOND) == (True, 101 * SECOND)
+    assert not reads
+    assert resolved(freshness, max_staleness_us=50 * SECOND) == (False, 0)
+    reads.pop().set_result(None)
+    assert resolved(freshness, max_staleness_us=50 * SECOND) == (True, 0)
+
+
+def test_a_node_that_lacks_the_revision_asks_the_leader() -> None:
+    freshness = Freshness(lambda _: None)
+    assert resolved(freshness, min_revision=7) == (True, AGE_UNKNOWN_US)
+    assert resolved(freshness, min_revision=8) == (False, 0)
+    assert resolved(freshness, min_revision=1, revision=8) == (False, 0)
