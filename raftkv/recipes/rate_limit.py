@@ -42,10 +42,10 @@ from raftkv.recipes.waiting import time_limit
 
 LOG: Final = logging.getLogger("raftkv")
 TOKENS_MAX: Final = 10**15  # a float counts exactly up to here
-BATCH_S: Final = 0.1  # a batch is meant to last this long; an empty bucket is left alone for about as long
+BATCH_S: Final = 0.1  # a batch has at most the tokens of this time; an empty bucket is left alone about as long
 RETURN_S: Final = 0.25  # after this time, the rest of a batch is given back
 EXPIRY_S: Final = 1.0  # a batch, and what a process knows of the bucket, are used for at most this long
-GROWTH: Final = 4  # a batch is at most this many times the demand since the last exchange
+GROWTH: Final = 16  # a batch is at most this many times the demand since the last exchange
 CONFLICT_BACKOFF: Final = Retry(backoff_initial_s=0.002, backoff_max_s=0.02)
 
 
@@ -95,7 +95,9 @@ class RateLimit:
         self._batch = 0  # tokens left of it
         self._demand = 0  # tokens asked for since the last exchange
         self._seen_tokens = 0.0  # in the bucket, after the last exchange
-        self._seen_at = -math.inf
+        self._seen_at = -math.inf  # when that exchange was sent
+        # Demand is measured from the answer on. Otherwise slow exchanges would shrink the batches, and cause more.
+        self._answered_at = -math.inf
         self._quiet_until = -math.inf  # until then, the refill alone is no reason for an exchange
 
     async def allow(self, cost: int = 1) -> bool:
@@ -191,9 +193,9 @@ class RateLimit:
     async def _try_exchange(self, holder: str) -> bool:
         """Returns whether this process has a batch now. A failed exchange may lose tokens, but never adds any."""
         with self._lock:
-            unused, demand, elapsed_s = self._batch, self._demand, clock.now() - self._seen_at
+            unused, demand, elapsed_s = self._batch, self._demand, clock.now() - self._answered_at
             self._batch, self._demand, self._seen_at = 0, 0, -math.inf
-        expected = demand * min(GROWTH, self._batch_s / max(elapsed_s, 1e-6))
+        expected = demand * min(GROWTH, 2 * self._batch_s / max(elapsed_s, 1e-6))
         wanted = int(min(expected, self._rate * self._batch_s)) if self._waiting else 0
         end = clock.now() + self._timeout_s
         conflicts = 0
@@ -234,7 +236,8 @@ class RateLimit:
         self._stored = (value, put.revision)
         with self._lock:
             self._batch, self._seen_tokens, self._seen_at = size, bucket.tokens, now
-            self._quiet_until = now + self._batch_s * random.uniform(0.5, 1.0)  # so that no process is always first
+            self._answered_at = clock.now()
+            self._quiet_until = self._answered_at + self._batch_s * random.uniform(0.5, 1.0)  # none is always first
         self._answer(decisions)
         return size
 
