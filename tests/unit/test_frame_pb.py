@@ -121,9 +121,10 @@ def test_fields_of_our_own_start_at_100() -> None:
             "MemberAddRequest.name",
             "RangeRequest.max_staleness_us",
             "RangeResponse.age_us",
+            "StatusResponse.exposure",
         ),
         100,
-    ) | {"Member.joining": 101, "RangeRequest.min_revision": 101}
+    ) | {"Member.joining": 101, "RangeRequest.min_revision": 101, "ResponseHeader.steps": 101}
 
 
 def methods(service: ServiceDescriptor) -> set[str]:
