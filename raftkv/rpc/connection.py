@@ -141,6 +141,10 @@ class Connection(asyncio.Protocol):
         limits = self._limits
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is no subclass
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
+        if hasattr(transport, "max_size"):
+            # asyncio's own loop allocates 256 KiB for each read. From 128 KiB on, malloc makes system calls for that,
+            # which cost three times as much as reading a small message.
+            transport.max_size = 120 << 10
         self.peer_name = address_text(transport.get_extra_info("peername"))
         self.common_name = common_name_of(transport)
         self._h2.initiate_connection()
