@@ -26,6 +26,7 @@ from raftkv._pb.cluster_pb2 import (
 )
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial
+from raftkv.rpc.trailers import ERROR_TRAILER
 from raftkv.server.config import NodeConfig, address_of
 from raftkv.server.disk.node_storage import Joined
 from raftkv.server.errors import RequestError
@@ -84,6 +85,11 @@ async def join(config: NodeConfig, tls: NodeTls) -> Joined:
                 if ended.code is grpc.StatusCode.UNIMPLEMENTED and config.join:
                     raise JoinRefused(
                         f"{address} is not where clients reach a node; is it the port for peers?"
+                    ) from ended
+                if dict(ended.trailers).get(ERROR_TRAILER) in ("USER_NAME_EMPTY", "PERMISSION_DENIED"):
+                    raise JoinRefused(
+                        f"the cluster at {address} has authentication on, so root must add this node: run `raftkv "
+                        f"member add {config.name} --peer {config.advertise_peer} --user root`, then start it again"
                     ) from ended
                 if ended.code in _NEVER_RETRIED:
                     raise JoinRefused(f"{address} does not take this node in: {ended.reason}") from ended
