@@ -35,6 +35,7 @@ _COMMANDS = {
     "user": ("Access", "auth:user", "Users: add, get, list, passwd, grant-role, revoke-role, delete."),
     "role": ("Access", "auth:role", "Roles: add, get, list, grant-permission, revoke-permission, delete."),
     "quota": ("Access", "quota:quota", "Limit the keys and bytes under a prefix: set, list, delete."),
+    "dashboard": ("Cluster", "dashboard:command", "Show the cluster live in a browser."),
     "status": ("Cluster", "endpoint:status", "Show the state of each endpoint."),
     "health": ("Cluster", "endpoint:health", "Check that each endpoint can serve."),
     "hash": ("Cluster", "endpoint:hashkv", "Compare the content hash of each endpoint."),
@@ -51,12 +52,13 @@ _COMMANDS = {
         "cluster:cluster",
         "Run a cluster here: up, status, kill, pause, restart, upgrade, logs, down.",
     ),
+    "sim": ("On this machine", "sim:command", "Learn Raft and Paxos in a browser, in simulated time."),
     "node": ("On this machine", "node:command", "Run one node."),
     "completion": ("On this machine", "completion:command", "Print the lines that make a shell complete commands."),
     "version": ("On this machine", "version:version", "Print the versions of raftkv and of what it runs on."),
 }
 # Commands that run nodes, read their data, write locked files or send signals. Windows has no way to do that.
-_NOT_ON_WINDOWS = {"lock", "elect", "snapshot", "recover", "demo", "cluster", "node"}
+_NOT_ON_WINDOWS = {"lock", "elect", "snapshot", "recover", "demo", "dashboard", "sim", "cluster", "node"}
 PERHAPS_DONE = 3  # the exit code if it is unknown whether a write was done
 _ALIASES = {"compaction": "compact", "delete": "del"}  # other names that are accepted too, but not in the help
 
