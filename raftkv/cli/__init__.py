@@ -38,6 +38,7 @@ _COMMANDS = {
     "dashboard": ("Cluster", "dashboard:command", "Show the cluster live in a browser."),
     "status": ("Cluster", "endpoint:status", "Show the state of each endpoint."),
     "health": ("Cluster", "endpoint:health", "Check that each endpoint can serve."),
+    "trace": ("Cluster", "trace:trace", "Show where the time of one put or get goes."),
     "hash": ("Cluster", "endpoint:hashkv", "Compare the content hash of each endpoint."),
     "endpoint": ("Cluster", "endpoint:endpoint", "The same three, as etcdctl spells them."),
     "member": ("Cluster", "member:member", "Show the members."),

@@ -196,6 +196,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int
             term=raft.term,
             applied=storage.machine.applied_index,
         )
+        if exposure := config.exposure(runtime.machine.auth.enabled):
+            log.warning("node_exposed", reason=exposure, detail="see docs/security.md")
         publish = tasks.create_task(_publish(runtime, config), name="publish")
         reason = await stop
         log.info("node_stopping", reason=reason)

@@ -18,6 +18,7 @@ The way of a put through this file:
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import logging
 import shutil
 import time
@@ -77,6 +78,7 @@ from raftkv.server.peers.links import Peers
 from raftkv.server.pending_requests import PendingRequests, Waiter
 from raftkv.server.snapshots.sender import SnapshotSender
 from raftkv.server.ticker import Ticker
+from raftkv.server.tracing import CommandTracer, TraceReply, TraceRequest, current_trace
 from raftkv.state.commands import CommandKind, groups_in_context
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
@@ -135,6 +137,8 @@ class Runtime:
         )
         self.incoming = IncomingStreams()  # the streams that peers have opened to this node
         self.peers = Peers(self.node_id, self.cluster_id, incarnation, self, dial)
+        self._tracer = CommandTracer(self._raft, self.peers.send, self.name_of)
+        self._turn_context = contextvars.copy_context()  # a turn serves all requests, so it is in the trace of none
         self._leader_probe = LeaderProbe(
             self._raft, self.peers, self.incoming, self.spawn, lambda: self.stopping, self.on_gone
         )
@@ -243,6 +247,8 @@ class Runtime:
         if self.stopping and self.leader in (0, self.node_id):
             raise Stopping
         self.requests.submit_for(waiter, kind, payload, deadline)
+        if (trace := current_trace.get()) is not None:
+            self._tracer.submitted(trace, payload)
         if not self._turn_due:
             self._schedule_turn()
 
@@ -262,6 +268,9 @@ class Runtime:
     def submit_read(self, deadline: float | None) -> asyncio.Future[object]:
         """As `read_barrier`, but returns a future."""
         future = self.requests.read(deadline)
+        if (trace := current_trace.get()) is not None:
+            began = time.monotonic()
+            future.add_done_callback(lambda _: trace.add("quorum", began, time.monotonic()))
         self._schedule_turn()
         return future
 
@@ -525,6 +534,8 @@ class Runtime:
                 self._leases.on_reply(message)
             elif isinstance(message, (StateHashRequest, StateHashReply, StateHashVerdict)):
                 self._on_hash_message(sender, message)
+            elif isinstance(message, (TraceRequest, TraceReply)):
+                self._tracer.receive(sender, message)
             else:
                 receive(sender, message, store)
         self._schedule_turn()
@@ -582,7 +593,7 @@ class Runtime:
     def _schedule_turn(self) -> None:
         if not self._turn_due:
             self._turn_due = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._turn, context=self._turn_context)
 
     def _turn(self) -> None:
         self._turn_due = False
@@ -597,6 +608,8 @@ class Runtime:
     def _on_persisted(self, number: int) -> None:
         """The disk thread has finished the write `number`, and all before it."""
         self._driver.persisted(number)
+        if self._tracer.commands:
+            self._tracer.synced(self._raft.log.stable)
         self._turn()  # now, not in the next round of the event loop: acknowledgements wait for it
 
     # `DriverHost`: called by the driver during a turn.
@@ -605,6 +618,8 @@ class Runtime:
         """Give a write to the disk thread, unless it is quicker to make it on the event loop."""
         if self._raft.role is Role.LEADER:
             self._commit_notices.appended()
+            if self._tracer.commands:
+                self._tracer.proposed(persist.entries)
         if self._disk.can_write_now(persist):
             return False
         if persist.install is None:
@@ -616,9 +631,13 @@ class Runtime:
     def write(self, persist: Persist) -> None:
         """Make a small write on the event loop."""
         self._disk.write(persist)
+        if self._tracer.commands and persist.entries:
+            self._tracer.synced(persist.entries[-1].index)
 
     def send(self, messages: Sequence[tuple[NodeId, PeerMessage]]) -> None:
         """Send messages to peers."""
+        if self._tracer.commands:
+            self._tracer.before_send(messages)
         send = self.peers.send
         for peer, message in messages:
             send(peer, message)
@@ -634,6 +653,8 @@ class Runtime:
         results = self._apply(applies)
         took_s = time.perf_counter() - began
         self.measures.applies.observe(took_s)
+        if self._tracer.commands:
+            self._tracer.applied(applies, took_s)
         if took_s > APPLY_SLOW_S:
             self._slow.applied(took_s, applies)
         if self._corruption_check.pending is not None:
@@ -734,6 +755,7 @@ class Runtime:
                 self._leases.work()
                 self._corruption_check.work()
                 self.space.work()
+                self._tracer.forget_old()
                 self.incoming.end_removed(lambda peer: self.peers.knows(peer) or self._raft.may_be_member(peer))
                 self._update_health()
         except Exception as fault:  # noqa: BLE001 - as in `_turn`

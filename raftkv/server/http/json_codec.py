@@ -74,7 +74,8 @@ def parse(text: str, kind: type[Message]) -> tuple[bytes, str]:
 def render(raw: bytes, kind: type[Message]) -> bytes:
     """The bytes of a response as JSON."""
     fields = json_format.MessageToDict(kind.FromString(raw), preserving_proto_field_name=True)
-    fields.get("header", {}).pop("leader", None)  # a hint for the SDK's routing, which etcd's header lacks
+    for name in ("leader", "steps"):  # they are for the SDK, and etcd's header lacks them
+        fields.get("header", {}).pop(name, None)
     return orjson.dumps(fields)
 
 

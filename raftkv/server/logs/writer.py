@@ -32,6 +32,7 @@ import structlog
 
 from raftkv.server.config import NodeConfig
 from raftkv.server.logs import exceptions
+from raftkv.server.tracing import add_trace_id
 
 LINE_BYTES_MAX = 16_000
 """Docker cuts longer lines in two at 16 KiB, and other collectors drop them."""
@@ -176,6 +177,7 @@ def setup(config: NodeConfig) -> LogWriter:
     structlog.configure(
         processors=[
             structlog.contextvars.merge_contextvars,
+            add_trace_id,
             structlog.processors.add_log_level,
             *for_all_lines,
             to_queue,

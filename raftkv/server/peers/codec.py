@@ -13,6 +13,7 @@ The fields are described in `raftkv.raft.messages` and, for the membership, in `
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 
 from raftkv._pb import raft_pb2 as pb
 from raftkv.raft import messages as m
@@ -22,9 +23,19 @@ from raftkv.replica.effects import PeerMessage as ReplicaMessage
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.server.corruption_check import StateHashReply, StateHashRequest, StateHashVerdict
+from raftkv.server.tracing import TraceReply, TraceRequest
 from raftkv.state.commands import Command
 
-PeerMessage = ReplicaMessage | LeaseRequest | LeaseReply | StateHashRequest | StateHashReply | StateHashVerdict
+PeerMessage = (
+    ReplicaMessage
+    | LeaseRequest
+    | LeaseReply
+    | StateHashRequest
+    | StateHashReply
+    | StateHashVerdict
+    | TraceRequest
+    | TraceReply
+)
 """Every message that one node sends to another on its stream. `pb.PeerMessage` is the protobuf form of each."""
 
 _NORMAL = EntryKind.NORMAL  # nearly all entries have this kind, and `EntryKind(kind)` takes longer than a constant
@@ -164,6 +175,14 @@ def _hash_verdict(out: pb.PeerMessage, message: StateHashVerdict) -> None:
     )
 
 
+def _trace_request(out: pb.PeerMessage, message: TraceRequest) -> None:
+    out.trace_ask.CopyFrom(pb.TraceAsk(checksum=message.checksum))
+
+
+def _trace_reply(out: pb.PeerMessage, message: TraceReply) -> None:
+    out.trace_answer.CopyFrom(pb.TraceAnswer(**asdict(message)))
+
+
 _TO_WIRE: dict[type, Callable[..., None]] = {
     m.Append: _append,
     m.AppendReply: _append_reply,
@@ -182,6 +201,8 @@ _TO_WIRE: dict[type, Callable[..., None]] = {
     StateHashRequest: _hash_request,
     StateHashReply: _hash_reply,
     StateHashVerdict: _hash_verdict,
+    TraceRequest: _trace_request,
+    TraceReply: _trace_reply,
 }
 
 
@@ -250,6 +271,10 @@ _FROM_WIRE: dict[str, Callable[[pb.PeerMessage], PeerMessage]] = {
     ),
     "hash_verdict": lambda p: StateHashVerdict(
         p.hash_verdict.term, p.hash_verdict.index, p.hash_verdict.hash, p.hash_verdict.format
+    ),
+    "trace_ask": lambda p: TraceRequest(p.trace_ask.checksum),
+    "trace_answer": lambda p: TraceReply(
+        p.trace_answer.checksum, p.trace_answer.proposed_us, p.trace_answer.synced_us, p.trace_answer.committed_us
     ),
 }
 
