@@ -28,23 +28,31 @@ async def median_ms(call: Callable[[int], Awaitable[object]], count: int = 100) 
     return summary(times)["p50"]
 
 
-def ids_in_a_thread(endpoints: Sequence[str]) -> float:
+def rates(name: str, started: float, started_cpu: float) -> dict[str, float]:
+    """Ids in a second since the start, by the clock and by this process's processor time."""
+    return {
+        f"{name}_per_s": round(IDS / (time.perf_counter() - started)),
+        f"{name}_per_cpu_s": round(IDS / (time.process_time() - started_cpu)),
+    }
+
+
+def ids_in_a_thread(endpoints: Sequence[str]) -> dict[str, float]:
     """Ids in a second from the blocking recipe."""
     with Client(endpoints) as client, blocking.Ids(client) as ids:
-        started = time.perf_counter()
+        started = time.perf_counter(), time.process_time()
         for _ in range(IDS):
             ids.next()
-        return round(IDS / (time.perf_counter() - started))
+        return rates("thread", *started)
 
 
 async def measure_ids(client: AsyncClient) -> dict[str, float]:
     """Ids in a second, in one process."""
     async with Ids(client) as ids:
-        started = time.perf_counter()
+        started = time.perf_counter(), time.process_time()
         for _ in range(IDS):
             await ids.next()
-        rate = round(IDS / (time.perf_counter() - started))
-    return {"asyncio_per_s": rate, "thread_per_s": await asyncio.to_thread(ids_in_a_thread, client.endpoints)}
+        figures = rates("asyncio", *started)
+    return figures | await asyncio.to_thread(ids_in_a_thread, client.endpoints)
 
 
 async def measure_once(client: AsyncClient) -> dict[str, float]:
