@@ -9,25 +9,19 @@ from typing import Any, Final, TypeVar
 
 from raftkv.client import AsyncClient, Lease, clock
 from raftkv.client.coordination.lease import check_ttl
+from raftkv.recipes.background import Background
 
 T = TypeVar("T")
 IDLE_S: Final = 300.0  # a worker's lease is revoked after this time without a user
 KEEP_SLACK: Final = 0.1  # a kept key may live longer than asked for, by this share
 
-_tasks: Final[set[asyncio.Task[Any]]] = set()  # the event loop has only weak references to tasks
+_background: Final = Background("raftkv recipe")
 
 
 def in_background(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Run `coroutine` in a task that outlives its caller. Its error goes only to those who await the task."""
-
-    def ended(task: asyncio.Task[T]) -> None:
-        _tasks.discard(task)
-        if not task.cancelled():
-            task.exception()
-
-    task = asyncio.create_task(coroutine, name="raftkv recipe")
-    _tasks.add(task)
-    task.add_done_callback(ended)
+    """Run `coroutine` in a task that outlives its caller. Its error goes only to callers that await the task."""
+    task = _background.start(coroutine)
+    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
     return task
 
 

@@ -34,6 +34,11 @@ ON_A_CLUSTER = {
     "saga": "1 of 3 trips booked, 9 of 10 seats left",
     "event_log": "balance 10 at version 4; it was 70 at version 2",
     "ids": "200000 ids of 2 workers, all different",
+    "cache": "the shop sells tea for 5 EUR",
+    "rate_limit": "36 mails took more than half a second",
+    "bulkhead": "connected: reports, reports, shop",
+    "retry_and_breaker": "second worker: the breaker 'examples/payments' is open",
+    "safe_mode": "back to normal, just for you: oolong",
 }
 BY_ITSELF = {"stock"}
 

@@ -14,6 +14,8 @@ Nearly every object here has a *twin*: the object of `raftkv.recipes` that does 
 from __future__ import annotations
 
 from raftkv.recipes.attempt import Attempt
+from raftkv.recipes.base_cache import CacheStats
+from raftkv.recipes.blocking.cache import Cache, KeyCache
 from raftkv.recipes.blocking.coordination import (
     Barrier,
     BlockingClaim,
@@ -33,13 +35,18 @@ from raftkv.recipes.blocking.coordination import (
 from raftkv.recipes.blocking.event_log import EventLog
 from raftkv.recipes.blocking.idempotency import once
 from raftkv.recipes.blocking.ids import Ids
+from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.saga import Saga
+from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.codec import Codec
+from raftkv.recipes.deadlines import TimeIsUp, deadline, time_left
 from raftkv.recipes.event_log import LogEvent, VersionConflict
 from raftkv.recipes.event_snapshots import LogState
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
 from raftkv.recipes.idempotency import current_attempt
 from raftkv.recipes.ids import IdParts
+from raftkv.recipes.retrying import retry
+from raftkv.recipes.safe_mode import SafeMode
 from raftkv.recipes.saga.state import SagaEntry, SagaState
 from raftkv.recipes.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
 
@@ -48,6 +55,11 @@ __all__ = [
     "Barrier",
     "BlockingClaim",
     "BlockingHolding",
+    "BreakerOpen",
+    "Bulkhead",
+    "Cache",
+    "CacheStats",
+    "CircuitBreaker",
     "Codec",
     "Counter",
     "DoubleBarrier",
@@ -55,15 +67,18 @@ __all__ = [
     "HybridClock",
     "IdParts",
     "Ids",
+    "KeyCache",
     "LeaderTask",
     "LogEvent",
     "LogState",
     "NeedsPerson",
     "PriorityQueue",
     "Queue",
+    "RateLimit",
     "ReadWriteLock",
     "Registration",
     "Registry",
+    "SafeMode",
     "Saga",
     "SagaEntry",
     "SagaState",
@@ -72,9 +87,14 @@ __all__ = [
     "Step",
     "StepAttempt",
     "StepRefused",
+    "TimeIsUp",
     "Timestamp",
     "VersionConflict",
     "current_attempt",
+    "deadline",
     "follow",
     "once",
+    "retry",
+    "share_breaker",
+    "time_left",
 ]
