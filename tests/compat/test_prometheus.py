@@ -1,0 +1,105 @@
+"""A real Prometheus with the files of cluster/observe: it scrapes five nodes, feeds the dashboard, and alerts."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import subprocess
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+import yaml
+
+import raftkv
+from raftkv.local.ports import reserve_free
+from tests.compat.clusters import get_json, running_cluster, until
+
+pytestmark = pytest.mark.system
+
+OBSERVE = Path(__file__).parents[2] / "cluster" / "observe"
+RULES = yaml.safe_load((OBSERVE / "alerts.yml").read_text())["groups"][0]["rules"]
+
+
+@dataclass(frozen=True)
+class Prometheus:
+    address: str
+
+    def query(self, expression: str) -> list[dict[str, Any]]:
+        """The series that have a number now. Empty for a wrong expression."""
+        answer = get_json(self.address, "/api/v1/query?" + urlencode({"query": expression}))
+        return [series for series in answer["data"]["result"] if series["value"][1] != "NaN"] if answer else []
+
+    def wait_for(self, expression: str) -> None:
+        print("waiting for", expression)
+        until(lambda: self.query(expression), 90, pause_s=0.25)
+
+
+@contextlib.contextmanager
+def scraping(endpoints: Sequence[str], folder: Path) -> Iterator[Prometheus]:
+    """Prometheus with our configuration and rules. Only the targets and the intervals differ."""
+    settings = yaml.safe_load((OBSERVE / "prometheus.yml").read_text())
+    settings["global"] |= {"scrape_interval": "2s", "evaluation_interval": "1s"}
+    settings["rule_files"] = [str(OBSERVE / name) for name in settings["rule_files"]]
+    settings["scrape_configs"][0]["static_configs"] = [{"targets": list(endpoints)}]
+    (folder / "prometheus.yml").write_text(yaml.safe_dump(settings))
+    reservation = reserve_free(1)
+    address = f"127.0.0.1:{reservation.ports[0]}"
+    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
+    with subprocess.Popen(["prometheus", *flags], cwd=folder) as process:
+        try:
+            yield Prometheus(address)
+        finally:
+            process.kill()
+            reservation.release()
+
+
+def dashboard_queries() -> list[str]:
+    """The queries of all panels, with the variables filled in."""
+    panels = json.loads((OBSERVE / "grafana.json").read_text())["panels"]
+    queries = [target["expr"] for panel in panels if panel["type"] != "row" for target in panel["targets"]]
+    return [query.replace("$job", "raftkv").replace("$__rate_interval", "5m") for query in queries]
+
+
+@pytest.mark.parametrize("arguments", ["check config prometheus.yml", "test rules alerts_test.yml"])
+def test_promtool(arguments: str) -> None:
+    subprocess.run(["promtool", *arguments.split()], cwd=OBSERVE, check=True)
+
+
+def test_every_alert_is_tested_and_explained() -> None:
+    tests = yaml.safe_load((OBSERVE / "alerts_test.yml").read_text())["tests"]
+    fired = {case["alertname"] for test in tests for case in test["alert_rule_test"] if "exp_alerts" in case}
+    explained = set(re.findall(r"`(Raftkv\w+)`", (OBSERVE / "README.md").read_text()))
+    assert {rule["alert"] for rule in RULES if "alert" in rule} == fired == explained
+
+
+@pytest.mark.integration
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+def test_five_nodes_lose_their_leader_and_then_their_majority(tmp_path: Path) -> None:
+    no_leader = 'ALERTS{alertname="RaftkvNoLeader", alertstate="firing"}'
+    with running_cluster("raftkv", tmp_path / "nodes", 5) as cluster, scraping(cluster.endpoints, tmp_path) as observer:
+        observer.wait_for("sum(up) == 5 and sum(etcd_server_has_leader) == 5 and sum(etcd_server_is_leader) == 1")
+
+        for _ in range(2):
+            cluster.kill(cluster.leader())
+        with raftkv.Client(cluster.leader(), timeout=60) as client:
+            client.put("k", "v")
+            client.get("k")
+        observer.wait_for('count(ALERTS{alertname="RaftkvMemberAway"}) == 2 and sum(etcd_server_is_leader) == 1')
+        for query in dashboard_queries():
+            observer.wait_for(query)
+        # promtool's tests make up their series. Here the rules, without their thresholds, must find the real ones.
+        for rule in RULES:
+            observer.wait_for(re.sub(r" (>|==) [\d.]+$", "", rule["expr"]))
+        observer.wait_for(f"absent({no_leader})")
+
+        cluster.kill(cluster.leader())
+        observer.wait_for(f"{no_leader} and on () sum(up) == 2")
+
+        cluster.heal()
+        observer.wait_for('absent(ALERTS{alertname=~"RaftkvNoLeader|RaftkvMemberAway"})')
