@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import http.client
 import json
 import os
 import shutil
@@ -45,6 +46,10 @@ class Cluster:
     def kill(self, endpoint: str) -> None:
         """SIGKILL to the member there."""
         self.local.kill(self._name(endpoint))
+
+    def stop(self, endpoint: str) -> None:
+        """SIGTERM to the member there; returns when it has ended."""
+        self.local.stop(self._name(endpoint), grace_s=30)
 
     def restart(self, endpoint: str) -> None:
         """Start the member there again, and wait until the whole cluster follows one leader."""
@@ -138,17 +143,30 @@ def running_cluster(kind: str, folder: Path, size: int | None = None) -> Iterato
     command = ETCD_COMMAND if kind == "etcd" else NODE_COMMAND
     with LocalCluster(size or SIZES[kind], directory=folder, command=command) as local:
         yield Cluster(kind, local)
+        if kind == "etcd":
+            local.close(grace_s=0)  # after SIGTERM its leader tries for seconds to hand over to members that are gone
 
 
-def until(condition: Callable[[], object], timeout_s: float = 30.0) -> float:
+def until(condition: Callable[[], object], timeout_s: float = 30.0, *, pause_s: float = 0.05) -> float:
     """Wait until it holds; the seconds it took."""
     began = time.monotonic()
     while not condition():
         assert time.monotonic() - began < timeout_s, "waited in vain"
-        time.sleep(0.05)
+        time.sleep(pause_s)
     return time.monotonic() - began
 
 
 def put_surely(etcdctl: Etcdctl, key: str, value: str) -> None:
     """Again while the answer is an error: for keys of which only the last value counts."""
     until(lambda: etcdctl.run("put", key, value).returncode == 0, 60)
+
+
+def get_json(address: str, path: str) -> dict[str, Any]:
+    """What the HTTP server at host:port answers. Empty if it is down, or if the status is not 200."""
+    with contextlib.closing(http.client.HTTPConnection(address, timeout=30)) as connection:
+        try:
+            connection.request("GET", path)
+            with connection.getresponse() as answer:
+                return json.load(answer) if answer.status == 200 else {}
+        except ConnectionError:
+            return {}

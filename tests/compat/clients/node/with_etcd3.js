@@ -1,13 +1,21 @@
 // What the README of npm's etcd3 shows, and what it does behind it: it sends a GOAWAY whenever a watch or a client ends.
-// Usage: node with_etcd3.js PREFIX HOST:PORT...
+// It tells its stories as ../telling.py describes: node with_etcd3.js STORY PREFIX HOST:PORT...
 
 "use strict";
 
 const assert = require("node:assert/strict");
 const { once } = require("node:events");
-const { Etcd3, EtcdLeaseInvalidError } = require("etcd3");
+const grpc = require("@grpc/grpc-js");
+const { ConstantBackoff } = require("cockatiel");
+const { Etcd3, EtcdAuthenticationFailedError, EtcdLeaseInvalidError, EtcdPermissionDeniedError } = require("etcd3");
 
-const [prefix, ...hosts] = process.argv.slice(2);
+const [story, prefix, ...hosts] = process.argv.slice(2);
+const { STORY_USER: username, STORY_PASSWORD: password } = process.env;
+
+async function endOfInput() {
+  console.log("ready");
+  await once(process.stdin.resume(), "end");
+}
 
 async function keys(client) {
   await client.put(`${prefix}/a`).value("1");
@@ -70,11 +78,90 @@ async function watches(client) {
   assert.equal(await client.getAll().prefix(`${prefix}/beside/`).count(), 200);
 }
 
+async function cancellation(client) {
+  const kept = await client.watch().key(prefix).create();
+  const stream = await client.watchClient.watch();
+  stream.write({ create_request: { key: Buffer.from(prefix) } });
+  assert.equal((await once(stream, "data"))[0].created, true);
+  const ended = once(stream, "error");
+  stream.cancel();
+  assert.equal((await ended)[0].code, grpc.status.CANCELLED);
+  await Promise.all([once(kept, "put"), client.put(prefix).value("still there")]);
+  await kept.cancel();
+}
+
+async function largeMessages(client) {
+  const large = "0123456789".repeat(140_000);
+  const watcher = await client.watch().key(prefix).create();
+  const [[seen]] = await Promise.all([once(watcher, "put"), client.put(prefix).value(large)]);
+  assert.ok(seen.value.toString() === large);
+  await watcher.cancel();
+  await assert.rejects(client.put(prefix).value("x".repeat(1_600_000)).exec(), /etcdserver: request is too large/);
+  await client.delete().key(prefix);
+}
+
+async function metadata(client) {
+  // The headers are longer than a frame, so they take CONTINUATION frames.
+  const start = (sent, listener, next) => {
+    sent.set("hasleader", "true");
+    sent.set("trace-bin", Buffer.from([0, 255]));
+    sent.set("baggage", "~".repeat(20_000));
+    next(sent, listener);
+  };
+  const interceptors = [(options, call) => new grpc.InterceptingCall(call(options), { start })];
+  await client.put(prefix).value("v").options({ interceptors });
+  assert.equal(await client.get(prefix).options({ interceptors }).string(), "v");
+}
+
+// The test stops the only node that the client knows, writes PREFIX at another one, and starts the node again.
+async function shutdown(client) {
+  const watcher = await client.watch().key(prefix).create();
+  await Promise.all([once(watcher, "put"), client.put(prefix).value("before")]);
+  const [[seen]] = await Promise.all([once(watcher, "put"), once(watcher, "disconnected"), endOfInput()]);
+  assert.equal(seen.value.toString(), "meanwhile");
+  await watcher.cancel();
+}
+
+// The user has rights for PREFIX alone.
+async function refusals(client) {
+  await assert.rejects(client.put("forbidden").value("v").exec(), EtcdPermissionDeniedError);
+  const wrong = new Etcd3({ hosts, auth: { username, password: "wrong" } });
+  await assert.rejects(wrong.get(prefix).exec(), EtcdAuthenticationFailedError);
+  const anonymous = new Etcd3({ hosts });
+  await assert.rejects(anonymous.get(prefix).exec(), /etcdserver: user name is empty/);
+  wrong.close();
+  anonymous.close();
+}
+
+// The test makes the token invalid while the client waits.
+async function newToken(client) {
+  await client.put(prefix).value("before");
+  await endOfInput();
+  await client.put(prefix).value("after");
+  assert.equal(await client.get(prefix).string(), "after");
+}
+
+async function needlessCredentials(client) {
+  await assert.rejects(client.get(prefix).exec(), /etcdserver: authentication is not enabled/);
+}
+
+const stories = {
+  readme: [keys, errors, leases, locks, watches],
+  cancellation: [cancellation],
+  large_messages: [largeMessages],
+  metadata: [metadata],
+  shutdown: [shutdown],
+  refusals: [refusals],
+  new_token: [newToken],
+  needless_credentials: [needlessCredentials],
+};
+
 async function main() {
-  const client = new Etcd3({ hosts });
-  for (const part of [keys, errors, leases, locks, watches]) {
+  // With the default backoff, a timer keeps the process alive for 30 s after a watch has reconnected.
+  const faultHandling = { watchBackoff: new ConstantBackoff(200) };
+  const client = new Etcd3({ hosts, faultHandling, auth: username && { username, password } });
+  for (const part of stories[story]) {
     await part(client);
-    console.log(part.name);
   }
   client.close();
   console.log("told");

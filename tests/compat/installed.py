@@ -1,0 +1,14 @@
+"""Where `.ci/install` puts the clients and tools that are too heavy for the extra `dev`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+
+
+def installed(name: str) -> Path:
+    """The folder for `node` (npm's etcd3), `go` (the clientv3 program) or `tools` (Patroni and tooz)."""
+    folder = ROOT / f".venv-{name}"
+    assert folder.is_dir(), f"{folder} is missing: run .ci/install"
+    return folder

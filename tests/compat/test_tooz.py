@@ -1,0 +1,20 @@
+"""OpenStack's tooz does its locks, groups and elections through the JSON gateway, on raftkv and on etcd."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.compat.clusters import Cluster
+from tests.compat.stories import tell, tell_while_leaders_die
+
+pytestmark = [pytest.mark.integration, pytest.mark.system]
+
+
+@pytest.mark.parametrize("story", ["locks", "groups", "election", "etcd3gw_alone"])
+def test_tooz(cluster: Cluster, story: str, prefix: str) -> None:
+    tell("tooz", story, prefix, cluster.endpoints)
+
+
+def test_tooz_while_the_leader_dies(mortal: Cluster, prefix: str) -> None:
+    """tooz takes one address only, so it is given followers."""
+    tell_while_leaders_die("tooz", prefix, mortal, mortal.followers(), 1)
