@@ -9,6 +9,7 @@ has the code that etcd's clients assign to the text.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -302,7 +303,7 @@ def _expected(fault: Exception, method: str) -> Answer | None:
 
 def _details(fault: Exception) -> tuple[tuple[str, str], ...]:
     if isinstance(fault, errors.Overloaded):
-        return ((LIMIT_TRAILER, fault.limit), (RETRY_AFTER_TRAILER, str(max(1, round(fault.retry_after_s * 1000)))))
+        return ((LIMIT_TRAILER, fault.limit), (RETRY_AFTER_TRAILER, str(max(1, math.ceil(fault.retry_after_s * 1000)))))
     if isinstance(fault, raft.Overloaded):
         return ((LIMIT_TRAILER, "uncommitted_bytes_max"), (RETRY_AFTER_TRAILER, "100"))
     if isinstance(fault, errors.InvalidField) and fault.field:

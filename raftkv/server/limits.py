@@ -2,7 +2,7 @@
 
 A request beyond the limit is refused at once with RESOURCE_EXHAUSTED and a time after which to try again. So the
 requests in progress are not delayed, and the node does not run out of memory. Operators' requests (Cluster,
-Maintenance) are not counted: an overloaded node must still report its status.
+Maintenance) and keepalives are not counted: an overloaded node must still report its status and keep its leases.
 
 Invariant: both counters are 0 when no request is in progress.
 """
@@ -10,6 +10,8 @@ Invariant: both counters are 0 when no request is in progress.
 from __future__ import annotations
 
 import contextlib
+import random
+import time
 from collections.abc import Iterator
 
 from raftkv.server.config import NodeConfig
@@ -17,13 +19,17 @@ from raftkv.server.errors import TooManyRequests
 from raftkv.state.validate import RequestLimits
 
 RETRY_AFTER_S = 0.1
-"""How long a refused client is asked to wait. A node at its limit answers its thousands of requests in this time."""
+"""How long a refused client is asked to wait at least."""
+RETRIES_PER_S = 1_000
+SPREAD_S_MAX = 4.0
+"""A refusal costs nearly as much as a put. So if many callers are refused, each is asked to wait a little longer than
+the one before, and they come back at this rate; but none waits for more than this time in addition."""
 
 
 class Inflight:
     """Counts the requests in progress and their bytes, of all calls or of one kind."""
 
-    __slots__ = ("_names", "bytes", "bytes_max", "requests", "requests_max")
+    __slots__ = ("_names", "_spread_until", "bytes", "bytes_max", "requests", "requests_max")
 
     def __init__(self, requests_max: int, bytes_max: int, kind: str = "") -> None:
         """
@@ -35,6 +41,7 @@ class Inflight:
         """
         # The names of the two limits, for errors.
         self._names = (f"{kind}_max", f"{kind}_bytes_max") if kind else ("inflight_requests_max", "inflight_bytes_max")
+        self._spread_until = 0.0  # the refused callers so far are spread until this time
         self.requests = 0
         self.requests_max = requests_max
         self.bytes = 0
@@ -47,11 +54,19 @@ class Inflight:
             TooManyRequests: a limit is reached; nothing was counted.
         """
         if self.requests >= self.requests_max:
-            raise TooManyRequests(self._names[0], RETRY_AFTER_S)
+            raise TooManyRequests(self._names[0], self._retry_after_s())
         if self.bytes + size > self.bytes_max:
-            raise TooManyRequests(self._names[1], RETRY_AFTER_S)
+            raise TooManyRequests(self._names[1], self._retry_after_s())
         self.requests += 1
         self.bytes += size
+
+    def _retry_after_s(self) -> float:
+        now = time.monotonic()
+        ahead_s = max(0.0, self._spread_until - now)
+        if ahead_s > SPREAD_S_MAX:
+            return RETRY_AFTER_S + random.uniform(SPREAD_S_MAX / 2, SPREAD_S_MAX)
+        self._spread_until = now + ahead_s + 1 / RETRIES_PER_S
+        return RETRY_AFTER_S + ahead_s
 
     @contextlib.contextmanager
     def during(self, size: int) -> Iterator[None]:
@@ -67,6 +82,32 @@ class Inflight:
         self.requests -= 1
         self.bytes -= size
         assert self.requests >= 0, "more requests ended than began"
+
+
+class InflightShare(Inflight):
+    """Counts one kind of requests here and in `whole`. It leaves a quarter of `whole` to other kinds."""
+
+    __slots__ = ("_whole",)
+
+    def __init__(self, whole: Inflight, kind: str) -> None:
+        super().__init__(whole.requests_max - whole.requests_max // 4, whole.bytes_max, kind)
+        self._whole = whole
+
+    def enter(self, size: int) -> None:
+        self._whole.enter(size)
+        if self.requests >= self.requests_max:
+            self._whole.leave(size)
+            raise TooManyRequests(self._names[0], self._retry_after_s())
+        self.requests += 1
+
+    def leave(self, size: int) -> None:
+        self.requests -= 1
+        self._whole.leave(size)
+
+
+def unlimited() -> Inflight:
+    """For requests that are never refused."""
+    return Inflight(1 << 62, 1 << 62)
 
 
 def request_limits(config: NodeConfig) -> RequestLimits:

@@ -11,8 +11,8 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 from raftkv.rpc.methods import MethodServer
 from raftkv.server.auth.access import Access
 from raftkv.server.auth.passwords import Passwords
-from raftkv.server.limits import Inflight
 from raftkv.server.node_api import NodeApi
+from raftkv.server.services.admission import Admission
 from raftkv.server.services.auth import AuthService
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.cluster import ClusterService
@@ -37,7 +37,8 @@ class Services:
     """The running services of one node."""
 
     def __init__(self, server: MethodServer, node: NodeApi, *more: Service) -> None:
-        self.inflight = Inflight(node.config.inflight_requests_max, node.config.inflight_bytes_max)
+        admission = Admission(node.config)
+        self.inflight = admission.inflight
         """The requests in progress, except operators' requests and long waits."""
         self._reads = BackgroundReads(node)
         # While there are watches, `local_readers` has the leader notify this node of commits at once.
@@ -51,7 +52,7 @@ class Services:
         access = self._access = Access(node)
         self._passwords = Passwords(node.config.bcrypt_cost)
         node.on_applied = self._on_applied
-        registry = MethodRegistry(node, access, self.inflight)
+        registry = MethodRegistry(node, access, admission)
         self._streams = registry.streams
         self.counts: dict[str, MethodCounts] = registry.counts
         """How the calls of each method ended, by "raftkv.v1.Service/Method"."""
@@ -68,10 +69,10 @@ class Services:
         every: tuple[Service, ...] = (
             kv.service(),
             lease.service(),
-            SessionService(node, access, kv, lease, self._reads, quota, self.inflight).service(),
+            SessionService(node, access, kv, lease, self._reads, quota, admission, self.counts).service(),
             cluster.service(),
             MaintenanceService(node, access, self._reads).service(),
-            WatchService(node, access, self.watches).service(),
+            WatchService(node, access, self.watches, admission).service(),
             LockService(node, access, self._lock_queue).service(),
             election.service(),
             AuthService(node, access, self._passwords).service(),

@@ -50,7 +50,7 @@ class ElectionService:
         return Service(
             ("raftkv.v1.Election", "v3electionpb.Election"),
             (
-                Method("Campaign", self.campaign, mutates=True, limited=False, needs=Needs.USER),
+                Method("Campaign", self.campaign, mutates=True, limited=False, needs=Needs.USER, waits=True),
                 Method("Proclaim", self.proclaim, mutates=True, needs=Needs.USER),
                 Method("Leader", self.leader, needs=Needs.USER),
                 Method("Observe", stream=self.observe, endless=True, limited=False, needs=Needs.USER),

@@ -27,7 +27,7 @@ class LockService:
         return Service(
             ("raftkv.v1.Lock", "v3lockpb.Lock"),
             (
-                Method("Lock", self.lock, mutates=True, limited=False, needs=Needs.USER),
+                Method("Lock", self.lock, mutates=True, limited=False, needs=Needs.USER, waits=True),
                 Method("Unlock", self.unlock, mutates=True, needs=Needs.USER),
             ),
         )

@@ -1,7 +1,7 @@
 """The layer between gRPC and the methods of the services.
 
 A method takes the bytes of a request and returns the bytes of the response; some methods have streams of these. This
-layer counts each call, enforces the limits (`Inflight`), refuses callers that require a leader while there is none or
+layer counts each call, enforces the limits (`admission`), refuses callers that require a leader while there is none or
 that may not call the method, and turns exceptions into a gRPC status by the table in `grpc_errors`. It uses no gRPC
 interceptors: a single one would cost a put more than this whole layer.
 """
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -19,10 +20,14 @@ import grpc
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
 from raftkv.server.auth.access import Access, Needs, token_of
 from raftkv.server.errors import DeadlineExceeded, NoLeader
-from raftkv.server.grpc_errors import abort, answer_to
-from raftkv.server.limits import Inflight
+from raftkv.server.grpc_errors import Answer, abort, answer_to
+from raftkv.server.limits import Inflight, unlimited
+from raftkv.server.measures import Histogram
 from raftkv.server.node_api import NodeApi
+from raftkv.server.services.admission import Admission, Rates
+from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.streams import Stream, Streams
+from raftkv.server.tracing import RequestTrace, current_trace
 from raftkv.state.results import Refused
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
@@ -68,7 +73,8 @@ class Method:
         mutates: the method may change replicated state, so an error must say whether it did.
         limited: the limits on requests in progress apply. They never apply to a `bidi`, which may have limits of its
             own.
-        needs: who may call it while authentication is on.
+        needs: who may call it while authentication is on. Calls for any USER count against their caller's rates.
+        waits: a call may wait for other clients, so its duration says nothing about the node.
     """
 
     name: str
@@ -79,6 +85,7 @@ class Method:
     mutates: bool = False
     limited: bool = True
     needs: Needs = Needs.ROOT
+    waits: bool = False
 
 
 @dataclass(slots=True)
@@ -88,9 +95,19 @@ class MethodCounts:
     started = ok + sum(failed) + calls that are still running
     """
 
+    labels: tuple[str, str, str]
+    """The type of the method, the last name of its service, and its own name."""
     started: int = 0
     ok: int = 0
     failed: Counter[grpc.StatusCode] = field(default_factory=Counter)
+    reasons: Counter[str] = field(default_factory=Counter)
+    """The errors by their names in `grpc_errors`."""
+    durations: Histogram = field(default_factory=Histogram)
+    """Of unary calls."""
+
+    def add_error(self, answer: Answer) -> None:
+        self.failed[answer.code] += 1
+        self.reasons[answer.name] += 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,21 +122,22 @@ class Service:
 class MethodRegistry:
     """Registers the services of one node with its gRPC server."""
 
-    def __init__(self, node: NodeApi, access: Access, inflight: Inflight) -> None:
+    def __init__(self, node: NodeApi, access: Access, admission: Admission) -> None:
         self._node = node
         self._access = access
-        self._inflight = inflight
+        self._admission = admission
         self.streams = Streams(node)
         self.counts: dict[str, MethodCounts] = {}  # by "raftkv.v1.Service/Method"
 
     def add(self, server: MethodServer, service: Service) -> None:
         """Serve `service` on `server`, under each of its names."""
-        handlers = {method.name: self._handler(service.names[0], method) for method in service.methods}
+        handlers = {method.name: self._handler(service, method) for method in service.methods}
         for name in service.names:
             server.add_registered_method_handlers(name, handlers)
 
-    def _handler(self, service: str, method: Method) -> grpc.RpcMethodHandler[bytes, bytes]:
-        counts = self.counts[f"{service}/{method.name}"] = MethodCounts()
+    def _handler(self, service: Service, method: Method) -> grpc.RpcMethodHandler[bytes, bytes]:
+        kind = "unary" if method.call else "bidi_stream" if method.bidi else "server_stream"
+        counts = self.counts[f"{service.names[0]}/{method.name}"] = MethodCounts((kind, service.names[-1], method.name))
         # No (de)serializers: the request's bytes are proposed as they came.
         if method.call is not None:
             return grpc.unary_unary_rpc_method_handler(self._unary(method, method.call, counts))
@@ -131,10 +149,26 @@ class MethodRegistry:
     def _unary(
         self, method: Method, call: Callable[[bytes, Context], Awaitable[bytes]], counts: MethodCounts
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
-        node, inflight = self._node, self._inflight if method.limited else _unlimited()
+        node, inflight, rates = self._node, self._inflight_of(method), self._rates_of(method)
+        budget = self._admission.write_budget if method.mutates else self._admission.read_budget
+        has_budget = method.limited or method.waits
+
+        def begin(request: bytes, context: Context) -> Awaitable[bytes]:
+            traceparent = context.header("traceparent")
+            return handle_traced(request, context, traceparent) if traceparent else handle(request, context)
+
+        async def handle_traced(request: bytes, context: Context, traceparent: str) -> bytes:
+            trace = RequestTrace(traceparent, method.name, node.config.name)
+            try:
+                with trace:
+                    return await handle(request, context) + trace.finish()
+            finally:
+                if not trace.is_finished:
+                    trace.finish("CANCELLED")
 
         async def handle(request: bytes, context: Context) -> bytes:
             counts.started += 1
+            began = time.monotonic()
             size = len(request)
             try:
                 inflight.enter(size)
@@ -143,7 +177,13 @@ class MethodRegistry:
                         raise NoLeader
                     if node.machine.auth.enabled or token_of(context):
                         await self._admit(method, context)
+                    if rates:
+                        rates.admit(caller := self._access.caller(context), size)
+                    if has_budget and not budget.take(CALL_COST):
+                        await budget.wait(CALL_COST)
                     response = await call(request, context)
+                    if rates:
+                        rates.answered(caller, len(response))
                 finally:
                     inflight.leave(size)
             except asyncio.CancelledError:
@@ -152,15 +192,18 @@ class MethodRegistry:
             except Exception as fault:  # of any kind: the client gets a status, never a traceback
                 await self._fail(fault, method, counts, context, size)
                 raise AssertionError("abort does not return") from fault
+            finally:
+                if not method.waits:
+                    counts.durations.observe(time.monotonic() - began)
             counts.ok += 1
             return response
 
-        return handle
+        return begin
 
     def _stream(
         self, method: Method, stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]], counts: MethodCounts
     ) -> Callable[[bytes, Context], AsyncGenerator[bytes, None]]:
-        inflight = self._inflight if method.limited else _unlimited()
+        inflight, rates = self._inflight_of(method), self._rates_of(method)
 
         async def handle(request: bytes, context: Context) -> AsyncGenerator[bytes, None]:
             counts.started += 1
@@ -169,6 +212,8 @@ class MethodRegistry:
                 inflight.enter(size)
                 try:
                     await self._admit(method, context)
+                    if rates:
+                        rates.admit(caller := self._access.caller(context), size)
                     # The interrupt ends the block below if the stream is endless and the node stops. It also ends the
                     # block if the caller requires a leader and there has been none for too long.
                     with self.streams.open(
@@ -177,6 +222,8 @@ class MethodRegistry:
                         async with interrupt.guard(), contextlib.aclosing(stream(request, context)) as responses:
                             async for response in responses:
                                 yield response
+                                if rates:
+                                    await rates.pace(caller, len(response))
                 finally:
                     inflight.leave(size)
             except (asyncio.CancelledError, GeneratorExit):
@@ -215,6 +262,14 @@ class MethodRegistry:
 
         return handle
 
+    def _inflight_of(self, method: Method) -> Inflight:
+        if not method.limited:
+            return unlimited()
+        return self._admission.inflight if method.mutates else self._admission.inflight_reads
+
+    def _rates_of(self, method: Method) -> Rates | None:
+        return self._admission.rates if method.needs is Needs.USER else None
+
     async def _admit(self, method: Method, context: Context) -> None:
         if method.needs is not Needs.NOTHING:
             await self._access.admit(context, method.needs, deadline_of(context))
@@ -226,7 +281,9 @@ class MethodRegistry:
         if isinstance(fault, NodeFatal | StateDamaged):
             self._node.fatal(fault)  # ends the process, except in tests
         answer = answer_to(fault, method=method.name, mutates=method.mutates, request_bytes=size)
-        counts.failed[answer.code] += 1
+        counts.add_error(answer)
+        if (trace := current_trace.get()) is not None:
+            trace.finish(answer.name)
         await abort(context, answer)
 
 
@@ -235,8 +292,3 @@ def _first_of(fault: Exception) -> Exception:
     while isinstance(fault, ExceptionGroup):
         fault = fault.exceptions[0]
     return fault
-
-
-def _unlimited() -> Inflight:
-    """For a method that is not `limited`."""
-    return Inflight(1 << 62, 1 << 62)

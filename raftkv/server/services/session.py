@@ -13,20 +13,22 @@ to the `Request`, which is a `Waiter`.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.server.auth.access import Access, Needs
 from raftkv.server.errors import NoSpace
-from raftkv.server.limits import Inflight
+from raftkv.server.limits import Inflight, unlimited
 from raftkv.server.node_api import NodeApi
+from raftkv.server.services.admission import Admission
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.kv import KVService
 from raftkv.server.services.lease import LeaseService
-from raftkv.server.services.methods import Method, Service, Stream
+from raftkv.server.services.methods import Method, MethodCounts, Service, Stream
 from raftkv.server.services.quota import Quota
-from raftkv.server.services.session_stream import Request, RequestHandler, SessionStreamHandler
+from raftkv.server.services.session_stream import Request, RequestHandler, Route, SessionStreamHandler
 from raftkv.state.commands import CommandKind, encode_session_call
 from raftkv.state.results import Done, Refusal, Refused, Result
 from raftkv.state.txn import is_read_only, needs_space
@@ -44,7 +46,8 @@ class SessionService:
         lease: LeaseService,
         reads: BackgroundReads,
         quota: Quota,
-        inflight: Inflight,
+        admission: Admission,
+        counts: dict[str, MethodCounts],
     ) -> None:
         self._node = node
         self._access = access
@@ -52,19 +55,32 @@ class SessionService:
         self._lease = lease
         self._reads = reads
         self._quota = quota
-        self._inflight = inflight
-        self._handlers: dict[int, RequestHandler] = {
-            pb.SESSION_METHOD_PUT: self._put,
-            pb.SESSION_METHOD_DELETE_RANGE: self._delete_range,
-            pb.SESSION_METHOD_TXN: self._txn,
-            pb.SESSION_METHOD_COMPACT: self._compact,
-            pb.SESSION_METHOD_RANGE: self._range,
-            pb.SESSION_METHOD_LEASE_GRANT: self._lease_grant,
-            pb.SESSION_METHOD_LEASE_REVOKE: self._lease_revoke,
-            pb.SESSION_METHOD_LEASE_KEEP_ALIVE: self._lease_keep_alive,
-            pb.SESSION_METHOD_LEASE_TIME_TO_LIVE: self._lease_time_to_live,
-            pb.SESSION_METHOD_OPEN: self._open,
-            pb.SESSION_METHOD_CLOSE: self._close,
+        self._admission = admission
+        self._counts = counts
+        for name in ("Open", "Close"):
+            counts[f"raftkv.v1.Session/{name}"] = MethodCounts(("unary", "raftkv.v1.Session", name))
+
+    @cached_property
+    def _routes(self) -> dict[int, Route]:
+        """Made for the first stream, when the methods of all services have their counts."""
+        writes, reads, rates = self._admission.inflight, self._admission.inflight_reads, self._admission.rates
+
+        def route(name: str, handler: RequestHandler, inflight: Inflight | None) -> Route:
+            counts = self._counts[f"raftkv.v1.{name}"]
+            return Route(handler, counts, inflight, rates) if inflight else Route(handler, counts, unlimited(), None)
+
+        return {
+            pb.SESSION_METHOD_PUT: route("KV/Put", self._put, writes),
+            pb.SESSION_METHOD_DELETE_RANGE: route("KV/DeleteRange", self._delete_range, writes),
+            pb.SESSION_METHOD_TXN: route("KV/Txn", self._txn, writes),
+            pb.SESSION_METHOD_COMPACT: route("KV/Compact", self._compact, writes),
+            pb.SESSION_METHOD_RANGE: route("KV/Range", self._range, reads),
+            pb.SESSION_METHOD_LEASE_GRANT: route("Lease/LeaseGrant", self._lease_grant, writes),
+            pb.SESSION_METHOD_LEASE_REVOKE: route("Lease/LeaseRevoke", self._lease_revoke, writes),
+            pb.SESSION_METHOD_LEASE_KEEP_ALIVE: route("Lease/LeaseKeepAlive", self._lease_keep_alive, None),
+            pb.SESSION_METHOD_LEASE_TIME_TO_LIVE: route("Lease/LeaseTimeToLive", self._lease_time_to_live, reads),
+            pb.SESSION_METHOD_OPEN: route("Session/Open", self._open, writes),
+            pb.SESSION_METHOD_CLOSE: route("Session/Close", self._close, writes),
         }
 
     def service(self) -> Service:
@@ -74,7 +90,7 @@ class SessionService:
     async def stream(self, stream: Stream) -> None:
         """Serve the stream of one client until it ends."""
         caller = self._access.caller(stream.context)
-        await SessionStreamHandler(self._node, caller, self._reads, self._inflight, stream, self._handlers).run_to_end()
+        await SessionStreamHandler(self._node, caller, self._reads, self._admission, stream, self._routes).run_to_end()
 
     # `request.stream` is the stream's handler. Its method `run` answers with what a coroutine returns, `wait` with the
     # result of a future, and `read` with a range.

@@ -14,9 +14,13 @@ answers that are ready in one round of the event loop leave in one message in th
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass
 from typing import Any
+
+import grpc
 
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
@@ -24,10 +28,13 @@ from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.auth.access import Caller
 from raftkv.server.errors import InvalidField, NotSupported, Stopping
 from raftkv.server.grpc_errors import answer_to
-from raftkv.server.limits import Inflight
+from raftkv.server.limits import Inflight, unlimited
 from raftkv.server.node_api import NodeApi
+from raftkv.server.services.admission import Admission, Rates
 from raftkv.server.services.background_reads import BackgroundReads
-from raftkv.server.services.methods import ANSWER_EARLY_S, Stream
+from raftkv.server.services.budgets import CALL_COST, Budget
+from raftkv.server.services.methods import ANSWER_EARLY_S, MethodCounts, Stream
+from raftkv.server.tracing import RequestTrace
 from raftkv.state.results import Result
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
@@ -63,12 +70,14 @@ MUTATIONS = frozenset(
 class Request:
     """One request of a stream, until it is answered. It is also the `Waiter` for the command that carries it out."""
 
-    __slots__ = ("deadline", "future", "id", "method", "reply", "size", "stream")
+    __slots__ = ("deadline", "future", "id", "method", "reply", "route", "size", "stream", "trace")
 
     def __init__(self, stream: SessionStreamHandler, message: pb.SessionRequest, size: int) -> None:
         self.stream = stream
         self.id = message.id
         self.method = message.method
+        self.route = stream.routes.get(self.method, _UNKNOWN)
+        self.trace: RequestTrace | None = None
         self.size = size  # of the payload
         self.deadline: float | None = None  # as `loop.time()`; None if the client has set no limit
         self.reply: Callable[[Any], bytes] = bytes  # makes the answer from the result
@@ -98,6 +107,26 @@ The payload is passed on because each access to that field of a message copies i
 message: that would keep all messages that arrived with it in memory."""
 
 
+@dataclass(frozen=True, slots=True)
+class Route:
+    """How the requests of one method are begun, counted and limited."""
+
+    handler: RequestHandler
+    counts: MethodCounts
+    inflight: Inflight
+    rates: Rates | None
+
+
+def _refuse_unknown(request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    raise NotSupported(f"the session stream has no method {request.method}")
+
+
+_UNKNOWN = Route(_refuse_unknown, MethodCounts(("", "", "")), unlimited(), None)
+_METHOD_NAMES = {number: name for name, number in pb.SessionMethod.items()}
+_WITHOUT_HEADER = (pb.SESSION_METHOD_OPEN, pb.SESSION_METHOD_CLOSE)
+"""The answers to these have no header that could carry the steps of a trace."""
+
+
 class SessionStreamHandler:
     """Serves one stream."""
 
@@ -106,16 +135,16 @@ class SessionStreamHandler:
         node: NodeApi,
         caller: Caller,
         reads: BackgroundReads,
-        inflight: Inflight,
+        admission: Admission,
         stream: Stream,
-        handlers: Mapping[int, RequestHandler],
+        routes: Mapping[int, Route],
     ) -> None:
         self._node = node
         self.caller = caller
         self._reads = reads
-        self._inflight = inflight
+        self._admission = admission
         self._stream = stream
-        self._handlers = handlers
+        self.routes = routes
         self._loop = asyncio.get_running_loop()
         self._unanswered: dict[int, Request] = {}  # by id
         self._count = 0  # requests whose answers are not sent yet
@@ -163,7 +192,7 @@ class SessionStreamHandler:
     def _begin_at_once(self, raw: bytes) -> bool:
         """Begin the requests of a message; called as soon as the message arrives.
 
-        Returns False without beginning any if there is no room for them, or if there are more than `REQUESTS_AT_ONCE`.
+        Returns False without beginning any if they lack room or budget, or if there are more than `REQUESTS_AT_ONCE`.
         `run_to_end` then passes them to `_begin_with_pauses`. If the message is invalid, the method sets `_fault` and
         returns False.
         """
@@ -172,6 +201,8 @@ class SessionStreamHandler:
             requests = batch.requests
             count = len(requests)
             if count > REQUESTS_AT_ONCE or self._count + count > REQUESTS_MAX or self._bytes + len(raw) > BYTES_MAX:
+                return False
+            if count and not self._budget_of(requests[0]).take(count + CALL_COST):
                 return False
             for message in requests:
                 self._begin(message)
@@ -184,15 +215,19 @@ class SessionStreamHandler:
 
     async def _begin_with_pauses(self, batch: pb.SessionRequests) -> None:
         """Begin the requests of a message, each as soon as there is room for it."""
-        for number, message in enumerate(batch.requests, 1):
+        for number, message in enumerate(batch.requests):
+            if number % REQUESTS_AT_ONCE == 0:
+                await self._budget_of(message).wait(min(len(batch.requests) - number, REQUESTS_AT_ONCE) + CALL_COST)
             while self._count >= REQUESTS_MAX or self._bytes >= BYTES_MAX:
                 self._has_room.clear()
                 await self._has_room.wait()
             self._begin(message)
-            if number % REQUESTS_AT_ONCE == 0:
-                await asyncio.sleep(0)
         for request_id in batch.cancelled:
             self._drop(request_id)
+
+    def _budget_of(self, first: pb.SessionRequest) -> Budget:
+        """The budget for requests that begin together. The first one decides, because that is cheap."""
+        return self._admission.write_budget if first.method in MUTATIONS else self._admission.read_budget
 
     def _begin(self, message: pb.SessionRequest) -> None:
         payload = message.payload
@@ -201,21 +236,28 @@ class SessionStreamHandler:
         if request.id in self._unanswered:
             raise InvalidField("requests.id", f"{request.id} is under way already")
         self._count += 1
+        route = request.route
+        route.counts.started += 1
+        if message.traceparent and request.method not in _WITHOUT_HEADER:
+            request.trace = RequestTrace(message.traceparent, route.counts.labels[2], self._node.config.name)
         try:
-            self._inflight.enter(size)
+            route.inflight.enter(size)
         except Exception as fault:  # noqa: BLE001 - the client gets it as the answer
             self._queue_error(request, fault)
             return
         self._bytes += size
         self._unanswered[request.id] = request
         try:
-            handler = self._handlers.get(request.method)
-            if handler is None:
-                raise NotSupported(f"the session stream has no method {request.method}")
-            if message.timeout_ms:
-                wait_s = message.timeout_ms / 1000
+            if route.rates is not None:
+                route.rates.admit(self.caller, size)
+            if timeout_ms := message.timeout_ms:
+                wait_s = timeout_ms / 1000
                 request.deadline = self._loop.time() + wait_s - min(ANSWER_EARLY_S, wait_s / 10)
-            handler(request, message, payload)
+            if request.trace is None:
+                route.handler(request, message, payload)
+            else:
+                with request.trace:
+                    route.handler(request, message, payload)
         except Exception as fault:  # noqa: BLE001 - any exception becomes an error status, as in unary calls
             self.fail(request, fault)
 
@@ -225,6 +267,9 @@ class SessionStreamHandler:
         if request is None:
             return
         self._remove(request)
+        request.route.counts.failed[grpc.StatusCode.CANCELLED] += 1
+        if request.trace is not None:
+            request.trace.finish("CANCELLED")
         self._count -= 1
         self._has_room.set()
         if isinstance(request.future, asyncio.Task):
@@ -236,7 +281,7 @@ class SessionStreamHandler:
         """Forget a request that has its answer or needs none. Its payload no longer counts."""
         del self._unanswered[request.id]
         self._bytes -= request.size
-        self._inflight.leave(request.size)
+        request.route.inflight.leave(request.size)
 
     # For request handlers.
 
@@ -261,7 +306,7 @@ class SessionStreamHandler:
                 self.fail(request, fault)
             else:
                 self._remove(request)
-                self._queue_answer(request.id, payload, None)
+                self._queue_answer(request, payload, None)
 
         task = request.future = self._tasks.create_task(answer())
         task.add_done_callback(lambda _: call.close())  # a task that is cancelled at once never starts `call`
@@ -289,7 +334,7 @@ class SessionStreamHandler:
         except Exception as fault:  # noqa: BLE001 - as in `_begin`
             self._queue_error(request, fault)
         else:
-            self._queue_answer(request.id, payload, None)
+            self._queue_answer(request, payload, None)
 
     def fail(self, request: Request, fault: Exception) -> None:
         """Answer a request with an error."""
@@ -332,7 +377,7 @@ class SessionStreamHandler:
                 self.fail(request, fault)
             else:
                 self._remove(request)
-                self._queue_answer(request.id, payload, None)
+                self._queue_answer(request, payload, None)
 
     async def _read_range(self, request: RangeRequest) -> bytes:
         self.caller.check_read(request.key, request.range_end)
@@ -348,8 +393,12 @@ class SessionStreamHandler:
         if isinstance(fault, NodeFatal | StateDamaged):
             self._node.fatal(fault)
         method = request.method
-        name = pb.SessionMethod.Name(method) if method in pb.SessionMethod.values() else str(method)
-        answer = answer_to(fault, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
+        name = _METHOD_NAMES.get(method) or str(method)
+        with request.trace or contextlib.nullcontext():
+            answer = answer_to(fault, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
+        request.route.counts.add_error(answer)
+        if request.trace is not None:
+            request.trace.finish(answer.name)
         details = dict(answer.details)
         error = pb.SessionError(
             code=answer.code.value[0],
@@ -359,14 +408,22 @@ class SessionStreamHandler:
             retry_after_ms=int(details.pop(RETRY_AFTER_TRAILER, 0)),
             more=details,
         )
-        self._queue_answer(request.id, b"", error)
+        self._queue_answer(request, b"", error)
 
-    def _queue_answer(self, request_id: int, payload: bytes, error: pb.SessionError | None) -> None:
-        self._answers.append((request_id, payload, error))
+    def _queue_answer(self, request: Request, payload: bytes, error: pb.SessionError | None) -> None:
+        if error is None:
+            route = request.route
+            route.counts.ok += 1
+            if request.trace is not None:
+                payload += request.trace.finish()
+            if route.rates is not None:
+                route.rates.answered(self.caller, len(payload))
+        self._answers.append((request.id, payload, error))
         size = _size(payload, error)
         self._answers_bytes += size
         self._bytes += size
-        self._send_soon()
+        if not self._send_due:
+            self._send_soon()
 
     def _send_soon(self) -> None:
         if not self._send_due:

@@ -22,6 +22,8 @@ from raftkv.server.errors import TooManyRequests
 from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
+from raftkv.server.services.admission import Admission, Rates
+from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import Method, Service, Stream
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.server.watch.hub import Watcher, WatchHub
@@ -56,7 +58,8 @@ TOO_LONG = f"raftkv: the keys watched on this node have {KEY_BYTES_MAX // MIB} M
 class WatchService:
     """Serves raftkv.v1.Watch, which has the same method as etcdserverpb.Watch."""
 
-    def __init__(self, node: NodeApi, access: Access, hub: WatchHub) -> None:
+    def __init__(self, node: NodeApi, access: Access, hub: WatchHub, admission: Admission) -> None:
+        self._admission = admission
         self._node = node
         self._access = access
         self._hub = hub
@@ -78,13 +81,17 @@ class WatchService:
         if self.streams >= STREAMS_MAX:
             raise TooManyRequests("watch_streams_max")
         self.streams += 1
+        rates = self._admission.rates
         buffer = StreamBuffer(self._hub, self._waker, self._header)
         watches = _Watches(self._hub, buffer, self._limits, self._node.config.watch_progress_notify_interval)
         try:
             with self._access.rechecking(partial(watches.cancel_forbidden, caller)):
                 async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(_write(stream, buffer))
+                    tasks.create_task(_write(stream, buffer, caller, rates))
                     while (raw := await stream.read()) is not None:
+                        if rates:
+                            await rates.pace(caller, len(raw), requests=1)
+                        await self._admission.watch_budget.wait(CALL_COST)
                         await watches.handle_for(caller, WatchRequest.FromString(raw))
                         await buffer.wait_room()
                     await stream.wait_end()
@@ -111,7 +118,7 @@ class WatchService:
         return found
 
 
-async def _write(stream: Stream, buffer: StreamBuffer) -> None:
+async def _write(stream: Stream, buffer: StreamBuffer, caller: Caller, rates: Rates | None) -> None:
     """Write the responses in `buffer` to the stream, until this task is cancelled."""
     written = 0  # bytes in this turn
     while True:
@@ -122,6 +129,8 @@ async def _write(stream: Stream, buffer: StreamBuffer) -> None:
             size += sum(map(len, popped))
         if parts:
             await stream.write(*parts)
+            if rates:
+                await rates.pace(caller, size)
             written += size
             if written >= TURN_BYTES:
                 buffer.yield_turn()

@@ -408,7 +408,7 @@ async def test_a_node_at_its_limit_refuses(tmp_path: Path) -> None:
             await talk.send(*(put(each) for each in range(1, 9)))
             answers = await talk.receive(3)
             assert {answer.error.reason for answer in answers.values()} == {"TOO_MANY_REQUESTS"}
-            assert {answer.error.retry_after_ms for answer in answers.values()} == {100}
+            assert {answer.error.retry_after_ms for answer in answers.values()} <= {100, 101, 102, 103}  # spread
             assert next(iter(answers.values())).error.more["raftkv-limit"] == "inflight_requests_max"
             served.node.release()
             await talk.receive(8)

@@ -15,14 +15,16 @@ from raftkv._pb.kv_pb2 import (
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest
+from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import (
+    AuthChange,
     LeaseCheckpoints,
     LeaseExpire,
     MemberAttributes,
     SessionExpire,
     SessionOpen,
 )
-from raftkv.state.commands import Command, CommandKind, Group, encode_session_call
+from raftkv.state.commands import Command, CommandKind, Group, encode_as_user, encode_session_call
 from raftkv.state.keys import LEASE, LEASE_END, LEASE_ID, LEASE_KEY, LEASE_RECORD, LEASES_END
 from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
@@ -44,7 +46,21 @@ class SessionCall(NamedTuple):
         return encode_session_call(self.session, self.seq, self.first_incomplete, self.kind, self.payload)
 
 
+class AsUser(NamedTuple):
+    """A request with the identity of a user."""
+
+    identity: bytes
+    request: Any
+
+    def SerializeToString(self) -> bytes:
+        return encode_as_user(self.identity, KINDS[type(self.request)], self.request.SerializeToString())
+
+
 KINDS = {
+    AsUser: CommandKind.AS_USER,
+    AuthChange: CommandKind.AUTH_CHANGE,
+    QuotaSetRequest: CommandKind.QUOTA_SET,
+    QuotaDeleteRequest: CommandKind.QUOTA_DELETE,
     PutRequest: CommandKind.PUT,
     DeleteRangeRequest: CommandKind.DELETE_RANGE,
     TxnRequest: CommandKind.TXN,
