@@ -9,8 +9,8 @@ import aetcd
 import pytest
 
 from raftkv.client import Client
+from tests.compat import stories
 from tests.compat.clusters import Cluster
-from tests.compat.test_python_clients import finish, start
 from tests.compat.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
 pytestmark = pytest.mark.integration
@@ -54,7 +54,7 @@ def test_with_credentials(cluster: Cluster, client: str, monkeypatch: pytest.Mon
         if client == "aetcd":
             asyncio.run(login_with_aetcd(cluster.endpoints[0]))
         else:
-            finish(start(client, "login", PREFIX, list(cluster.endpoints)))
+            stories.tell(client, "login", PREFIX, cluster.endpoints)
 
     tell()
     with Client(cluster.endpoints, timeout=30, **ROOT) as root:

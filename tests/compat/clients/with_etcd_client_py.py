@@ -1,4 +1,4 @@
-"""What the README of etcd-client-py shows, a binding of Rust's etcd-client.
+"""What the README of etcd-client-py shows, a binding of Rust's etcd-client on tonic.
 
 Its `lease_grant` returns nothing, not even the id: the leases that can be seen at work here are those of its locks.
 """
@@ -12,6 +12,7 @@ import pytest
 from etcd_client import (
     Client,
     ClientError,
+    Communicator,
     Compare,
     CompareOp,
     CondVar,
@@ -28,6 +29,20 @@ from telling import credentials, main, persist_async, until_input_ends
 
 def client_of(endpoints: list[str]) -> Client:
     return Client([f"http://{endpoint}" for endpoint in endpoints])
+
+
+async def next_value(communicator: Communicator, key: bytes) -> asyncio.Task[bytes]:
+    """Begin a watch. The task ends with the value of its first event."""
+    ready = CondVar()
+
+    async def look() -> bytes:
+        async for event in communicator.watch(key, ready_event=ready):
+            return bytes(event.value)
+        raise EOFError
+
+    task = asyncio.create_task(look())
+    await ready.wait()
+    return task
 
 
 async def readme(prefix: str, endpoints: list[str]) -> None:
@@ -180,5 +195,37 @@ async def login(prefix: str, endpoints: list[str]) -> None:
             await communicator.get(b"elsewhere")
 
 
+async def cancellation(prefix: str, endpoints: list[str]) -> None:
+    key = prefix.encode()
+    async with client_of(endpoints[:1]).connect() as communicator:
+        kept, dropped = await next_value(communicator, key), await next_value(communicator, key)
+        dropped.cancel()
+        await asyncio.wait([dropped])
+        await communicator.put(key, b"still there")
+        assert await kept == b"still there"
+
+
+async def large_messages(prefix: str, endpoints: list[str]) -> None:
+    key, large = prefix.encode(), b"0123456789" * 140_000
+    async with client_of(endpoints).connect() as communicator:
+        seen = await next_value(communicator, key)
+        await communicator.put(key, large)
+        assert await seen == bytes(await communicator.get(key)) == large
+        await communicator.delete(key)
+
+
+async def shutdown(prefix: str, endpoints: list[str]) -> None:
+    """The test stops the only node that the client knows, writes PREFIX at another one, and starts the node again."""
+    key = prefix.encode()
+    async with client_of(endpoints).connect() as communicator:
+        seen = await next_value(communicator, key)
+        await asyncio.to_thread(until_input_ends().wait)
+        with pytest.raises(GRPCStatusError):  # this client does not resume a watch
+            await seen
+        await persist_async(lambda: communicator.get(key))
+        assert bytes(await communicator.get(key)) == b"meanwhile"
+
+
 if __name__ == "__main__":
-    main({story.__name__: story for story in (readme, kv, txn, lease, lock, watch, kills, login)})
+    transport = (cancellation, large_messages, shutdown)
+    main({story.__name__: story for story in (readme, kv, txn, lease, lock, watch, kills, login, *transport)})
