@@ -117,7 +117,7 @@ class MemberChanges:
 
     async def _add(self, raw: bytes, deadline: float | None) -> bytes:
         request = MemberAddRequest.FromString(raw)
-        urls = _checked_urls(request.peerURLs)
+        urls = _checked_urls(request.peerURLs, self._node.config)
         if request.name and not NAME_PATTERN.fullmatch(request.name):  # no node could start with this name
             raise InvalidField("name", f"{request.name!r} must be 1 to 63 letters, digits, '.', '_' or '-'")
         node = self._node
@@ -157,7 +157,7 @@ class MemberChanges:
         request = MemberUpdateRequest.FromString(raw)
         await self._ensure_leading(deadline)
         member = self._find(request.ID)
-        urls = _checked_urls(request.peerURLs)
+        urls = _checked_urls(request.peerURLs, self._node.config)
         if any(_share_address(each.peer_urls, urls) for each in self._node.members() if each.member_id != request.ID):
             raise PeerUrlExists
         attributes = MemberAttributes(
@@ -288,7 +288,7 @@ def _share_address(urls: Sequence[str], others: Sequence[str]) -> bool:
     return not set(map(address_of, urls)).isdisjoint(map(address_of, others))
 
 
-def _checked_urls(urls: Sequence[str]) -> list[str]:
+def _checked_urls(urls: Sequence[str], config: NodeConfig) -> list[str]:
     """The URLs, sorted. As in etcd, each must have a scheme, a host and a port, and nothing else."""
     for url in urls:
         try:
@@ -297,6 +297,8 @@ def _checked_urls(urls: Sequence[str]) -> list[str]:
         except ValueError:
             is_valid = False
         if not is_valid:
+            raise InvalidMemberUrls
+        if parts.scheme == "https" and not config.peer_cert_file:  # the member would be called in plain text
             raise InvalidMemberUrls
     if not urls:
         raise InvalidMemberUrls
