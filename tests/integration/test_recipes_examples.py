@@ -40,7 +40,7 @@ ON_A_CLUSTER = {
     "retry_and_breaker": "second worker: the breaker 'examples/payments' is open",
     "safe_mode": "back to normal, just for you: oolong",
 }
-BY_ITSELF = {"stock"}
+BY_ITSELF = {"stock", "orders"}  # workflows/test_orders.py runs the second
 
 
 def run(name: str, *arguments: str, timeout_s: float = 100, **variables: str) -> str:
