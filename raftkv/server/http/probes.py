@@ -84,7 +84,7 @@ class Probes:
 
     async def _serializable_read(self) -> str:
         try:
-            self._node.machine.reader().range(RangeRequest(key=b"\0", keys_only=True))
+            self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
         except (NodeFatal, StateDamaged) as fault:
             self._node.fatal(fault)
             return "the state cannot be read"

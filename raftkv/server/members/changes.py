@@ -33,7 +33,7 @@ from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
-from raftkv.server.config import NAME_PATTERN, address_of, has_port
+from raftkv.server.config import NAME_PATTERN, NodeConfig, address_of, has_port
 from raftkv.server.errors import (
     InvalidField,
     InvalidMemberUrls,
