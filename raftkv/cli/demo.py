@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftkv import __version__
-from raftkv.cli import output
+from raftkv.cli import demo_orders, output
 from raftkv.cli.cluster import table_lines
 from raftkv.cli.signals import run_until_signal
 
@@ -25,20 +25,26 @@ UNDISTURBED_S = 1.0  # how long the load runs before each kill
 
 
 @click.command()
+@click.argument("story", type=click.Choice(["orders"]), required=False, metavar="[orders]")
 @click.option("-n", "--nodes", type=click.IntRange(3, 9), default=5, show_default=True, help="How many nodes.")
 @click.option(
     "--kills", type=click.IntRange(1, 50), default=3, show_default=True, help="How often the leader is killed."
 )
 @click.option("--base-port", type=click.IntRange(0, 65535), default=0, help="First port; 0 takes free ones.")
 @click.option("--stay", is_flag=True, help="Leave the cluster running at the end, until Ctrl-C.")
-def command(nodes: int, kills: int, base_port: int, stay: bool) -> int:
+def command(story: str | None, nodes: int, kills: int, base_port: int, stay: bool) -> int:
     """Watch five nodes lose their leader three times, and nothing else.
 
     Starts a cluster in a temporary directory, writes and reads without pause, kills the leader with SIGKILL and
     restarts it, and checks at the end that every acknowledged write is there. Ctrl-C stops everything and removes its
     files.
+
+    `raftkv demo orders` runs a web shop on the cluster instead. It kills workers, followers and the leader, and checks
+    orders, stock, payments and answers at the end.
     """
     try:
+        if story == "orders":
+            return demo_orders.run(nodes, kills, base_port, stay)
         return run_until_signal(_demo(nodes, kills, base_port, stay))
     except (KeyboardInterrupt, SystemExit):
         with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
