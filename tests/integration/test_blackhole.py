@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.client import AsyncClient, Lock, LockLost, LockState, OutcomeUnknown, RaftkvError, Unavailable
 from raftkv.local import AsyncLocalCluster
-from tests.integration.blackhole import Blackhole
+from raftkv.local.faults.proxy import Conditions, Link, Proxy
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -88,7 +88,7 @@ class Far:
 async def test_a_watch_locks_and_writes_survive_forty_seconds_of_silence() -> None:
     async with (
         AsyncLocalCluster(3) as cluster,
-        Blackhole.before(cluster.endpoints) as holes,
+        Proxy.before(cluster.endpoints) as holes,
         AsyncClient(cluster.endpoints, timeout=30) as near_client,
         AsyncClient([hole.address for hole in holes], timeout=HOLE_S + 60) as far_client,
     ):
@@ -117,16 +117,16 @@ async def test_a_watch_locks_and_writes_survive_forty_seconds_of_silence() -> No
         assert versions == far.done, "a write was lost or done twice"
 
 
-async def one_node_is_gone(hole: Blackhole, near: Near, far: Far) -> None:
+async def one_node_is_gone(hole: Proxy, near: Near, far: Far) -> None:
     """The one the watch is at: the watch and the writes go on at others, while it stays gone."""
-    hole.cut()
+    hole.link.set(Conditions(is_cut=True))
     cut_at, done = near.written[-1][0], far.done.copy()
     await until(lambda: near.written[-1][0] > cut_at, 10)
     await until(lambda: far.has_seen(near.written[-1][0]), 30)
     await until(lambda: all(far.done[key] > done[key] for key in done), 30)
 
 
-async def all_nodes_are_gone(holes: list[Blackhole], near: Near, far: Far) -> None:
+async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
     ended = asyncio.Event()
     short, long = far.client.lock("short", ttl=SHORT_TTL_S), far.client.lock("long", ttl=LONG_TTL_S)
     holding = [asyncio.create_task(far.hold(short, "short", ended)), asyncio.create_task(far.hold(long, "long", ended))]
@@ -135,7 +135,7 @@ async def all_nodes_are_gone(holes: list[Blackhole], near: Near, far: Far) -> No
     assert (short.state, long.state) == (LockState.HELD, LockState.HELD)
 
     for hole in holes:
-        hole.cut()
+        hole.link.set(Conditions(is_cut=True))
     healing = asyncio.create_task(asyncio.sleep(HOLE_S))
     written = len(near.written)
     await until(lambda: len(near.written) > written + 50, 30)  # by then it has read what had passed before
@@ -156,8 +156,9 @@ async def all_nodes_are_gone(holes: list[Blackhole], near: Near, far: Far) -> No
         assert (len(far.seen), far.done) == (seen, done), "something passed"
         assert far.states["long"] == [LockState.HELD, LockState.AT_RISK]
         healed_at = near.written[-1][0]
-        for number, hole in enumerate(holes):
-            hole.heal(revive=number == 0)
+        holes[0].link.set(Conditions())
+        for hole in holes[1:]:
+            hole.link = Link()  # the old connections stay silent, as behind a firewall that has forgotten them
 
         await until(lambda: far.has_seen(healed_at), RECOVERY_S)
         await until(lambda: all(far.done[key] > done[key] for key in done), RECOVERY_S)

@@ -6,7 +6,6 @@ import asyncio
 import json
 import sys
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
@@ -17,7 +16,6 @@ from raftkv.local.process import NodeProcess
 
 pytestmark = pytest.mark.integration
 
-SLOW_NODE = (sys.executable, "-m", "tests.integration.slow_disk")
 WRITE_S = 0.6
 """Longer than the election time-out, and twice that with a write that is under way."""
 
@@ -38,14 +36,13 @@ async def until(holds: Callable[[], object], what: str, seconds: float = 60.0) -
 
 
 @pytest.mark.timeout(240)
-async def test_a_cluster_on_slow_disks_takes_writes_and_elects(tmp_path: Path) -> None:
+async def test_a_cluster_on_slow_disks_takes_writes_and_elects() -> None:
     async with (
-        AsyncLocalCluster(3, command=SLOW_NODE, environment={"SLOW_DISKS": str(tmp_path)}) as cluster,
+        AsyncLocalCluster(3) as cluster,
         AsyncClient(cluster.endpoints, timeout=60) as client,
     ):
         await client.put("before", "1")
-        for name in cluster.names:
-            (tmp_path / name).write_text(str(WRITE_S))
+        await cluster.inject("slow-disk", "all", WRITE_S)
         for number in range(8):
             await client.put("k", str(number))
         left = ("stepped_down", "disk stalled")
@@ -59,13 +56,13 @@ async def test_a_cluster_on_slow_disks_takes_writes_and_elects(tmp_path: Path) -
 
 
 @pytest.mark.timeout(240)
-async def test_a_leader_with_the_only_slow_disk_makes_room(tmp_path: Path) -> None:
+async def test_a_leader_with_the_only_slow_disk_makes_room() -> None:
     async with (
-        AsyncLocalCluster(3, command=SLOW_NODE, environment={"SLOW_DISKS": str(tmp_path)}) as cluster,
+        AsyncLocalCluster(3) as cluster,
         AsyncClient(cluster.endpoints, timeout=60) as client,
     ):
         leader = await cluster.wait_leader()
-        (tmp_path / leader).write_text("3")
+        await cluster.inject("slow-disk", leader, 3)
 
         async def write() -> None:
             while True:
