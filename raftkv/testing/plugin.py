@@ -85,13 +85,14 @@ def _raftkv_session_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluste
 
 @pytest.fixture
 def raftkv_cluster(_raftkv_session_cluster: LocalCluster) -> LocalCluster:
-    """One cluster for all tests. If an earlier test has paused or killed nodes, this test finds them running again."""
+    """One cluster for all tests. Each test finds all nodes running and without faults, whatever earlier ones did."""
     cluster = _raftkv_session_cluster
     for node in cluster.status():
         if node.process == "paused":
             cluster.resume(node.name)
         elif node.process == "exited":
             cluster.restart(node.name, wait=False)
+    cluster.heal()
     cluster.wait_healthy()
     return cluster
 

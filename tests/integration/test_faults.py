@@ -138,3 +138,16 @@ def test_the_commands_work_on_a_plain_cluster(tmp_path: Path) -> None:
         assert [fault["id"] for fault in json.loads(run("faults", "-o", "json"))] == [2]
     finally:
         run("down")
+
+
+def test_a_cluster_with_authentication_stays_manageable() -> None:
+    with LocalCluster(3) as cluster, Client(cluster.endpoints, timeout=30) as client:
+        client.auth.add_user("root", "secret")
+        client.auth.grant_role("root", "root")
+        client.auth.enable()
+        cluster.inject("full-disk", "leader")
+        with pytest.raises(LocalClusterError, match=r"healed, but .* `raftkv alarm disarm`"):
+            cluster.heal()
+        before = {row.pid for row in cluster.status()}
+        cluster.upgrade()
+        assert not before & {row.pid for row in cluster.status()}

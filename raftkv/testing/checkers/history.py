@@ -101,6 +101,7 @@ class History:
         self.operations = list(operations)
         self.clock = clock
         self._holds: dict[tuple[str, int, str], Operation] = {}
+        self._leases: dict[int, Operation] = {}
 
     def __iter__(self) -> Iterator[Operation]:
         return iter(self.operations)
@@ -143,7 +144,10 @@ class History:
         """Record until when a lease is promised to live. If you revoke it before, record that with `call`."""
         now = self.clock()
         if remaining_s := lease.remaining():
-            self.operations.append(Operation("lease", "", now, now + remaining_s, lease=lease.id, client=client))
+            if lease.id not in self._leases:
+                self._leases[lease.id] = self._add("lease", "", lease=lease.id, client=client)
+            promise = self._leases[lease.id]
+            promise.end = max(promise.end, now + remaining_s)
 
     def watch(self, prefix: str | bytes, start_revision: int, client: str = "") -> Callable[[Event], None]:
         """Record a watch of all keys with a prefix. Returns a function to call with each of its events."""

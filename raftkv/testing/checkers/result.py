@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from raftkv.testing.checkers.history import Operation
 
@@ -59,6 +60,23 @@ class Verdict:
     def ok(self) -> bool:
         """Whether no checker has found a violation."""
         return not self.violated
+
+    @property
+    def headline(self) -> str:
+        """The verdict in one line."""
+        return "No violation found" if self.ok else f"Violated: {', '.join(self.violated)}"
+
+    def as_dict(self) -> dict[str, Any]:
+        """Plain values, for JSON."""
+        checks = {
+            each.name: {
+                "checked": each.checked,
+                "violations": len(each.violations),
+                "examples": list(map(str, each.violations[:SHOWN_MAX])),
+            }
+            for each in self.results
+        }
+        return {"ok": self.ok, "checks": checks}
 
     def __bool__(self) -> bool:
         return self.ok

@@ -1,0 +1,52 @@
+"""How long the checkers take for a history of 50,000 calls, which clients have made on a cluster that lost a leader."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+
+from common import Report, make_cluster, make_parser
+
+from raftkv import AsyncClient
+from raftkv.chaos.workload import Worker
+from raftkv.testing.checkers import History, check
+
+
+async def until_calls(history: History, count: int) -> None:
+    """Wait until the history has this many operations that are no events."""
+    while sum(each.kind != "event" for each in history) < count:  # noqa: ASYNC110 - there is no event to wait for
+        await asyncio.sleep(0.5)
+
+
+async def main() -> int:
+    """Run the benchmark; returns the exit code."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--calls", type=int, default=50_000, help="size of the history, without a watch's events")
+    options = parser.parse_args()
+    report = Report("checkers", options)
+    history, stop = History(), asyncio.Event()
+    async with make_cluster("raftkv", options) as cluster, AsyncClient(cluster.endpoints, timeout=20.0) as client:
+        workers = [Worker(f"c{number}", client, history, seed=0) for number in range(50)]
+        watch = asyncio.create_task(workers[0].watch(1))
+        work = asyncio.gather(*(worker.work(stop) for worker in workers))
+        await until_calls(history, options.calls // 2)
+        await cluster.kill("leader")
+        await until_calls(history, options.calls)
+        stop.set()
+        await work
+        await workers[0].finish()
+        await watch
+    began = time.perf_counter()
+    verdict = check(history)
+    took_s = round(time.perf_counter() - began, 2)
+    report.line(str(verdict))
+    report.add("operations", len(history.operations))
+    report.add("check_s", took_s)
+    report.goal(verdict.headline, verdict.ok)
+    report.goal(f"{len(history.operations):,} operations checked in under a minute: {took_s} s", took_s < 60)
+    return report.finish()
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(main()))

@@ -1,0 +1,272 @@
+"""`raftkv chaos`: play a scenario of faults while clients work, or check a history, and show the verdict."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import math
+import os
+import random
+import shlex
+import shutil
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.chaos import scenario as scenarios
+from raftkv.chaos.errors import ChaosError
+from raftkv.cli import output
+from raftkv.cli.errors import print_error
+from raftkv.cli.options import ClientGroup, Duration, Settings, client_command, output_from, output_option
+from raftkv.cli.signals import run_until_signal
+from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.durations import seconds_text
+from raftkv.local.errors import ClusterNotRunning, LocalClusterError
+
+if TYPE_CHECKING:
+    from raftkv.chaos.report import Report
+    from raftkv.chaos.run import ClusterAccess
+    from raftkv.client import AsyncClient
+    from raftkv.testing.checkers import Verdict
+
+_MISTAKES = ("unguarded-lock", "stale-reads", "blind-retry", "late-watch")
+_NO_VERDICT = 2  # the exit code; 1 is for a violation alone
+_COLUMNS = 60
+_BARS = " ▁▂▃▄▅▆▇█"
+_FILE = click.Path(path_type=Path, dir_okay=False, writable=True)
+
+
+@click.group(cls=ClientGroup)
+def chaos() -> None:
+    """Play faults while clients work, and check what the clients saw."""
+
+
+@chaos.command("list")
+def list_scenarios() -> None:
+    """Show the scenarios that come with raftkv."""
+    rows = [(name, scenarios.load(name).description) for name in scenarios.names()]
+    click.echo("\n".join(output.plain_table(("NAME", "WHAT HAPPENS"), rows)))
+    click.echo(f"\nFor one of your own, copy a file from {scenarios.FOLDER}")
+
+
+def _program(ctx: click.Context, param: click.Parameter, text: str | None) -> list[str]:
+    try:
+        words = shlex.split(text or "")
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    if text is not None and not (words and shutil.which(words[0])):
+        raise click.BadParameter(f"{text!r} does not begin with an executable file")
+    return words
+
+
+@chaos.command()
+@click.argument("name", shell_complete=lambda _, __, start: [n for n in scenarios.names() if n.startswith(start)])
+@click.option("--duration", "duration_s", type=Duration(), help="Instead of the scenario's; at most 1h.")
+@click.option("-n", "--nodes", type=click.IntRange(1, MEMBERS_MAX), help="Instead of the scenario's.")
+@click.option("--clients", type=click.IntRange(1, scenarios.CLIENTS_MAX), help="Instead of the scenario's.")
+@click.option("--seed", type=int, help="Draw the faults of an earlier run again.")
+@click.option("--report", "report_file", type=_FILE, help="The HTML report.  [default: chaos-NAME.html]")
+@click.option("--history", "history_file", type=_FILE, help="Save the history, for `raftkv chaos check`.")
+@click.option(
+    "--mistake",
+    "mistakes",
+    multiple=True,
+    type=click.Choice(_MISTAKES),
+    help="Let the clients do this wrong, to see it found.",
+)
+@click.option("--command", metavar="WORDS", callback=_program, help="Run this instead of `python -m raftkv node`.")
+@click.option("--local", is_flag=True, help="Use the cluster of `raftkv cluster up`.")
+@click.option("--dir", "directory", type=click.Path(path_type=Path), help="As --local, for the cluster there.")
+@click.option("--hook", metavar="WORDS", callback=_program, help="With --endpoints: your program that causes faults.")
+@client_command
+def run(
+    settings: Settings,
+    name: str,
+    seed: int | None,
+    report_file: Path | None,
+    history_file: Path | None,
+    mistakes: Sequence[str],
+    command: list[str],
+    local: bool,
+    directory: Path | None,
+    hook: list[str],
+    **overrides: Any,
+) -> int:
+    """Play the scenario NAME, or a TOML file, and give a verdict.
+
+    It starts a cluster of its own, unless you give --local, --dir or --endpoints. RAFTKV_ENDPOINTS is not enough.
+    The exit code is 1 after a violation, and 2 if there is no verdict.
+    """
+    from raftkv.chaos.run import Run
+    from raftkv.client import RaftkvError
+    from raftkv.local.layout import default_directory
+
+    context = click.get_current_context()
+    is_remote = bool(context.params["endpoints"] or context.find_root().params.get("endpoints"))
+    directory = directory or (default_directory() if local else None)
+    if is_remote + bool(directory) + bool(command or overrides["nodes"]) > 1:
+        raise click.UsageError("choose one cluster: by --endpoints, by --local or --dir, or by --nodes and --command")
+    if hook and not is_remote:
+        raise click.UsageError("--hook needs --endpoints")
+    seed = random.randrange(1_000_000) if seed is None else seed
+    is_json = settings.output == "json"
+
+    def tell(time: float, text: str) -> None:
+        click.echo(f"{output.style(f'{time:7.2f} s', dim=True)}  {text}", err=is_json)
+
+    async def play(scenario: scenarios.Scenario, page: Path) -> Report:
+        async with contextlib.AsyncExitStack() as exits:
+            logs: dict[str, Path] = {}
+            if is_remote:
+                cluster = _remote_cluster(settings, hook)
+            elif directory:
+                cluster = _running_cluster(settings, directory.expanduser().absolute())
+            else:
+                cluster, logs = await exits.enter_async_context(_new_cluster(scenario.nodes, command))
+            facts = f"{len(cluster.endpoints)} nodes, {scenario.clients} clients, {seconds_text(scenario.duration_s)}"
+            click.echo(f"{facts}, seed {seed}\n", err=is_json)
+            report = await Run(scenario, cluster, seed, mistakes, tell).play()
+            output.print_json(report.as_dict()) if is_json else _show(report)
+            click.echo(_save(report, page, history_file, logs), err=is_json)
+            return report
+
+    try:
+        scenario = dataclasses.replace(scenarios.load(name), **{key: each for key, each in overrides.items() if each})
+        scenarios.PERIOD.read("--duration", scenario.duration_s)
+        report_file = report_file or Path(f"chaos-{scenario.name}.html")
+        for option, file in (("--report", report_file), ("--history", history_file)):
+            if file is not None and not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
+                raise ChaosError(f"{option}: {file.absolute().parent} is no directory that can be written to")
+        click.echo(f"{output.style(scenario.name, bold=True)}  {scenario.description}", err=is_json)
+        return 0 if run_until_signal(play(scenario, report_file)).verdict.ok else 1
+    except (ChaosError, LocalClusterError, RaftkvError, OSError) as error:
+        print_error(str(error))
+        return _NO_VERDICT
+
+
+@chaos.command("check")
+@click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
+@output_option
+def check_files(files: Sequence[Path], **options: str | None) -> int:
+    """Check a history, which may lie in several FILES.
+
+    The exit code is 1 after a violation, and 2 if there is no verdict.
+    """
+    from raftkv.testing.checkers import History, check
+
+    try:
+        history = History.load(*files)
+        if not history.operations:
+            raise ValueError(f"{files[0]} has no operations")
+    except (OSError, ValueError) as error:
+        print_error(str(error))
+        return _NO_VERDICT
+    verdict = check(history)
+    output.print_json(verdict.as_dict()) if output_from(options["output"]) == "json" else _show_verdict(verdict)
+    return 0 if verdict.ok else 1
+
+
+# ---- the three kinds of clusters ----
+
+
+@contextlib.asynccontextmanager
+async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[tuple[ClusterAccess, dict[str, Path]]]:
+    """A temporary cluster, and the log of each node."""
+    from raftkv.chaos.drivers import by_supervisor
+    from raftkv.chaos.run import ClusterAccess
+    from raftkv.client import AsyncClient
+    from raftkv.local.control import operate
+    from raftkv.local.supervisor import NODE_COMMAND, AsyncLocalCluster
+
+    async with AsyncLocalCluster(nodes, command=command or NODE_COMMAND) as cluster:
+        driver = by_supervisor(lambda operation, **arguments: operate(cluster, {"op": operation, **arguments}))
+        logs = {name: cluster.log(name) for name in cluster.names}
+        yield ClusterAccess(cluster.endpoints, AsyncClient, driver, is_local=True), logs
+
+
+def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
+    from raftkv.chaos.drivers import by_supervisor
+    from raftkv.cli.tls import TLSSettings
+    from raftkv.local.control import ask
+    from raftkv.local.layout import read_state_file
+
+    layout, _ = read_state_file(directory)
+    if layout is None:
+        raise ClusterNotRunning(directory)
+    ask(directory, "faults")  # raises unless a supervisor runs that knows faults
+    tls = layout.client_tls()
+    endpoints = tuple(map(layout.client, layout.nodes))
+    settings = dataclasses.replace(settings, endpoints=endpoints, tls_settings=TLSSettings(tls, {}) if tls else None)
+    driver = by_supervisor(lambda operation, **arguments: asyncio.to_thread(ask, directory, operation, **arguments))
+    return dataclasses.replace(_remote_cluster(settings, ()), driver=driver, is_local=True)
+
+
+def _remote_cluster(settings: Settings, hook: Sequence[str]) -> ClusterAccess:
+    from raftkv.chaos.drivers import by_hook
+    from raftkv.chaos.run import ClusterAccess
+    from raftkv.cli.calls import client_of, endpoints_of
+
+    endpoints = endpoints_of(settings)
+
+    def connect(addresses: Sequence[str]) -> AsyncClient:
+        secured = settings.tls_settings
+        if secured is not None and addresses[0] not in endpoints:  # no certificate names the address of a proxy
+            name = endpoints[0].rpartition(":")[0].strip("[]")
+            secured = dataclasses.replace(secured, tls=dataclasses.replace(secured.tls, server_name=name))
+        return client_of(dataclasses.replace(settings, endpoints=tuple(addresses), tls_settings=secured))
+
+    return ClusterAccess(endpoints, connect, by_hook(hook) if hook else None)
+
+
+# ---- the report ----
+
+
+def _show(report: Report) -> None:
+    width_s = report.scenario.duration_s / _COLUMNS
+    faulty = {
+        column for each in report.episodes for column in range(int(each.start / width_s), int(each.end / width_s) + 1)
+    }
+    faults = "".join("━" if column in faulty else " " for column in range(_COLUMNS))
+    click.echo(f"\nfaults  {output.style(faults, fg='yellow')}")
+    colours = {"writes": "blue", "reads": "cyan", "errors": "red"}
+    for group, colour in colours.items():
+        rates = report.rates(group, _COLUMNS)
+        bars = "".join(_BARS[math.ceil(rate / (max(rates) or 1) * (len(_BARS) - 1))] for rate in rates)
+        click.echo(f"{group:<7} {output.style(bars, fg=colour)}")
+    click.echo(f"        0 s{seconds_text(report.scenario.duration_s):>{_COLUMNS - 3}}\n")
+    for group in colours:
+        click.echo(f"{group:<7} {report.summary(group)}")
+    if report.calls["errors"]:
+        click.echo("        (every second client knows one node only)")
+    click.echo("\nlongest gaps without a write")
+    for gap in report.gaps:
+        click.echo(f"{gap.length_ms:6,.0f} ms  at {gap.before:5.2f} s  {report.faults_during(gap)}")
+    click.echo()
+    _show_verdict(report.verdict)
+
+
+def _show_verdict(verdict: Verdict) -> None:
+    for result in verdict.results:
+        colour = {"holds": "green", "VIOLATED": "red"}.get(result.word, "yellow")
+        click.echo(output.style(result.word, fg=colour) + str(result).removeprefix(result.word))
+    click.echo("\n" + output.style(verdict.headline, fg="green" if verdict.ok else "red", bold=True))
+
+
+def _save(report: Report, page: Path, history_file: Path | None, logs: dict[str, Path]) -> str:
+    """Write the files, and return where they are. After a violation, history and logs are kept in any case."""
+    from raftkv.chaos.html_report import render
+
+    page.write_text(render(report), "utf-8", "backslashreplace")
+    if history_file is not None:
+        report.history.save(history_file)
+    if report.verdict.ok:
+        return f"report: {page}"
+    folder = page.with_name(f"{page.stem}-{report.seed}")
+    folder.mkdir(exist_ok=True)
+    report.history.save(folder / "history.jsonl")
+    for name, log in logs.items():
+        shutil.copy(log, folder / f"{name}.log")
+    return f"report: {page}\nevidence: {folder}"
