@@ -26,7 +26,7 @@ PAUSE_S: Final = 0.1  # at least, after a login that the cluster was not able to
 TokenMetadata: TypeAlias = tuple[tuple[str, str], ...]
 """The gRPC metadata that carries a token; empty without a token."""
 Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
-"""Asks the cluster for a token. Returns "" if authentication is off."""
+"""Asks the cluster for a token. Returns "" if none is needed."""
 
 
 class Login:
