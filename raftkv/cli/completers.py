@@ -82,17 +82,17 @@ def targets(ctx: click.Context, incomplete: str) -> Iterable[str]:
 def _settings(ctx: click.Context) -> Settings:
     """The settings of a client command. No command has run yet, so they are made from the options in `ctx`."""
     from raftkv.cli import passwords
-    from raftkv.cli.options import Settings, endpoints_from
-    from raftkv.cli.tls import PARAMETERS, tls_from
+    from raftkv.cli.options import Settings, connection_from
+    from raftkv.cli.tls import PARAMETERS
 
     root = ctx.find_root().params  # options before the command's name
     given = {name: ctx.params.get(name) or root.get(name) for name in ("endpoints", *PARAMETERS, *passwords.PARAMETERS)}
-    endpoints = endpoints_from(given["endpoints"])
+    endpoints, tls_settings = connection_from(given)
     return Settings(
         endpoints=endpoints,
         output="simple",
         timeout_s=CALL_TIMEOUT_S,
         hex=False,
-        tls_settings=tls_from(endpoints, given),
+        tls_settings=tls_settings,
         credentials=passwords.credentials_from(given, may_ask=False),
     )

@@ -20,6 +20,7 @@ from raftkv.cli import environment, passwords
 from raftkv.cli.tls import OPTIONS as TLS_OPTIONS
 from raftkv.cli.tls import PARAMETERS as TLS_PARAMETERS
 from raftkv.cli.tls import TLSSettings, tls_from
+from raftkv.durations import parse_seconds
 from raftkv.user_text import split_list, variable
 
 if TYPE_CHECKING:
@@ -33,10 +34,6 @@ FORMATS = ("simple", "json", "table")  # of `raftkv cluster`
 CLIENT_FORMATS = (*FORMATS, "fields")  # of the client commands, as in etcdctl
 TTL_MAX_S = 9_000_000_000  # etcd's limit
 INT64_MAX = (1 << 63) - 1
-_UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0}  # in seconds
-# Patterns for the parts of a duration such as 1m30.5s.
-_UNIT = "(?:ms|s|m|h)"
-_NUMBER = r"(?:\d+(?:\.\d*)?|\.\d+)"
 
 
 class ClientCommand(click.Command):
@@ -104,12 +101,8 @@ class Duration(click.ParamType[float]):
         """Convert the option's text to seconds."""
         if isinstance(value, (int, float)):
             return float(value)
-        text = str(value).strip()
-        if re.fullmatch(_NUMBER, text):
-            text += "s"
-        parts = re.findall(f"({_NUMBER})({_UNIT})", text) if re.fullmatch(f"({_NUMBER}{_UNIT})+", text) else []
-        seconds = sum(float(number) * _UNITS[unit] for number, unit in parts)
-        if not parts or (seconds == 0 and not self._zero):
+        seconds = parse_seconds(str(value))
+        if seconds is None or (seconds == 0 and not self._zero):
             above = "" if self._zero else " above 0"
             self.fail(f"{value!r} is not a time{above}, such as 5s or 500ms", param, ctx)
         return seconds
@@ -181,12 +174,20 @@ class Settings:
         return variables if self.tls_settings is None else {**variables, **self.tls_settings.environment}
 
 
-def endpoints_from(given: str | None) -> tuple[str, ...]:
-    """The endpoints to use, from the first of these sources that has any.
+def connection_from(options: Mapping[str, Any]) -> tuple[tuple[str, ...], TLSSettings | None]:
+    """The endpoints and their TLS settings. `options` has the values of the shared options.
 
-    `given` (the value of --endpoints), RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS, the cluster that `raftkv cluster up` runs,
-    etcd's default.
+    The endpoints come from the first of these sources that has any: --endpoints, RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS,
+    the cluster that `raftkv cluster up` runs, etcd's default.
     """
+    if endpoints := _named_endpoints(options["endpoints"]):
+        return endpoints, tls_from(endpoints, options)
+    endpoints, files = _local_cluster()
+    flags = {name: options[name] or files.get(name.removeprefix("tls_")) for name in TLS_PARAMETERS}
+    return endpoints, tls_from(endpoints, flags)
+
+
+def _named_endpoints(given: str | None) -> tuple[str, ...]:
     for source, text in (
         ("--endpoints", given),
         ("RAFTKV_ENDPOINTS", variable("RAFTKV_ENDPOINTS")),
@@ -199,10 +200,18 @@ def endpoints_from(given: str | None) -> tuple[str, ...]:
                 return endpoints
             if text is given:
                 raise click.BadParameter("names no endpoint", param_hint="--endpoints")
-    from raftkv.local.control import running_endpoints
+    return ()
 
-    # The nodes of a local cluster have no TLS, even if the environment names certificates for another cluster.
-    return tuple(f"http://{each}" for each in running_endpoints()) or (DEFAULT_ENDPOINT,)
+
+def _local_cluster() -> tuple[tuple[str, ...], Mapping[str, str]]:
+    """The endpoints of the running local cluster, else the default one, and its files for TLS by option."""
+    from raftkv.local.control import running_endpoints, running_layout
+
+    layout = running_layout()
+    files = {} if layout is None else layout.client_files()
+    # With a scheme, because the environment may name certificates for another cluster.
+    scheme = "https" if files else "http"
+    return tuple(f"{scheme}://{each}" for each in running_endpoints()) or (DEFAULT_ENDPOINT,), files
 
 
 def _check_endpoints(endpoints: tuple[str, ...], source: str) -> None:
@@ -293,13 +302,13 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
         set_options = [name.removeprefix("tls_").removesuffix("_s") for name, value in options.items() if value]
         for warning in environment.misspelling_warnings(set_options, os.environ):
             click.echo(f"Warning: {warning}", err=True)
-        endpoints = endpoints_from(options["endpoints"])
+        endpoints, tls_settings = connection_from(options)
         settings = Settings(
             endpoints=endpoints,
             output=options["output"] or "simple",
             timeout_s=options["timeout_s"] or 5.0,
             hex=bool(options["hex_"]),
-            tls_settings=tls_from(endpoints, options),
+            tls_settings=tls_settings,
             credentials=passwords.credentials_from(options),
         )
         return function(settings, *args, **kwargs)

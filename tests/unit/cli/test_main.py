@@ -191,13 +191,13 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 def test_where_endpoints_come_from(
     arguments: list[str], variables: dict[str, str], endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from raftkv.cli.options import endpoints_from
+    from raftkv.cli.options import TLS_PARAMETERS, connection_from
 
     for name in ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS", "RAFTKV_CLUSTER_DIR"):
         monkeypatch.delenv(name, raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    (found,) = endpoints_from(arguments[1] if arguments else None)
+    (found,), _ = connection_from({"endpoints": arguments[1] if arguments else None, **dict.fromkeys(TLS_PARAMETERS)})
     assert found.removeprefix("http://") == endpoint
 
 
