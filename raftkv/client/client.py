@@ -24,6 +24,7 @@ from raftkv.client.calls.authenticate import authenticate
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.calls.retry import Retry
+from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.cluster import Cluster
 from raftkv.client.connections.addresses import parse_url, resolve_endpoints
 from raftkv.client.connections.breaker import BreakerConfig
@@ -108,6 +109,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         tls: which servers to trust, and the certificate to present; None uses no encryption.
         user, password: the client logs in with them by itself, and again whenever the cluster refuses its token. They
             do no harm while authentication is off.
+        trace_ratio: None makes no spans of OpenTelemetry. A number from 0 to 1 traces all calls within a sampled trace,
+            and this share of the calls outside any trace.
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing has started.
     """
@@ -129,6 +132,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         tls: TLS | None = None,
         user: str | None = None,
         password: str | None = None,
+        trace_ratio: float | None = None,
     ) -> None:
         if routing not in ROUTINGS:
             raise ConfigError("routing", f"{routing!r} is not one of {', '.join(ROUTINGS)}")
@@ -156,9 +160,15 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             **shared,
         )
         # What `with_options` cannot change, kept for copies of this client.
-        self._pool_settings: Mapping[str, Any] = {**shared, "endpoints": pool.addresses, "event_hooks": event_hooks}
+        self._pool_settings: Mapping[str, Any] = {
+            **shared,
+            "endpoints": pool.addresses,
+            "event_hooks": event_hooks,
+            "trace_ratio": trace_ratio,
+        }
         limits = timeout_from(timeout, DEFAULT_TIMEOUT)
-        self._use(ClientContext(pool, limits, retry, Namespace(to_bytes(namespace, "namespace")), consistency))
+        tracer = None if trace_ratio is None else CallTracer(trace_ratio)
+        self._use(ClientContext(pool, limits, retry, Namespace(to_bytes(namespace, "namespace")), consistency, tracer))
 
     def _use(self, context: ClientContext) -> None:
         self._context = context

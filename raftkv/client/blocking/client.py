@@ -175,6 +175,7 @@ class Client(BlockingCoordination):
         tls: TLS | None = None,
         user: str | None = None,
         password: str | None = None,
+        trace_ratio: float | None = None,
     ) -> None:
         twin = AsyncClient(
             endpoints,
@@ -191,6 +192,7 @@ class Client(BlockingCoordination):
             tls=tls,
             user=user,
             password=password,
+            trace_ratio=trace_ratio,
         )
         self._use(twin, loop_thread())
 

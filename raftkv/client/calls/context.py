@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.client.calls.pipeline import SessionsUnsupported, pipeline_of
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
+from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import Purpose
@@ -29,9 +31,16 @@ class ClientContext:
     retry: Retry | None  # None: only one attempt
     namespace: Namespace  # adds the client's prefix to each key, and removes it from answers
     consistency: Consistency  # of reads that do not say whether they are serializable
+    tracer: CallTracer | None = None
 
     async def call(
-        self, method: Method[RequestT, ResponseT], request: RequestT, purpose: Purpose, timeout: TimeoutArg
+        self,
+        method: Method[RequestT, ResponseT],
+        request: RequestT,
+        purpose: Purpose,
+        timeout: TimeoutArg,
+        *,
+        in_tracer: bool = False,
     ) -> ResponseT:
         """Make one call with this client's settings.
 
@@ -39,6 +48,8 @@ class ClientContext:
         over one, all else over another. Other calls are unary: a long range would delay the answers behind it. So are
         calls without retries, and calls to servers that have no session stream.
         """
+        if self.tracer is not None and not in_tracer:
+            return await self.tracer.run(method, partial(self.call, method, request, purpose, timeout, in_tracer=True))
         limits = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
         pool = self.pool
         if self.retry is not None and (

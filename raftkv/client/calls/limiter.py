@@ -18,6 +18,7 @@ from typing import Any, Final
 from raftkv.client.calls.faults import Fault
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import ServerSession
+from raftkv.client.calls.tracing import traceparent
 from raftkv.client.errors import DeadlineExceeded
 from raftkv.client.methods import RANGE, Method
 
@@ -27,7 +28,7 @@ class PendingCall:
 
     __slots__ = (
         "attempts", "deadline", "fault", "future", "id", "is_read", "method", "payload", "perhaps_done", "retry",
-        "sent", "seq", "session", "unanswered", "waits",
+        "sent", "seq", "session", "traceparent", "unanswered", "waits",
     )  # fmt: skip
 
     def __init__(
@@ -44,6 +45,7 @@ class PendingCall:
         self.deadline = deadline  # in `loop.time()`; None: no deadline
         self.retry = retry
         self.future = future
+        self.traceparent = traceparent.get()  # of the caller's task; another task sends the call
         self.id = 0  # of the request that carries the last attempt
         self.session: ServerSession | None = None  # None: a read, or a mutation without a number yet
         self.seq = 0  # the mutation's number in `session`

@@ -495,6 +495,8 @@ class Pipeline:
         request.id = id
         request.method = STREAM_METHODS[call.method]
         request.payload = call.payload
+        if call.traceparent:
+            request.traceparent = call.traceparent
         if call.deadline is not None:
             request.timeout_ms = max(1, int((call.deadline - now) * 1000))
         return request

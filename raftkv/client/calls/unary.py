@@ -26,6 +26,7 @@ from raftkv.client.calls.faults import (
 )
 from raftkv.client.calls.learning import learn_from_fault
 from raftkv.client.calls.retry import Action, Decision, Retry, attempt_timeout_s, decide, decide_login
+from raftkv.client.calls.tracing import traceparent
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
@@ -74,6 +75,7 @@ async def invoke(
     deadline = None if timeout.total is None else loop.time() + timeout.total
     mutation = purpose is Purpose.WRITE or purpose is Purpose.LEADER  # LEADER: a transfer of leadership
     failed: _FailedAttempts | None = None
+    trace = (("traceparent", header),) if (header := traceparent.get()) else ()
     needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
     try:
         while True:
@@ -95,7 +97,7 @@ async def invoke(
             metadata = pool.login.metadata if needs_token else ()
             endpoint.inflight += 1
             try:
-                response = await endpoint.unary(method)(request, timeout=limit_s, metadata=metadata)
+                response = await endpoint.unary(method)(request, timeout=limit_s, metadata=metadata + trace)
             except grpc.aio.AioRpcError as error:
                 failure = error
             except asyncio.CancelledError:

@@ -11,6 +11,7 @@ and every later call raises an error that says so.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import enum
 import logging
 import os
@@ -231,7 +232,8 @@ class Pool:
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str, ended: asyncio.Future[None]) -> None:
         assert self._group is not None
-        task = self._group.create_task(coroutine, name=f"raftkv-client {name}")
+        # In an empty context, because the task serves all callers and must not join the trace of the first.
+        task = self._group.create_task(coroutine, name=f"raftkv-client {name}", context=contextvars.Context())
         ended.add_done_callback(lambda _: task.cancel())
         task.add_done_callback(lambda _: None if ended.done() else ended.cancel())
 

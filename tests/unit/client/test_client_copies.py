@@ -14,6 +14,9 @@ from raftkv.client import AsyncClient, BreakerConfig, Client, Retry, Timeout
 from raftkv.recipes import blocking
 
 SETTINGS: dict[str, Any] = {
+    "user": "web",
+    "password": "secret",
+    "trace_ratio": None,
     "timeout": Timeout(total=7, attempt=None),
     "retry": Retry(attempts_max=3),
     "namespace": b"app/",

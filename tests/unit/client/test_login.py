@@ -7,11 +7,13 @@ import time
 
 import pytest
 
-from raftkv._pb import session_pb2
+from raftkv._pb import maintenance_pb2, session_pb2
+from raftkv.cli import run
 from raftkv.client import AsyncClient, Closed, ConfigError, DeadlineExceeded, OutcomeUnknown, Unauthenticated
 from raftkv.client.auth import Auth
 from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
 from raftkv.client.quotas import Quotas
+from tests.unit.client.conftest import FakeNode
 from tests.unit.client.session_nodes import nodes_of, puts_only, refusal, with_sessions
 from tests.unit.client.twins import check_twins
 
@@ -151,3 +153,12 @@ async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(cluster, make
     with pytest.raises(DeadlineExceeded) as caught:
         await asyncio.wait_for(client.put("k", "", timeout=600), 20)  # at once: waiting would not help
     assert (caught.value.code, caught.value.retry_after_s) == ("TOO_MANY_REQUESTS", 3600)
+
+
+async def test_status_passes_on_the_warning_of_an_exposed_node(cluster, make_client, monkeypatch, capsys):
+    monkeypatch.setattr(FakeNode, "_status", lambda *_: maintenance_pb2.StatusResponse(exposure="open to all"))
+    await with_sessions(cluster)  # new nodes, with that answer
+    (found,) = await make_client(cluster.nodes[0], timeout=20).cluster.status()
+    assert found.status.exposure == "open to all"
+    assert await asyncio.to_thread(run, ["status", "--endpoints", found.endpoint, "--timeout", "20"]) == 0
+    assert capsys.readouterr().err == f"Warning: {found.endpoint}: open to all\n"
