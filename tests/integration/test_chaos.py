@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import shlex
 import signal
@@ -99,8 +100,8 @@ def test_a_lease_that_a_fast_clock_ends_early_is_found() -> None:
                 call.answer(client.put("k", "v", lease=lease.id))
             cluster.inject("clock", "n1", "10x")
             record = history.watch("k", 1)
-            record(next(watch))
-            record(next(watch))
+            for event in itertools.islice(watch, 2):
+                record(event)
             cluster.heal()
         assert check(history).violated == ("no lease ended early",)
 

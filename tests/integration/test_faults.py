@@ -140,6 +140,7 @@ def test_the_commands_work_on_a_plain_cluster(tmp_path: Path) -> None:
         run("down")
 
 
+@pytest.mark.slow
 def test_a_cluster_with_authentication_stays_manageable() -> None:
     with LocalCluster(3) as cluster, Client(cluster.endpoints, timeout=30) as client:
         client.auth.add_user("root", "secret")
