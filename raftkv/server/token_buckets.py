@@ -32,7 +32,7 @@ class TokenBuckets:
         return 0.0 if full_at is None else max(0.0, full_at - self._slack_s - self._clock())
 
     def take(self, key: Hashable, tokens: float = 1) -> None:
-        """Take tokens, even if the bucket has too few."""
+        """Take tokens, even if the bucket has too few. A negative number gives them back."""
         if not self._token_s:
             return
         now = self._clock()

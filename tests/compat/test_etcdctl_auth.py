@@ -1,0 +1,98 @@
+"""etcdctl and Python's etcd clients with users, roles and certificates."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import aetcd
+import pytest
+
+from raftkv.local.certificates import Authority
+from tests.compat.clusters import Etcdctl, running_cluster, until
+from tests.compat.logins import DENIED, NO_USER
+from tests.compat.running import running
+from tests.integration.test_joining import Spare
+
+pytestmark = [pytest.mark.system, pytest.mark.integration]
+
+APP, ROOT = "--user=app:pässword", "--user=root:secret"
+PYETCD = """
+import sys, pyetcd
+client = pyetcd.client(*sys.argv[1:], user="app", password="pässword", timeout=30)
+with client.lock("job") as lock:
+    lock.refresh()
+    print(client.get("app/k")[0].decode())
+"""
+
+
+def set_up(etcdctl: Etcdctl, *flags: str) -> None:
+    for line in (
+        "user add root:secret",
+        "user add app:pässword",
+        "role add app",
+        "role grant-permission app --prefix readwrite app/",
+        "role grant-permission app --prefix readwrite /locks/",
+        "user grant-role app app",
+        "auth enable",  # adds and grants the role root by itself
+    ):
+        etcdctl(*flags, *line.split())
+
+
+async def use_aetcd(host: str, port: str) -> None:
+    async with aetcd.Client(host, int(port), username="app", password="pässword", timeout=30) as client:
+        watch, lease = await client.watch(b"app/leased"), await client.lease(60)
+        await client.put(b"app/leased", b"v", lease=lease)
+        assert (await lease.refresh()).TTL == 60
+        assert (await asyncio.wait_for(anext(aiter(watch)), 30)).kv.value == b"v"
+        with pytest.raises(aetcd.ClientError, match=DENIED):
+            await client.put(b"other", b"v")
+
+
+@pytest.mark.parametrize("kind", ["etcd", "raftkv"])
+def test_users_and_roles(kind: str, tmp_path: Path) -> None:
+    with running_cluster(kind, tmp_path, 1) as cluster:
+        etcdctl = Etcdctl(cluster.endpoints)
+        set_up(etcdctl)
+        assert NO_USER in etcdctl.refused("get", "app/k")
+        assert "authentication failed" in etcdctl.refused("--user=app:wrong", "get", "app/k")
+        assert DENIED in etcdctl.refused(APP, "put", "other", "v")
+        etcdctl(APP, "put", "app/k", "value")
+        with running(cluster, APP, "watch", "--prefix", "app/", "--rev=1") as watch:
+            watch.wait(lambda lines: "value" in lines)
+        assert etcdctl(APP, "lock", "app/l", "echo", "held") == "held\n"
+        assert "[app/, app0) (prefix app/)" in etcdctl(APP, "role", "get", "app")
+        etcdctl(APP, "endpoint", "health")
+        etcdctl(ROOT, "snapshot", "save", str(tmp_path / "backup"))
+        assert "invalid auth management" in etcdctl.refused(ROOT, "user", "delete", "root")
+        asyncio.run(use_aetcd(*cluster.endpoints[0].split(":")))
+        etcdctl(ROOT, "auth", "disable")
+        assert etcdctl("get", "app/k") == etcdctl(APP, "get", "app/k") == "app/k\nvalue\n"
+
+
+def test_certificates_name_users_and_a_jwt_takes_precedence(tmp_path: Path) -> None:
+    authority, spare = Authority(tmp_path), Spare(tmp_path)
+    node = authority.issue("node")
+    app, stranger = (
+        [f"--cacert={files.ca}", f"--cert={files.cert}", f"--key={files.key}"]
+        for files in map(authority.issue, ("app", "stranger"))
+    )
+    tokens = f"--auth-token=jwt,priv-key={node.key},sign-method=ES256"
+    with subprocess.Popen(spare.command("n1", tokens, *node.node_arguments())) as process:
+        try:
+            etcdctl = Etcdctl((f"https://{spare.client}",))
+            until(lambda: etcdctl.run(*app, "get", "k").returncode == 0, 60)
+            set_up(etcdctl, *app)
+            etcdctl(*app, "put", "app/k", "v")
+            assert DENIED in etcdctl.refused(*app, "put", "other", "v")
+            assert DENIED in etcdctl.refused(*stranger, "get", "app/k")
+            etcdctl(*app, ROOT, "user", "add", "stranger", "--no-password")
+            etcdctl(*app, ROOT, "user", "grant-role", "stranger", "app")
+            assert etcdctl(*stranger, "get", "app/k") == "app/k\nv\n"
+            # pyetcd sends a token only over TLS, to etcd too.
+            command = [sys.executable, "-c", PYETCD, *spare.client.split(":"), node.ca, node.key, node.cert]
+            assert subprocess.check_output(command, timeout=60) == b"v\n"
+        finally:
+            process.terminate()
