@@ -51,15 +51,16 @@ _COMMANDS = {
     "cluster": (
         "On this machine",
         "cluster:cluster",
-        "Run a cluster here: up, status, kill, pause, restart, upgrade, logs, down.",
+        "Run a cluster here: up, status, kill, partition, heal, restart, upgrade, logs, down.",
     ),
     "sim": ("On this machine", "sim:command", "Learn Raft and Paxos in a browser, in simulated time."),
+    "chaos": ("On this machine", "chaos:chaos", "Play faults while clients work, and get a verdict."),
     "node": ("On this machine", "node:command", "Run one node."),
     "completion": ("On this machine", "completion:command", "Print the lines that make a shell complete commands."),
     "version": ("On this machine", "version:version", "Print the versions of raftkv and of what it runs on."),
 }
 # Commands that run nodes, read their data, write locked files or send signals. Windows has no way to do that.
-_NOT_ON_WINDOWS = {"lock", "elect", "snapshot", "recover", "demo", "dashboard", "sim", "cluster", "node"}
+_NOT_ON_WINDOWS = {"lock", "elect", "snapshot", "recover", "demo", "chaos", "dashboard", "sim", "cluster", "node"}
 PERHAPS_DONE = 3  # the exit code if it is unknown whether a write was done
 _ALIASES = {"compaction": "compact", "delete": "del"}  # other names that are accepted too, but not in the help
 
