@@ -24,7 +24,7 @@ def arrival_us(steps: Sequence[TraceStep], call_us: int) -> int:
 class CallTracer:
     """Traces calls within a sampled trace of the caller, and a share of the calls outside any trace."""
 
-    def __init__(self, ratio: float) -> None:
+    def __init__(self, ratio: object) -> None:
         """
         Raises:
             ConfigError: `ratio` is not from 0 to 1, or OpenTelemetry is not installed.
