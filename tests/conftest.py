@@ -13,7 +13,10 @@ from typing import Any
 
 import pytest
 
-SYSTEM_PROGRAMS = ("etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "node")
+SYSTEM_PROGRAMS = (
+    "etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "node",
+    "gcc", "curl", "chromium", "firefox-esr", "prometheus", "promtool", "psql",
+)  # fmt: skip
 LEFT_OUT = pytest.StashKey[list[str]]()
 
 
@@ -33,7 +36,14 @@ def pytest_configure(config: pytest.Config) -> None:
         return
     missing = [name for name in SYSTEM_PROGRAMS if shutil.which(name) is None]
     if missing:
-        raise pytest.UsageError(f"RAFTKV_TEST_SYSTEM is set, but not on PATH: {', '.join(missing)}")
+        raise pytest.UsageError(f"RAFTKV_TEST_SYSTEM is set, but not on PATH: {', '.join(missing)}. See .ci/install")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """A test's own timeout is there to give it more time, so a longer --timeout overrides it."""
+    own, given = item.get_closest_marker("timeout"), item.config.getoption("timeout")
+    if own and given and given > own.args[0]:
+        item.add_marker(pytest.mark.timeout(given), append=False)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
