@@ -11,7 +11,7 @@ import threading
 import webbrowser
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
-from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -59,19 +59,23 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     """
     with explain_missing_package("the dashboard"):
         import raftkv.dashboard.routes  # noqa: F401 - a missing library shows before anything is started
-    from raftkv.cli.calls import client_of
+    from raftkv.client import AsyncClient
     from raftkv.dashboard.live import LiveCluster
-    from raftkv.local.control import fetch_status
-    from raftkv.local.layout import default_directory
+    from raftkv.local.errors import ClusterNotRunning
+    from raftkv.local.layout import default_directory, read_state_file
 
-    endpoints = settings.endpoints if directory is None else tuple(row.client for row in fetch_status(directory))
-    live = LiveCluster(
-        lambda some: client_of(replace(settings, endpoints=tuple(some))), endpoints, directory or default_directory()
-    )
+    endpoints, access = settings.endpoints, settings.access
+    if directory is not None:
+        layout, supervisor = read_state_file(directory)
+        if layout is None or not supervisor:
+            raise ClusterNotRunning(directory)
+        endpoints, access["tls"] = tuple(map(layout.client, layout.nodes)), layout.client_tls()
+    connect = partial(AsyncClient, timeout=settings.timeout_s, **access)
 
     async def show() -> None:
-        async with client_of(replace(settings, endpoints=endpoints)) as client:
-            await client.cluster.members(linearizable=False)  # a wrong address or password ends the command
+        async with connect(endpoints) as client:
+            await client.cluster.members(linearizable=False)  # a wrong address or certificate ends the command
+        live = LiveCluster(connect, endpoints, directory or default_directory())
         await show_until_ended(_served(live, listen), no_open)
 
     run_until_signal(show())
@@ -80,14 +84,16 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
 async def show_until_ended(served: AbstractAsyncContextManager[Page], no_open: bool) -> None:
     """Serve a page, print its address, and open it."""
     async with served as page:
-        click.echo(f"{page_line(page.url)}\nCtrl-C ends it.")
+        click.echo(f"{_page_line(page.url)}\nCtrl-C ends it.")
         if not no_open:
             _open_browser(page)
         await asyncio.Event().wait()
 
 
 @contextlib.asynccontextmanager
-async def opened(cluster: AsyncLocalCluster, *, wanted: bool = True) -> AsyncIterator[str]:
+async def opened(
+    cluster: AsyncLocalCluster, *, wanted: bool, allows_faults: Callable[[], bool] = lambda: True
+) -> AsyncIterator[str]:
     """Serve and open the page of a local cluster, with a light test load. Gives the line to print, if `wanted`.
 
     Faults need a `ControlServer` for the cluster.
@@ -99,14 +105,14 @@ async def opened(cluster: AsyncLocalCluster, *, wanted: bool = True) -> AsyncIte
     from raftkv.dashboard.live import LiveCluster
     from raftkv.dashboard.load import RATES
 
-    live = LiveCluster(AsyncClient, cluster.endpoints, cluster.directory, RATES[1])
+    live = LiveCluster(partial(AsyncClient, tls=cluster.tls), cluster.endpoints, cluster.directory, RATES[1])
+    live.faults.is_allowed = allows_faults
     async with _served(live, LISTEN) as page:
         _open_browser(page)
-        yield page_line(page.url)
+        yield _page_line(page.url)
 
 
-def page_line(url: str) -> str:
-    """The line that tells the user where the page is."""
+def _page_line(url: str) -> str:
     return f"The page is at {url}"
 
 

@@ -120,10 +120,11 @@ def _first_notice(events: Sequence[Event], old: Event, new: Event) -> float:
 def _told(events: Sequence[Event], old: Event, new: Event) -> list[Event]:
     """The events that the story tells, each once."""
     told: dict[tuple[str, int], Event] = {}
-    has_proof = {event.node for event in events if event.kind == "leader_gone"}
+    has_reason = {event.node for event in events if event.kind == "leader_gone"}
+    has_reason |= {event.peer for event in events if event.kind == "transfer_started"}
     for event in events:
         gave_up = event.kind == "leader_changed" and not event.leader and event.term == old.term
-        if gave_up and event.node not in {old.leader, *has_proof}:
+        if gave_up and event.node not in {old.leader, *has_reason}:
             event = replace(event, kind="leader_silent")
         if event.kind in ("last_write", "first_write", "unreachable"):
             continue

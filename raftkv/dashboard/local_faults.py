@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +31,7 @@ class LocalFaults:
 
     def __init__(self, directory: Path, endpoints: Sequence[str], view: ClusterView) -> None:
         self.actions: tuple[str, ...] = ()  # what the page may ask for now
+        self.is_allowed: Callable[[], bool] = lambda: True
         self._directory = directory
         self._endpoints = {each.replace("localhost:", "127.0.0.1:") for each in endpoints}
         self._view = view
@@ -44,11 +45,11 @@ class LocalFaults:
                 if self._endpoints <= {node["client"] for node in answer["nodes"]}:
                     overview = answer
             self._take(overview)
-            await asyncio.sleep(POLL_S if self.actions else 10 * POLL_S)
+            await asyncio.sleep(POLL_S if overview["nodes"] else 10 * POLL_S)
 
     def _take(self, overview: dict[str, Any]) -> None:
         view = self._view
-        self.actions = (*_PROCESS_EVENTS, *KINDS, "heal") if overview["nodes"] else ()
+        self.actions = (*_PROCESS_EVENTS, *KINDS, "heal") if overview["nodes"] and self.is_allowed() else ()
         view.processes = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
         for fault in overview["faults"]:
             fault["text"] = fault["text"][:1].upper() + fault["text"][1:]
@@ -75,7 +76,7 @@ class LocalFaults:
             await self._ask("heal", id=int(target) if target else None)
         else:
             began, (kind, text) = now(), _PROCESS_EVENTS[action]
-            for name in await self._ask(action, target=target):
+            for name in await self._ask(action, target=target, wait=False):
                 self._view.add_event(Event(began, name, kind, detail=text.format(name)))
 
     async def _ask(self, operation: str, **arguments: Any) -> Any:

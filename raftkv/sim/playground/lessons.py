@@ -188,7 +188,9 @@ def _split_vote(stage: RaftStage) -> Script:
     )
     stage.end_script()
     yield stage.cluster.leader
-    yield from _say(stage, "One timer ran out well before the others. Chance is all that Raft needs to end a tie.")
+    yield from _say(
+        stage, "One node was quicker than the others this time. Chance is all that Raft needs to end a tie."
+    )
 
 
 def _paxos(stage: PaxosStage) -> Script:
