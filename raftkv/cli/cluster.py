@@ -84,6 +84,7 @@ def cluster() -> None:
     default=None,
     help="Mutual TLS on all ports, from a throw-away authority.  [default: as before in --dir, else none]",
 )
+@click.option("--open", "open_page", is_flag=True, help="Show it live in a browser, with faults at a click.")
 @click.option("--detach", is_flag=True, help="Leave it running and return; `raftkv cluster down` ends it.")
 @click.option(
     "--supervise", "ready_fd", type=int, hidden=True, help="For the detached process: where to report the start."
@@ -96,6 +97,7 @@ def up(
     python: str | None,
     command: str | None,
     tls: bool | None,
+    open_page: bool,
     detach: bool,
     ready_fd: int | None,
 ) -> None:
@@ -113,17 +115,20 @@ def up(
         topology = topology.with_options(None, layouts.DEFAULT_BASE_PORT)
     layouts.create_directory(directory)
     if detach and ready_fd is None:
-        _detach(directory, topology, config, code_arguments(python, command))
+        _detach(directory, topology, config, code_arguments(python, command) + (["--open"] if open_page else []))
         return
-    run_until_signal(_supervise(directory, topology, code_origin(python, command), ready_fd))
+    run_until_signal(_supervise(directory, topology, code_origin(python, command), ready_fd, open_page))
 
 
-async def _supervise(directory: Path, topology: Topology, origin: CodeOrigin | None, ready_fd: int | None) -> None:
+async def _supervise(
+    directory: Path, topology: Topology, origin: CodeOrigin | None, ready_fd: int | None, open_page: bool
+) -> None:
     """Run the nodes until the cluster is ended.
 
     The detached process of `cluster up --detach` has `ready_fd`, and reports there that the cluster has started, or
     why not. If `ready_fd` is None, the cluster runs in the user's terminal.
     """
+    from raftkv.cli.dashboard import opened
     from raftkv.local.control import ControlServer
     from raftkv.local.errors import LocalClusterError
     from raftkv.local.layout import command_text
@@ -156,10 +161,11 @@ async def _supervise(directory: Path, topology: Topology, origin: CodeOrigin | N
     control = ControlServer(local_cluster)
     remove_data = False
     try:
-        async with control:
+        async with control, opened(local_cluster, wanted=open_page) as page_line:
             code.make_current(directory, origin)
-            report_start(None)  # no error
+            report_start(None, page_line)  # no error
             if ready_fd is None:
+                click.echo(page_line, nl=open_page)
                 await _show_live_table(local_cluster, control.down_requested, time.monotonic() - started)
             remove_data = await control.down_requested
     finally:
@@ -186,17 +192,17 @@ class _StartReport:
     def __init__(self, descriptor: int | None) -> None:
         self._descriptor = descriptor
 
-    def __call__(self, error: str | None) -> None:
+    def __call__(self, error: str | None, page_line: str = "") -> None:
         """Report the error, or None if the cluster has started. Only the first call reports anything."""
         if self._descriptor is not None:
             # If `cluster up --detach` was killed, the pipe is broken. The cluster runs on all the same.
             with contextlib.suppress(OSError):
-                os.write(self._descriptor, json.dumps({"error": error}).encode())
+                os.write(self._descriptor, json.dumps({"error": error, "page": page_line}).encode())
             os.close(self._descriptor)
             self._descriptor = None
 
 
-def _detach(directory: Path, topology: Topology, config: Path | None, code_options: Sequence[str]) -> None:
+def _detach(directory: Path, topology: Topology, config: Path | None, more_options: Sequence[str]) -> None:
     """Start the cluster in a detached process, wait until it has started, and show its nodes."""
     from raftkv.cli.detached import start_supervisor
     from raftkv.local import layout as layouts
@@ -206,7 +212,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, code_optio
     options += [] if topology.base_port is None else ["--base-port", str(topology.base_port)]
     options += [] if topology.tls is None else ["--tls" if topology.tls else "--no-tls"]
     options += [] if config is None else ["--config", str(config)]
-    supervisor, pipe = start_supervisor(directory, "up", [*options, *code_options])
+    supervisor, pipe = start_supervisor(directory, "up", [*options, *more_options])
     try:
         with pipe:
             report = pipe.read()
@@ -225,6 +231,8 @@ def _detach(directory: Path, topology: Topology, config: Path | None, code_optio
         click.echo(line)
     click.echo()
     down = layouts.command_text("down", directory)
+    if page_line := json.loads(report)["page"]:
+        click.echo(page_line)
     click.echo(f"running in {directory} (supervisor pid {supervisor.pid}); `{down}` ends it")
     click.echo("\n".join(_export_lines(layout)))
     supervisor.returncode = 0  # otherwise Popen would warn that the supervisor still runs, which is intended

@@ -32,7 +32,10 @@ UNDISTURBED_S = 1.0  # how long the load runs before each kill
 )
 @click.option("--base-port", type=click.IntRange(0, 65535), default=0, help="First port; 0 takes free ones.")
 @click.option("--stay", is_flag=True, help="Leave the cluster running at the end, until Ctrl-C.")
-def command(story: str | None, nodes: int, kills: int, base_port: int, stay: bool) -> int:
+@click.option(
+    "--open", "open_page", is_flag=True, help="Show it live in a browser; the cluster stays for you to break."
+)
+def command(story: str | None, nodes: int, kills: int, base_port: int, stay: bool, open_page: bool) -> int:
     """Watch five nodes lose their leader three times, and nothing else.
 
     Starts a cluster in a temporary directory, writes and reads without pause, kills the leader with SIGKILL and
@@ -42,23 +45,29 @@ def command(story: str | None, nodes: int, kills: int, base_port: int, stay: boo
     `raftkv demo orders` runs a web shop on the cluster instead. It kills workers, followers and the leader, and checks
     orders, stock, payments and answers at the end.
     """
+    if story and open_page:
+        raise click.UsageError(f"--open is for the plain demo, not for `{story}`")
     try:
         if story == "orders":
             return demo_orders.run(nodes, kills, base_port, stay)
-        return run_until_signal(_demo(nodes, kills, base_port, stay))
+        return run_until_signal(_demo(nodes, kills, base_port, stay or open_page, open_page))
     except (KeyboardInterrupt, SystemExit):
         with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
             click.echo("\nstopped: all nodes are ended, their files removed", err=True)
         raise
 
 
-async def _demo(nodes: int, kills: int, base_port: int, stay: bool) -> int:
+async def _demo(nodes: int, kills: int, base_port: int, stay: bool, open_page: bool) -> int:
+    from raftkv.cli.dashboard import opened
+    from raftkv.local.control import ControlServer
     from raftkv.local.supervisor import AsyncLocalCluster
 
     _title(f"raftkv {__version__}: {nodes} nodes on this machine, and a leader that dies {_times(kills)}")
     started = time.monotonic()
     cluster = AsyncLocalCluster(nodes, base_port=base_port)
-    try:
+    kills_done = asyncio.Event()  # until then the page has no buttons, whose faults could stop the demo
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(cluster.close, grace_s=3.0)
         await cluster.start()
         from raftkv.client import AsyncClient
 
@@ -68,13 +77,16 @@ async def _demo(nodes: int, kills: int, base_port: int, stay: bool) -> int:
             for line in table_lines(await cluster.status()):
                 _say(f"  {line}")
             _show_commands_to_try(cluster)
+            if open_page:
+                await stack.enter_async_context(ControlServer(cluster))
+                page = opened(cluster, wanted=True, allows_faults=kills_done.is_set)
+                _title(f"\n{await stack.enter_async_context(page)}")
             verdict, load, gaps = await _kill_leaders(cluster, client, kills)
+        kills_done.set()
         code = _show_summary(verdict, load, gaps)
         if stay:
             _say("\nThe cluster stays up. Ctrl-C stops it and removes its files.")
             await asyncio.Event().wait()
-    finally:
-        await cluster.close(grace_s=3.0)
     _say(output.style("all nodes are stopped, their files removed", dim=True))
     return code
 
