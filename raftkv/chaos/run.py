@@ -176,12 +176,14 @@ class Run:
         while not self._observer.leader and await self._wait_until(self._now() + POLL_S):
             pass
         target, amount, text = await self._draw(step, turn, chance)
+        asked = self._now()
         async with driver(step.do, target, amount):
             began = self._note(text)
             await self._wait_until(began + chance.uniform(*step.lasts_s))
         remedy = PROCESS_FAULTS[step.do][0] if step.do in PROCESS_FAULTS else "heal"
         ended = self._note(f"{remedy.removesuffix('e')}ed {f'{step.do} ' if remedy == 'heal' else ''}{target}")
-        self._episodes.append(Episode(began, ended, step.do, target, text))
+        # A node that is stopped hands over before it ends. That belongs to the fault.
+        self._episodes.append(Episode(asked if step.do == "stop" else began, ended, step.do, target, text))
         # A rolling restart takes the next node only when this one is back.
         while remedy == "restart" and not all(self._observer.has_served(name, ended) for name in target.split(",")):
             if not await self._wait_until(self._now() + POLL_S):
