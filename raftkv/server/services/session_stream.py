@@ -416,10 +416,12 @@ class SessionStreamHandler:
             route.counts.ok += 1
             if request.trace is not None:
                 payload += request.trace.finish()
+            size = len(payload)
             if route.rates is not None:
-                route.rates.answered(self.caller, len(payload))
+                route.rates.answered(self.caller, size)
+        else:
+            size = len(error.message)
         self._answers.append((request.id, payload, error))
-        size = _size(payload, error)
         self._answers_bytes += size
         self._bytes += size
         if not self._send_due:
@@ -462,17 +464,13 @@ class SessionStreamHandler:
             request_id, payload, error = answers.popleft()
             if error is None:
                 add(id=request_id, payload=payload)
+                size += len(payload)
             else:
                 add(id=request_id, error=error)
-            size += _size(payload, error)
+                size += len(error.message)
             count += 1
         self._answers_bytes -= size
         self._bytes -= size
         self._count -= count
         self._has_room.set()
         return message.SerializeToString()
-
-
-def _size(payload: bytes, error: pb.SessionError | None) -> int:
-    """The bytes that an answer counts for."""
-    return len(payload) if error is None else len(error.message)
