@@ -13,12 +13,12 @@ import pytest
 
 from raftkv import AsyncClient, Client, Closed, ConfigError, RequestTooLarge, Unavailable
 from raftkv.local import LocalCluster
+from raftkv.local.faults.proxy import Conditions, Link, Proxy
 from raftkv.recipes import base_cache
 from raftkv.recipes.blocking import cache as blocking
 from raftkv.recipes.cache import Cache
 from raftkv.recipes.deadlines import TimeIsUp
 from raftkv.recipes.key_cache import KeyCache
-from tests.integration.blackhole import Blackhole
 from tests.integration.guarding.conftest import StartWorker, eventually, kill, only_raftkv
 from tests.integration.test_coordination_etcd import until
 from tests.unit.client.twins import check_twins
@@ -204,14 +204,14 @@ def test_threads(blocking_client: Client) -> None:
 async def test_changes_that_were_compacted_while_the_cache_was_cut_off(other: AsyncClient) -> None:
     source = Source(k="old")
     async with (
-        Blackhole.before(other.endpoints) as ways,
+        Proxy.before(other.endpoints) as ways,
         AsyncClient([way.address for way in ways], namespace=other.namespace, timeout=0.3) as client,
         source.cache(client) as cache,
         source.cache(other) as writer,
     ):
         await cache.get("k")
         for way in ways:
-            way.cut()
+            way.link.set(Conditions(is_cut=True))
         with pytest.raises(Unavailable):
             await cache.put("k", "unannounced")
         assert source.stores == 0
@@ -219,9 +219,8 @@ async def test_changes_that_were_compacted_while_the_cache_was_cut_off(other: As
         await other.compact((await other.put("later", "")).revision)
         assert await cache.get("k") == "old"
         for way in ways:
-            way.heal(revive=False)
-            for connection in way._accepted:  # otherwise only a keepalive would end them, much later
-                connection.transport.abort()
+            way.link.set(Conditions(reset=1.0))  # the events that wait in the old connections are lost
+            way.link = Link()
         await eventually(lambda: cache.get("k"), "new")
 
 

@@ -13,13 +13,13 @@ import pytest
 
 from raftkv import AsyncClient, BreakerConfig, BreakerState, ConfigError, DeadlineExceeded, Overloaded
 from raftkv.local import LocalCluster
+from raftkv.local.faults.proxy import Conditions, Proxy
 from raftkv.recipes import rate_limit
 from raftkv.recipes.blocking import limits as blocking
 from raftkv.recipes.bulkhead import Bulkhead
 from raftkv.recipes.circuit_breaker import CircuitBreaker
 from raftkv.recipes.rate_limit import RateLimit
 from raftkv.recipes.shared_breaker import share_breaker
-from tests.integration.blackhole import Blackhole
 from tests.integration.guarding.conftest import StartWorker, eventually, kill, only_raftkv
 from tests.integration.guarding.worker import BURST, RATE
 from tests.integration.test_coordination_etcd import until
@@ -103,13 +103,13 @@ async def test_a_wrong_clock_refills_once_and_stops_nothing(
 async def test_without_the_cluster(other: AsyncClient, fail_open: bool) -> None:
     assert await daily(other).allow(20 if fail_open else 1)
     async with (
-        Blackhole.before(other.endpoints[:1]) as (way,),
+        Proxy.before(other.endpoints[:1]) as (way,),
         AsyncClient(way.address, namespace=other.namespace) as client,
     ):
-        way.cut()
+        way.link.set(Conditions(is_cut=True))
         limit = RateLimit(client, "api", 20, per=86_400, timeout=0.3, fail_open=fail_open)
         assert {await limit.allow() for _ in range(2000)} == {fail_open}
-        way.heal(revive=True)
+        way.link.set(Conditions())
         await eventually(limit.allow, not fail_open)
 
 
