@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import contextlib
 import functools
+import time
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
@@ -22,17 +23,18 @@ from raftkv.client import AsyncClient
 from raftkv.client.calls.authenticate import NO_TOKEN_NEEDED
 from raftkv.client.calls.faults import error_of, fault_from_status
 from raftkv.client.connections.addresses import resolve_endpoints
+from raftkv.client.connections.credentials import Credentials
 from raftkv.client.connections.endpoint import CHANNEL_OPTIONS
 from raftkv.client.connections.login import TOKEN_HEADER, TokenMetadata
 from raftkv.client.connections.routing import Purpose
-from raftkv.client.errors import AuthError, InvalidRequest, RaftkvError
-from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
+from raftkv.client.errors import AuthError, InvalidRequest, Overloaded, RaftkvError
+from raftkv.client.methods import AUTHENTICATE, STATUS, Method, RequestT, ResponseT
 
 T = TypeVar("T")
 
 # For channels to one endpoint. They do not go through the proxy that the environment may name.
 CHANNEL_ARGUMENTS = (*CHANNEL_OPTIONS.items(), ("grpc.enable_http_proxy", 0))
-_tokens: dict[tuple[str, str], TokenMetadata] = {}  # by endpoint and user
+_tokens: dict[tuple[str, Credentials], TokenMetadata] = {}  # by endpoint and user
 
 
 def client_of(settings: Settings) -> AsyncClient:
@@ -84,47 +86,55 @@ def channel(settings: Settings, endpoint: str) -> grpc.Channel:
 def call_endpoint(
     settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT
 ) -> ResponseT:
-    """Make one call to one endpoint, without retries. Use it for requests about a node, not about the cluster.
+    """Make one call to one endpoint. Use it for requests about a node, not about the cluster.
 
     Raises:
         RaftkvError: the node did not answer, or refused.
     """
-    return with_token(settings, endpoint, functools.partial(_call_once, settings, endpoint, method, request))
+    attempt = functools.partial(_call_at, settings, endpoint, method, request)
+    if method.path == STATUS.path:  # a login may need a quorum, and the status is most wanted when there is none
+        with contextlib.suppress(AuthError):
+            return attempt(())
+    return with_token(settings, endpoint, attempt)
 
 
 def with_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetadata], T]) -> T:
-    """Call `attempt` with the metadata for a call to one endpoint. If the node refuses the caller, log in and repeat.
-
-    The login does not come first, because it may need a quorum, and a node's status is most wanted when there is none.
-    """
+    """Call `attempt` with the metadata for a call to one endpoint. Logs in there unless its last token is accepted."""
     credentials = settings.credentials
     if credentials is None:
         return attempt(())
-    with contextlib.suppress(AuthError):
-        return attempt(_tokens.get((endpoint, credentials.user), ()))
+    if (endpoint, credentials) in _tokens:
+        with contextlib.suppress(AuthError):
+            return attempt(_tokens[endpoint, credentials])
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
     metadata: TokenMetadata = ()
     try:
-        metadata = ((TOKEN_HEADER, _call_once(settings, endpoint, AUTHENTICATE, request, ()).token),)
+        metadata = ((TOKEN_HEADER, _call_at(settings, endpoint, AUTHENTICATE, request, ()).token),)
     except InvalidRequest as error:
         if error.code not in NO_TOKEN_NEEDED:
             raise
-    _tokens[endpoint, credentials.user] = metadata
+    _tokens[endpoint, credentials] = metadata
     return attempt(metadata)
 
 
-def _call_once(
+def _call_at(
     settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
 ) -> ResponseT:
     with channel(settings, endpoint) as grpc_channel:
         stub = grpc_channel.unary_unary(
             method.path, request_serializer=method.serialize, response_deserializer=method.parse
         )
-        try:
-            response: ResponseT = stub(request, timeout=settings.timeout_s, metadata=metadata)
-        except grpc.RpcError as error:
-            raise sdk_error(error, endpoint) from error
-    return response
+        deadline = time.monotonic() + settings.timeout_s
+        while True:  # repeated only after a pause that the node asks for
+            try:
+                response: ResponseT = stub(request, timeout=deadline - time.monotonic(), metadata=metadata)
+            except grpc.RpcError as cause:
+                error = sdk_error(cause, endpoint)
+                if not isinstance(error, Overloaded) or not 0 < error.retry_after_s < deadline - time.monotonic():
+                    raise error from cause
+                time.sleep(error.retry_after_s)
+            else:
+                return response
 
 
 def sdk_error(error: grpc.RpcError, endpoint: str) -> RaftkvError:

@@ -11,6 +11,7 @@ import math
 import threading
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 
 import grpc
@@ -64,8 +65,9 @@ def _renew(
         called = time.monotonic()
         left_s = math.inf if deadline is None else deadline - called  # until the deadline
         try:
-            attempt = partial(_renew_at, settings, endpoints[0], lease_id, max(0.001, min(call_timeout_s, left_s)))
-            return with_token(settings, endpoints[0], attempt)
+            timeout_s = max(0.001, min(call_timeout_s, left_s))  # for the login too: the node may be frozen
+            attempt = partial(_renew_at, settings, endpoints[0], lease_id, timeout_s)
+            return with_token(replace(settings, timeout_s=timeout_s), endpoints[0], attempt)
         except (InvalidRequest, ConditionFailed):
             raise
         except RaftkvError as error:

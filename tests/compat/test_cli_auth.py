@@ -115,6 +115,7 @@ def test_commands_that_ask_one_node(tmp_path):
     for line in ("status", "health", "member list"):
         raftkv(line, ETCDCTL_USER=None)
     raftkv("health", RAFTKV_USER=f"web:{PASSWORD}")
+    assert "invalid user ID or password" in raftkv("defrag", code=1, RAFTKV_USER="root:wrong")
 
 
 def test_a_password_leaves_the_process_list_and_reaches_the_command_under_a_lock():

@@ -318,7 +318,7 @@ class Pipeline:
 
     def _refuse_unread(self, endpoint: Endpoint, fault: Fault) -> None:
         """If the node has refused the whole stream for its caller, refuse all calls. It does so before it reads any."""
-        if fault.kind not in _CALLER_FAULTS:
+        if fault.kind not in _CALLER_FAULTS or self._has_served:
             return
         calls = list(self._in_flight.values())
         self._in_flight.clear()
