@@ -588,13 +588,6 @@ class Pipeline:
             self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
             return
         learn_from_fault(self._pool, endpoint, self._epoch, fault)
-        if (
-            fault.retry_after_s
-            and call.deadline is not None
-            and self._loop.time() + fault.retry_after_s > call.deadline
-        ):
-            self._on_deadline(call)  # the pause would outlast the call
-            return
         pause_s = max(backoff_s(call.retry, call.waits, self._pool.random.random()), fault.retry_after_s)
         call.waits += 1
         self._pool.retries += 1

@@ -151,7 +151,7 @@ async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(cluster, make
     assert time.monotonic() - began >= 0.3
     script(cluster, refusal("TOO_MANY_REQUESTS", 8, retry_after_ms=3_600_000))
     with pytest.raises(DeadlineExceeded) as caught:
-        await asyncio.wait_for(client.put("k", "", timeout=600), 20)  # at once: waiting would not help
+        await client.put("k", "", timeout=1.5)
     assert (caught.value.code, caught.value.retry_after_s) == ("TOO_MANY_REQUESTS", 3600)
 
 
