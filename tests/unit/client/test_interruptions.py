@@ -7,6 +7,7 @@ import os
 import signal
 import threading
 import time
+import timeit
 from collections.abc import Callable, Iterator
 from types import FrameType
 
@@ -33,6 +34,12 @@ def handler() -> Iterator[None]:
     before = signal.signal(signal.SIGALRM, interrupt)
     yield
     signal.signal(signal.SIGALRM, before)
+
+
+@pytest.fixture(autouse=True)
+def patient_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the process stalls for 2 s, the client leaves a lease to run out. At `LeasingNode` it would stay for ever."""
+    monkeypatch.setattr("raftkv.client.coordination.lease.REVOKE_TIMEOUT_S", 60.0)
 
 
 def until(condition: Callable[[], bool]) -> None:
@@ -83,9 +90,7 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(
     node: LeasingNode,  # noqa: F811
 ) -> None:
     work(client)  # connects, which takes longer than all the rest
-    began = time.perf_counter()
-    work(client)
-    duration_s = time.perf_counter() - began
+    duration_s = min(timeit.repeat(lambda: work(client), number=1, repeat=3))
     interrupted = 0
     for moment in range(1, MOMENTS):
         try:
