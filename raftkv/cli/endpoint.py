@@ -162,7 +162,8 @@ def _endpoints(settings: Settings, all_members: bool) -> list[str]:
     if not all_members:
         return list(endpoints_of(settings))
     members = call(settings, MEMBER_LIST, cluster_pb2.MemberListRequest()).members
-    return [parse_endpoint(url, tls=settings.tls is not None) for member in members for url in member.clientURLs[:1]]
+    # Without the scheme: while a cluster moves to TLS, its members speak both, and name only one.
+    return [parse_endpoint(url.rpartition("://")[2]) for member in members for url in member.clientURLs[:1]]
 
 
 def _ask_all(settings: Settings, all_members: bool, method: Any, request: Any) -> tuple[list[tuple[str, Any]], int]:

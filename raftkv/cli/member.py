@@ -82,15 +82,17 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
     response = _call_and_print_json(settings, MEMBER_ADD, request)
     if settings.output == "json":
         return
-    peer_address = response.member.peerURLs[0].partition("://")[2]
+    peer_address = response.member.peerURLs[0].removeprefix("http://")
     # The new node may join through any member that serves clients.
     join_url = next((url for each in response.members for url in each.clientURLs), settings.endpoints[0])
     click.echo(f"Member {response.member.ID:x} added to cluster {response.header.cluster_id:x}")
     click.echo(
         "Start its node, with a free address for clients:\n"
         f"  raftkv node --name {name} --data-dir DIR --listen-peer {peer_address} --listen-client HOST:PORT "
-        f"--join {join_url.partition('://')[2] or join_url}"
+        f"--join {join_url.removeprefix('http://')}"
     )
+    if "https://" in peer_address + join_url:
+        click.echo("Add its certificates, as the other nodes have them: --cert-file, --peer-cert-file and so on.")
     if learner:
         click.echo(f"When it has caught up: raftkv member promote {name}")
 

@@ -1,5 +1,6 @@
 """Nodes with TLS: who gets in, what the others are told, new certificates, and the move from plain text."""
 
+import os
 import shutil
 import socket
 import ssl
@@ -44,6 +45,11 @@ def secured(tmp_path_factory, authority, user):
 
 def client_of(endpoints, files, timeout=60.0):
     return raftkv.Client(endpoints, tls=raftkv.TLS(ca=files.ca, cert=files.cert, key=files.key), timeout=timeout)
+
+
+def command(endpoint, files, *words):
+    flags = [f"--endpoints={endpoint}", f"--cacert={files.ca}", f"--cert={files.cert}", f"--key={files.key}"]
+    return subprocess.check_output([sys.executable, "-m", "raftkv", *words, *flags], text=True)
 
 
 def context_of(ca, files=None):
@@ -129,6 +135,9 @@ def test_etcdctl_finds_all_members_over_tls(secured, user):
 
 def test_a_node_joins_over_tls(secured, user):
     with client_of(secured.endpoints, user) as client:
+        advice = command(secured.client["n1"], user, "member", "add", "n4", "--peer", secured.peer["n4"])
+        assert f"--listen-peer https://{secured.peer['n4']}" in advice
+        assert "--join https://" in advice
         secured.start("n4", f"--join=https://{secured.client['n1']}", *secured.files.node_arguments())
         until(lambda: any(each.name == "n4" and not each.is_learner for each in client.cluster.members()), 60)
         (added,) = [each for each in client.cluster.members() if each.name == "n4"]
@@ -168,6 +177,20 @@ def test_a_peer_with_a_certificate_for_another_name_is_not_called_even_in_plain_
             nodes.start(name, *files.node_arguments(), "--allow-plaintext")
         nodes.wait_logged("n1", "certificate is not valid for '127.0.0.1'")
         assert "peer_connected" not in nodes.log("n1")
+
+
+@pytest.mark.system
+def test_a_node_that_others_can_reach_says_so(tmp_path):
+    """In a network of its own, so that no other machine really can."""
+    script = """ip link set lo up
+    "$0" -m raftkv node --name n1 --data-dir "$1" --listen-client 0.0.0.0:2379 &
+    "$0" -m raftkv get k --timeout 60s && "$0" -m raftkv status
+    kill $! && wait"""
+    unshare = ["unshare", "--map-root-user", "--net", "sh", "-c", script, sys.executable, tmp_path / "n1"]
+    environment = {**os.environ, "RAFTKV_ENDPOINTS": "127.0.0.1:2379"}
+    lines = subprocess.check_output(unshare, stderr=subprocess.STDOUT, text=True, env=environment).splitlines()
+    warnings = [line for line in lines if "clients reach 0.0.0.0:2379 without TLS and authentication" in line]
+    assert sorted("node_exposed" in line for line in warnings) == [False, True], lines
 
 
 def test_a_bad_file_ends_the_start_before_anything_is_made(tmp_path, user):
@@ -212,6 +235,8 @@ def test_a_cluster_moves_to_tls_while_it_takes_writes(tmp_path):
         with raftkv.Client(nodes.endpoints, timeout=60) as plain:
             until(lambda: all(member.client_urls for member in plain.cluster.members()), 60)
             written = restart_all(plain, *flags, "--allow-plaintext")
+        shown = command(nodes.client["n1"], user, "endpoint", "status", "--cluster")
+        assert all(endpoint in shown for endpoint in nodes.endpoints)
         with client_of(nodes.endpoints, user) as client:
             written += restart_all(client, *flags)
             assert client.get("counter").version == written

@@ -29,7 +29,7 @@ IDLE_S: Final = 120.0
 HEAD_S: Final = 10.0
 """From its first byte, the head of a request may take this long."""
 UNREAD_S: Final = 60.0
-"""If a client reads nothing of a complete answer for this long, it is dropped."""
+"""If a client leaves the socket full for this long, it is dropped."""
 LINGER_S: Final = 1.0
 """After the last answer, further input is discarded for this long. Closing a socket with unread input would reset the
 connection, and the client might lose the answer."""
@@ -89,6 +89,9 @@ class HttpConnection(asyncio.Protocol):
         self._input: asyncio.Future[None] | None = None  # `read` waits for it
         self._ahead_bytes = 0  # received since h11 last needed more
         self._timer: asyncio.TimerHandle | None = None
+        self._unsent = bytearray()  # waits while `is_paused`
+        self._unread_timer: asyncio.TimerHandle | None = None
+        self._close_due = False  # whether the connection is closed after the unsent bytes
         self._has_head_begun = False
         self._input_ended = False
         self._going_away = False  # whether the next answer is the last
@@ -118,18 +121,25 @@ class HttpConnection(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         self._input_ended = True
-        if self._is_closing or self.ends_with_input or not self._transport.can_write_eof():  # TLS cannot go on
+        can_go_on = self._transport.can_write_eof()  # TLS cannot
+        if self._is_closing or self.ends_with_input or not can_go_on:
             self._close()
-            return False
-        self._h11.receive_data(b"")
-        self._on_input()
-        return True
+        else:
+            self._h11.receive_data(b"")
+            self._on_input()
+        return can_go_on
 
     def pause_writing(self) -> None:
         self.is_paused = True
+        self._expect_reading(True)
 
     def resume_writing(self) -> None:
+        self._expect_reading(self._transport.is_closing())
+        asyncio.get_running_loop().call_soon(self._on_writable)  # a transport must not be closed from within this call
+
+    def _on_writable(self) -> None:
         self.is_paused = False
+        self._write_unsent()
         if self.listener is not None:
             self.listener.on_writable()
         elif not self._method and not self._is_closing:
@@ -139,6 +149,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._abandon()
         self._stop_timer()
+        self._expect_reading(False)
         self._on_lost(self)
 
     # For the server.
@@ -273,8 +284,20 @@ class HttpConnection(asyncio.Protocol):
         return h11.Response(status_code=status, headers=every, reason=HTTPStatus(status).phrase)
 
     def _send(self, *events: h11.Event) -> None:
-        if not self._is_closing and not self._transport.is_closing():
-            self._transport.write(b"".join([self._h11.send(event) or b"" for event in events]))
+        if not self._is_closing:
+            for event in events:
+                self._unsent += self._h11.send(event) or b""
+            self._write_unsent()
+
+    def _write_unsent(self) -> None:
+        """Write in slices. Only so does a slow reader show its progress, and TLS cuts off what it has at a close."""
+        transport = self._transport
+        while self._unsent and not self.is_paused and not transport.is_closing():
+            transport.write(self._unsent[:WRITE_BUFFER_BYTES])
+            del self._unsent[:WRITE_BUFFER_BYTES]
+        if self._close_due and not self._unsent and not transport.is_closing():
+            self._expect_reading(True)
+            transport.close()
 
     # How the connection ends.
 
@@ -312,17 +335,18 @@ class HttpConnection(asyncio.Protocol):
     def _close(self) -> None:
         """Close the connection once the client has read what was sent."""
         self._abandon()
-        if not self._transport.is_closing():
-            self._set_timer(UNREAD_S, self._drop_unless_read, self._transport.get_write_buffer_size())
-            self._transport.close()
+        self._close_due = True
+        self._write_unsent()
 
-    def _drop_unless_read(self, unread_before: int) -> None:
-        unread = self._transport.get_write_buffer_size()
-        if unread < unread_before:
-            self._set_timer(UNREAD_S, self._drop_unless_read, unread)
-        else:
-            self.fault = "the other side does not read what it is sent"
-            self.abort(self.fault)
+    def _expect_reading(self, is_expected: bool) -> None:
+        """Give the client `UNREAD_S` from now, or stop that clock."""
+        if self._unread_timer is not None:
+            self._unread_timer.cancel()
+        self._unread_timer = asyncio.get_running_loop().call_later(UNREAD_S, self._drop_unread) if is_expected else None
+
+    def _drop_unread(self) -> None:
+        self.fault = "the other side does not read what it is sent"
+        self.abort(self.fault)
 
     def _set_timer(self, seconds: float, callback: Callable[..., None], *arguments: object) -> None:
         self._stop_timer()

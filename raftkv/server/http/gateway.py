@@ -27,6 +27,14 @@ from raftkv.server.http.routes import Route
 
 SMALL_BYTES: Final = 16 << 10
 """A larger message is converted in a thread: with many keys that takes seconds, and the node would fall silent."""
+BULK_BYTES: Final = 256 << 10
+"""Larger responses have a thread of their own, so that others do not wait for them."""
+VALUES_MAX: Final = 20_000
+"""The most JSON values in a request, unless transactions may be longer. Parsing holds the interpreter's lock, and comes
+before a caller's rights and rates are known."""
+VALUES_PER_OPERATION: Final = 32
+ATTEMPTS_MAX: Final = 16
+"""How often one message of a stream is parsed while it arrives. A real one has few closing braces."""
 BODY_S: Final = 30.0
 """From its first byte, one request message may take this long to arrive."""
 _METADATA: Final = "grpc-metadata-"  # a header with this prefix is gRPC metadata
@@ -50,22 +58,32 @@ _STATUSES: Final = {
 class Gateway:
     """Reads the requests of all gateway calls of one node."""
 
-    def __init__(self, serve: Callable[[Call], None], message_bytes_max: int, buffered_bytes_max: int) -> None:
+    def __init__(
+        self, serve: Callable[[Call], None], message_bytes_max: int, buffered_bytes_max: int, txn_ops_max: int
+    ) -> None:
         """
         Args:
             serve: runs the gRPC handler of a call.
             message_bytes_max: the longest request, as protobuf. As JSON it may be twice as long.
             buffered_bytes_max: how much of large requests may be arriving at a time, over all connections.
+            txn_ops_max: the most operations in a transaction.
         """
         self._serve = serve
         self.message_bytes_max = message_bytes_max
         self._json_bytes_max = 2 * message_bytes_max
         self._room = max(buffered_bytes_max, self._json_bytes_max)
-        self.converter = ThreadPoolExecutor(1, "raftkv-json")
+        self._values_max = max(VALUES_MAX, VALUES_PER_OPERATION * txn_ops_max)
+        self._parser, self._renderer, self._bulk_renderer = (ThreadPoolExecutor(1, "raftkv-json") for _ in range(3))
 
     def close(self) -> None:
-        """End the thread."""
-        self.converter.shutdown(cancel_futures=True)
+        """End the threads."""
+        for thread in (self._parser, self._renderer, self._bulk_renderer):
+            thread.shutdown(wait=False, cancel_futures=True)
+
+    def render_in_thread(self, message: bytes, route: Route) -> asyncio.Future[bytes]:
+        """A response as JSON."""
+        thread = self._bulk_renderer if len(message) > BULK_BYTES else self._renderer
+        return asyncio.wrap_future(thread.submit(json_codec.render, message, route.response))
 
     async def answer(self, connection: HttpConnection, request: Request, route: Route) -> None:
         """Begin the call, and pass it the request's body. The call may go on after this returns."""
@@ -104,13 +122,14 @@ class Gateway:
     async def _pass_stream(self, connection: HttpConnection, carrier: _HttpCarrier, route: Route) -> None:
         """Pass each message as soon as it is complete and the handler has read the one before."""
         decoder = codecs.getincrementaldecoder("utf-8-sig")("replace")  # these requests have no text fields
-        text, has_more = "", True
+        text, unread, has_more, attempts = "", b"", True, 0
         tried = 0  # the length at which the message was last found incomplete
         deadline = None  # for the rest of a message that has begun
         try:
             while has_more:
                 async with asyncio.timeout_at(deadline):
-                    part = await connection.read()
+                    unread = unread or await connection.read()
+                part, unread = unread[: SMALL_BYTES // 2], unread[SMALL_BYTES // 2 :]  # `text` holds few messages
                 has_more, more = bool(part), decoder.decode(part)
                 more = more if text else more.lstrip()
                 self._take_room(len(text), len(more))
@@ -120,11 +139,12 @@ class Gateway:
                     try:
                         message, rest = await self._parse(text, route)
                     except IncompleteJson:
-                        if not has_more:
+                        attempts += 1
+                        if not has_more or attempts > ATTEMPTS_MAX:
                             raise
                         break
                     self._room += len(text) - len(rest)
-                    text, tried, deadline = rest, 0, None
+                    text, tried, attempts, deadline = rest, 0, 0, None
                     carrier.pass_on(message)
                     await carrier.wait_read()
                 tried = len(text)
@@ -149,7 +169,9 @@ class Gateway:
     async def _parse(self, text: str, route: Route) -> tuple[bytes, str]:
         if len(text) <= SMALL_BYTES:
             return json_codec.parse(text, route.request)
-        return await asyncio.wrap_future(self.converter.submit(json_codec.parse, text, route.request))
+        if sum(map(text.count, ",{[")) > self._values_max:
+            raise InvalidJson(f"the request has more than {self._values_max} JSON values")
+        return await asyncio.wrap_future(self._parser.submit(json_codec.parse, text, route.request))
 
 
 def _metadata(route: Route, headers: Mapping[str, str]) -> dict[str, str]:
@@ -243,10 +265,10 @@ class _HttpCarrier:
     def _rendered(self, end: int) -> bytes | None:
         """The first unsent message, which ends at `end`, as JSON; None until the thread has made that."""
         if self._rendering is None:
-            message, kind = bytes(self.call.unsent[PREFIX_BYTES:end]), self._route.response
+            message = bytes(self.call.unsent[PREFIX_BYTES:end])
             if end <= SMALL_BYTES:
-                return json_codec.render(message, kind)
-            self._rendering = asyncio.wrap_future(self._gateway.converter.submit(json_codec.render, message, kind))
+                return json_codec.render(message, self._route.response)
+            self._rendering = self._gateway.render_in_thread(message, self._route)
             self._rendering.add_done_callback(lambda _: self.on_writable())
         if not self._rendering.done():
             return None

@@ -26,7 +26,9 @@ class HttpPorts:
     def __init__(self, runtime: Runtime, services: Services, client_server: Server, tls: NodeTls) -> None:
         config = self._config = runtime.config
         limits, origins = listeners.client_limits(config), split_list(config.cors)
-        self._gateway = Gateway(client_server.serve, limits.message_bytes_max, config.inflight_bytes_max)
+        self._gateway = Gateway(
+            client_server.serve, limits.message_bytes_max, config.inflight_bytes_max, config.max_txn_ops
+        )
         version: dict[str, Handler] = {"/version": probes.version}  # clients of the gateway ask for it first
         metrics = Metrics(runtime, services, client_server, tls)
         pages: dict[str, Handler] = {**version, **probes.Probes(runtime).pages(), "/metrics": metrics.answer}

@@ -289,7 +289,7 @@ def _share_address(urls: Sequence[str], others: Sequence[str]) -> bool:
 
 
 def _checked_urls(urls: Sequence[str], config: NodeConfig) -> list[str]:
-    """The URLs, sorted. As in etcd, each must have a scheme, a host and a port, and nothing else."""
+    """The URLs, sorted, with the scheme that nodes speak. As in etcd, each has a scheme, a host and a port only."""
     for url in urls:
         try:
             parts = urlsplit(url)
@@ -302,4 +302,4 @@ def _checked_urls(urls: Sequence[str], config: NodeConfig) -> list[str]:
             raise InvalidMemberUrls
     if not urls:
         raise InvalidMemberUrls
-    return sorted(set(urls))
+    return sorted({config.peer_url(address_of(url)) for url in urls})

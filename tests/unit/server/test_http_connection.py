@@ -39,7 +39,7 @@ class Port:
 
     def __init__(self):
         self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
-        self.gateway = gateway.Gateway(self.server.serve, 100_000, 0)
+        self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128)
         self.server.http1 = Router({"/version": probes.version}, self.gateway, ["https://app.example"]).connection
         self.calls, self.writers = [], []
 
@@ -148,11 +148,35 @@ async def test_a_client_that_falls_silent_is_dropped(port, monkeypatch, limit, s
 
 
 async def test_a_client_that_does_not_read_gets_no_further_answers_and_is_dropped(port, monkeypatch):
-    monkeypatch.setattr(connection, "IDLE_S", 0.05)
     monkeypatch.setattr(connection, "UNREAD_S", 0.05)
     await port.open(post(b'{"limit":10000000}') * 5)
     await until(lambda: port.calls and not port.server.connection_count)
     assert len(port.calls) == 1
+
+
+async def test_a_stream_that_is_not_read_is_dropped(port, monkeypatch):
+    monkeypatch.setattr(connection, "UNREAD_S", 0.05)
+    await port.open(post(b"{}", path=b"watch"))
+    await until(lambda: port.calls)
+    port.calls[0].send(WatchResponse(cancel_reason="x" * 10_000_000).SerializeToString())
+    await until(lambda: port.calls[0].ended)
+
+
+async def test_a_last_answer_is_not_left_to_a_closed_transport(port):
+    reader, _ = await port.open(post(b'{"limit":9000000}', b"Connection: close\r\n"))
+    await reader.readline()
+    (served,) = port.server._connections
+    assert not served._transport.is_closing(), "TLS would cut the answer off after 30 s"
+    assert (await reader.read()).endswith(b'AAAA"}]}')
+
+
+async def test_the_work_of_parsing_is_bounded_for_each_message(port):
+    assert b"more than 20000 JSON values" in await port.exchange(post(b'{"x":[' + b"[]," * 20_000 + b"0]}"))
+    reader, _ = await port.open(WATCH + chunk(b'{"x":[') + chunk(b"{},") * 20)
+    assert b" 400 " in await reader.readline()
+    many = b'{"x":[%b0]}' % (b"0," * 300) * 100
+    reader, _ = await port.open(post(many + b'{"create_request":{"watch_id":7}}', path=b"watch"))
+    assert (await reader.readuntil(b'"7"')).count(b"result") == 101
 
 
 async def test_large_bodies_share_a_budget_and_small_ones_pass(port):
