@@ -6,7 +6,6 @@ RAFTKV_TEST_SYSTEM=1 says that this machine is meant to have those programs; the
 
 from __future__ import annotations
 
-import gc
 import os
 import shutil
 import signal
@@ -55,12 +54,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=left_out)
         config.stash[LEFT_OUT].extend(item.nodeid for item in left_out)
         items[:] = [item for item in items if not item.get_closest_marker("system")]
-
-
-def pytest_collection_finish() -> None:
-    # Each full garbage collection would walk through thousands of collected tests, while all threads stand still.
-    gc.collect()
-    gc.freeze()
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
