@@ -25,6 +25,7 @@ FRESH_S = 3.0
 """An election that the dashboard learns of within this time is taken to have happened under the present faults."""
 SETTLED_S = 12.0
 """A story is made again and again for this long, because the nodes report one by one and callers return late."""
+_STOPPED = ("down", "paused")
 _REPEATED = frozenset({"pre_campaign", "pre_vote_won", "vote_refused", "leader_doubted", "stepped_down"})
 """A node without a majority repeats these events for ever. Only the first and the latest of each are kept."""
 
@@ -84,6 +85,11 @@ class ClusterView:
 
     def add_event(self, event: Event) -> None:
         """Note an event."""
+        if event.kind == "became_leader" and any(
+            term >= event.term and earlier.at < event.at - FRESH_S for term, earlier in self._elections.items()
+        ):  # terms never fall, so this is a new cluster at the same addresses
+            self._events = [each for each in self._events if each.at > event.at - FRESH_S]
+            self._elections, self._unsettled, self.stories = {}, {}, {}
         if event.kind in _REPEATED:
             same = (event.node, event.kind, event.term, event.peer)
             for repeat in [each for each in self._events if (each.node, each.kind, each.term, each.peer) == same][1:]:
@@ -129,7 +135,7 @@ class ClusterView:
     @property
     def commit(self) -> int:
         """The highest commit index that a node has reported."""
-        return max((feed.report.commit for feed in self.feeds.values()), default=0)
+        return max((feed.report.commit for member, feed in self.feeds.items() if member in self.members), default=0)
 
     def _process(self, member: int) -> str:
         told, feed = self.processes.get(self.name_of(member), "up"), self.feeds.get(member)
@@ -192,7 +198,7 @@ class ClusterView:
             if now() - seen > SETTLED_S:
                 del self._unsettled[term]
             elif now() - seen < FRESH_S / 2:  # the nodes elect a leader sooner than the dashboard learns of the cause
-                processes.update({node["name"]: node["process"] for node in nodes if node["process"] != "up"})
+                processes.update({node["name"]: node["process"] for node in nodes if node["process"] in _STOPPED})
             if story := failover.story_of(term, self._events, processes, faults):
                 elected = story["began"] + story["elected"] / 1000
                 story["callers"] = self.callers.sentences(story["began"], elected + HEARD_S)

@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator
 from typing import Any
 
 from raftkv.client import AsyncClient, Compacted, KeyValue, Watch
+from raftkv.dashboard import load
 
 KEYS_SHOWN = 100
 CHANGES_SHOWN = 50
@@ -70,7 +71,8 @@ class _Listing:
         """Take in changes. Returns when there are too many, or when the list must be read again to fill it."""
         async for event in watch:
             row = _row(event.item)
-            self.changes.appendleft({**row, "kind": "expire" if event.expired else event.kind})
+            if row["key"] != load.KEY:  # the test load would push all other changes out of sight
+                self.changes.appendleft({**row, "kind": "expire" if event.expired else event.kind})
             self.unsent += 1
             if event.kind == "delete":
                 self.count -= 1

@@ -53,6 +53,7 @@ class Activity:
         self._leader: NodeId = 0
         self._leader_term = 0  # the term of the last leader that this node knew
         self._written_term = 0  # the term of the last `first_write`
+        self._last_vote = (0, 0.0)  # the term of the last vote that this node got without a leader, and when
         self._events: deque[ActivityEvent] = deque(maxlen=EVENTS_MAX)
         self._subscriptions: list[Subscription] = []
 
@@ -78,6 +79,8 @@ class Activity:
                 self._add("vote_refused", self.raft.term, peer=sender)
             elif isinstance(message, PreVoteReply) and message.term > self.raft.term:
                 self._add("pre_vote_won", self.raft.term, peer=sender)
+            elif isinstance(message, VoteReply):
+                self._last_vote = (message.term, time.perf_counter())
 
     def on_applied(self, revision: int, term: int) -> None:
         """Entries were applied. The last of them has this term, and the state has this revision now."""
@@ -101,7 +104,12 @@ class Activity:
             peer, self._leader, self.leader_since = self._leader, event.leader, time.perf_counter()
             if event.leader:
                 self._leader_term = event.term
-        self._add(event.kind, event.term, leader=event.leader, peer=peer, detail=event.detail)
+        # Events come after the turn's messages and its write, so by now others may follow this node. It has led since
+        # the deciding vote.
+        has_won = event.kind in ("leader_changed", "became_leader") and event.leader == self.raft.node_id
+        term, voted_at = self._last_vote
+        at = voted_at if has_won and term == event.term else 0.0
+        self._add(event.kind, event.term, at, leader=event.leader, peer=peer, detail=event.detail)
 
     def _add(self, kind: str, term: int, at: float = 0.0, **fields: Any) -> None:
         number = self._events[-1].number + 1 if self._events else 1

@@ -4,7 +4,8 @@
 //   parts/   components that several views use
 //   views/   one file for each view
 //
-// All text reaches the document through Preact, which never reads it as HTML.
+// All text reaches the document through Preact, which never reads it as HTML. In a template, a line break beside
+// a `${}` or a tag leaves no space.
 import { greet } from "./lib/api.js";
 import { html, render } from "./lib/ui.js";
 import { Empty, Shell } from "./parts/shell.js";

@@ -10,6 +10,7 @@ import pytest
 
 from raftkv._pb.activity_pb2 import ActivityReport, LatencyBucket
 from raftkv.dashboard.callers import Callers
+from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.failover import Story, story_of
 from raftkv.dashboard.node_feed import NodeFeed, now
 from raftkv.dashboard.rates import Rate
@@ -76,6 +77,17 @@ def test_a_transfer_blames_no_silence() -> None:
 
 def test_the_first_election_is_no_failover() -> None:
     assert story_of(1, ELECTION, {}, []) is None
+
+
+def test_a_new_cluster_at_the_same_addresses_begins_without_stories() -> None:
+    view = ClusterView()
+    for event in ELECTION:
+        view.add_event(event)
+    assert view.frame()["stories"]
+    for kind in ("leader_changed", "became_leader"):
+        view.add_event(Event(100, "c", kind, 1, leader="c"))
+    frame = view.frame()
+    assert (frame["stories"], frame["leaders"]) == ([], [{"term": 1, "name": "c", "since": 100}])
 
 
 def test_a_name_stays_text_in_the_saved_file() -> None:

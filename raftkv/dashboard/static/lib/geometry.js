@@ -1,5 +1,5 @@
 // Where nodes and links lie in the drawing of the ring.
-export const WIDTH = 560;
+const WIDTH = 560;
 export const VIEW_BOX = `0 0 ${WIDTH} 470`;
 export const NODE_RADIUS = 47;
 const CENTRE = { x: WIDTH / 2, y: 240 };
@@ -8,7 +8,7 @@ const LANE = 5; // each direction of a link has a lane, this far from the middle
 /** The centre of each node by name, and its `scale`, which shrinks when there are many. */
 export function placesOf(nodes) {
   const count = nodes.length;
-  const scale = Math.min(1, 7 / count);
+  const scale = Math.min(1, 6 / count);
   const lowest = count % 2 ? Math.cos(Math.PI / count) : 1; // with an odd count, no node is at the very bottom
   const height = 320 / (1 + lowest);
   const place = (index) => ({

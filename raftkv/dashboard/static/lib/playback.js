@@ -2,6 +2,7 @@
 import { prefersStillness, useFrames, useState } from "./ui.js";
 
 const GLIDE_MS = 600; // from one step to the next, at the press of a button
+const IDLE_SPEED = 3;
 const STORY_STEP_MS = 1300;
 
 /** The nodes and the faults at one moment. */
@@ -14,9 +15,15 @@ export function sceneAt(recording, time) {
   return { nodes: [...nodes.values()], faults: recording.faults.findLast(([at]) => at <= time)?.[1] ?? [] };
 }
 
+/** The time after `ms`. It passes faster while no message is under way, because there is little to see. */
+function advance(flights, time, ms) {
+  const nextSent = flights.find((flight) => flight.arrived > time)?.sent ?? Infinity;
+  return Math.max(time + ms, Math.min(nextSent, time + IDLE_SPEED * ms));
+}
+
 /**
  * The time in a recording, and the ways to change it.
- * With a `slowdown`, time passes evenly. Without, every step takes equally long: in a real failover, some steps are
+ * With a `slowdown`, time passes that much slower. Without, every step takes equally long: in a real failover, some steps are
  * microseconds apart and others half a second.
  */
 export function usePlayback(recording, { slowdown, autoplay = false } = {}) {
@@ -34,7 +41,7 @@ export function usePlayback(recording, { slowdown, autoplay = false } = {}) {
     } else if (playing) {
       const next = after(time);
       const moved = slowdown
-        ? Math.min(until, end, time + elapsed / slowdown)
+        ? Math.min(until, end, advance(recording.flights, time, elapsed / slowdown))
         : Math.min(next, time + ((next - before(next)) * elapsed) / STORY_STEP_MS);
       setState({ ...state, time: moved, playing: moved < Math.min(until, end) });
     }

@@ -23,7 +23,7 @@ const Button = ({ enabled, onClick, kind, children }) =>
 /** `leader` is a name, null while there is none, or undefined for an algorithm without leaders. */
 export function QuickFaults({ nodes, faults, leader, act }) {
   const names = nodes.map((node) => node.name);
-  const fromLeader = [...names.slice(Math.max(0, names.indexOf(leader))), ...names]; // its neighbours in the ring
+  const fromLeader = [...names.slice(names.indexOf(leader)), ...names]; // its neighbours in the ring
   const minority = fromLeader.slice(0, Math.max(1, Math.floor((names.length - 1) / 2)));
   const all = (process, action) => {
     const target = names.filter((_, index) => nodes[index].process === process).join(",");

@@ -1,10 +1,11 @@
 // A sample of the messages that the nodes have counted, slowed down. Its cost does not grow with their number.
 // Each message is a CSS animation, which the browser runs without this page's scripts.
-import { WIDTH, placesOf, pointOnLane } from "../lib/geometry.js";
+import { placesOf, pointOnLane } from "../lib/geometry.js";
 import { html, useMemo, useRef } from "../lib/ui.js";
 import { ShapeIcon, family, isReply } from "./flights.js";
 
 const FLIGHT_MS = 1100;
+const SIZE = 18; // of a message, in the units of the ring; a translation counts in per cent of this
 // A link shows at most one message of a kind in each period. Their phases keep two kinds from covering each other.
 const TIMING = {
   heartbeat: { period: 1500, phase: 250 },
@@ -15,7 +16,7 @@ const TIMING = {
 function flight(key, kind, from, to, delay) {
   const position = (progress) => {
     const { x, y } = pointOnLane(from, to, progress);
-    return `${(100 * x) / WIDTH}cqw, ${(100 * y) / WIDTH}cqw`;
+    return `${(100 * x) / SIZE - 50}%, ${(100 * y) / SIZE - 50}%`;
   };
   const style = { "--from": position(0), "--to": position(1), animation: `fly ${FLIGHT_MS}ms ${delay}ms linear` };
   return html`<div key=${key} style=${style}><${ShapeIcon} kind=${kind} /></div>`;

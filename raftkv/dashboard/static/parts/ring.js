@@ -5,18 +5,19 @@ import { html } from "../lib/ui.js";
 
 const NAME_LENGTH_MAX = 12;
 const CUTTING = ["partition", "cut"];
+const TERM_WORDS = { proposer: "proposal", acceptor: "promised" }; // what Paxos has in the place of a term
 const EMBLEMS = {
   leader: "M-11 6-13-6l7 5 6-8 6 8 7-5-2 12z",
   down: "M-7-4l3-3 4 4 4-4 3 3-4 4 4 4-3 3-4-4-4 4-3-3 4-4z",
   paused: "M-6-6h4V7h-4zM2-6h4V7H2z",
 };
 
-function Node({ node, place, faults, time, selected, onSelect, termWord }) {
+function Node({ node, place, faults, time, selected, onSelect }) {
   const state = standing(node);
   const own = faults.filter((fault) => !fault.links.length && fault.nodes.includes(node.name));
   const caption = [node.caption, ...own.map((fault) => fault.kind.replace("-", " "))].filter(Boolean).join(", ");
   const name = node.name.length > NAME_LENGTH_MAX ? `…${node.name.slice(1 - NAME_LENGTH_MAX)}` : node.name;
-  const term = node.term == null ? "" : `${termWord} ${node.term}`;
+  const term = node.term == null ? "" : `${TERM_WORDS[node.role] ?? "term"} ${node.term}`;
   const badge = 14 + 7.5 * term.length;
   const select = () => onSelect(selected ? null : node.name);
   const onKeyDown = (event) => {
@@ -38,8 +39,8 @@ function Node({ node, place, faults, time, selected, onSelect, termWord }) {
       <circle class="body" r=${NODE_RADIUS} />
       ${node.timer && html`<circle class="timer" r=${NODE_RADIUS + 5} pathLength="1" stroke-dasharray="${1 - share(time, ...node.timer)} 1" />`}
       ${EMBLEMS[state] && html`<path class="emblem" d=${EMBLEMS[state]} transform="translate(0 -28)" />`}
-      <text class="name" y="3" font-size=${Math.min(24, 140 / name.length)}>${name}</text>
-      <text class="role" y="21">${state.replace("pre-candidate", "pre-vote")}</text>
+      <text class="name" y="3" font-size=${Math.min(24, 140 / name.length)}>${`${name} `}</text>
+      <text class="role" y="21">${`${state.replace("pre-candidate", "pre-vote")} `}</text>
       ${
         term &&
         html` <g class="badge ${termClass(node.term)}" transform="translate(0 ${NODE_RADIUS - 2})">
@@ -94,13 +95,13 @@ function Links({ nodes, places, links, faults }) {
 }
 
 /** `children` lie over the ring, in a layer of their own, so that moving messages do not repaint the nodes. */
-export function Ring({ nodes, links, faults, time, selected, onSelect, termWord = "term", children }) {
+export function Ring({ nodes, links, faults, time, selected, onSelect, children }) {
   const places = placesOf(nodes);
   return html`
     <div class="ring">
       <svg viewBox=${VIEW_BOX} role="group" aria-label="Nodes and links">
         <g><${Links} ...${{ nodes, places, links, faults }} /></g>
-        ${nodes.map((node) => html`<${Node} key=${node.name} place=${places.get(node.name)} selected=${node.name === selected} ...${{ node, faults, time, onSelect, termWord }} />`)}
+        ${nodes.map((node) => html`<${Node} key=${node.name} place=${places.get(node.name)} selected=${node.name === selected} ...${{ node, faults, time, onSelect }} />`)}
       </svg>
       ${children}
     </div>

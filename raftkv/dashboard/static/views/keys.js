@@ -6,6 +6,11 @@ import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
 const HISTORY_PAUSE_MS = 2000; // a history takes a read for each version, and a busy key changes all the time
 
+function describe({ version, revision, bytes, lease }) {
+  const facts = [`Version ${number(version)}`, `revision ${number(revision)}`, plural(bytes, "byte")];
+  return [...facts, ...(lease ? [`lease ${lease}`] : [])].join(" · ");
+}
+
 function History({ item, revision, onClose }) {
   const [history, setHistory] = useState({ versions: [], revision: null });
   const [resting, setResting] = useState(false);
@@ -21,10 +26,7 @@ function History({ item, revision, onClose }) {
   }, [revision, resting]);
   const version = (each) => html`
     <li>
-      <p class="muted small">
-        Version ${number(each.version)}, revision ${number(each.revision)},
-        ${plural(each.bytes, "byte")}${each.lease && `, lease ${each.lease}`}
-      </p>
+      <p class="muted small">${describe(each)}</p>
       <pre>${each.value}</pre>
     </li>
   `;

@@ -100,13 +100,13 @@ function Run({ recording, run, setRun, autoplay }) {
       <${Card}
         title="Simulation"
         kind="stage"
-        aside=${html`<${Choice} label="Slower by" options=${SLOWDOWNS} value=${slowdown} onChange=${setSlowdown} />`}
+        aside=${html`<${Choice} label="Messages slower by" options=${SLOWDOWNS} value=${slowdown} onChange=${setSlowdown} />`}
       >
         <div class="narration tall">
           <p aria-live="polite">${comments.findLast((step) => step.at <= time)?.text}</p>
           <button class="primary" onClick=${goOn}>Go on</button>
         </div>
-        <${Ring} ...${{ nodes, faults, time, selected }} onSelect=${setSelected} termWord=${isRaft ? "term" : "number"}>
+        <${Ring} ...${{ nodes, faults, time, selected }} onSelect=${setSelected}>
           <${Flights} nodes=${nodes} flights=${recording.flights} time=${time} />
         <//>
         <${Legend} words=${WORDS[recording.algorithm]} />
