@@ -1,0 +1,32 @@
+"""Takes the picture of the README: `python -m tests.browser.screenshot`. Use a quiet machine."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+
+from playwright.sync_api import sync_playwright
+
+from tests.browser.browsers import chromium_options, click, serving
+from tests.integration.terminal import Terminal
+
+PICTURE = Path(__file__).parents[2] / "docs" / "dashboard.png"
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
+        terminal = Terminal(Path(folder) / "cluster")
+        terminal.environment["BROWSER"] = "true"
+        browser = playwright.chromium.launch(**chromium_options())
+        page = browser.new_page(viewport={"width": 1366, "height": 990}, color_scheme="dark")
+        with serving(terminal, "cluster", "up", "--base-port", "0", "--open") as url:
+            page.goto(url)
+            for button in ("Pause the leader", "Heal everything", "Kill the leader"):
+                page.wait_for_timeout(18_000)  # so that the graphs fill
+                click(page, button)
+            page.wait_for_timeout(5000)
+            page.screenshot(path=PICTURE, full_page=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,57 @@
+"""The page of `raftkv sim`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from tests.browser.browsers import click, serving
+from tests.integration.terminal import Terminal
+
+pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with serving(Terminal(tmp_path_factory.mktemp("sim")), "sim", "figure-8", "--seed", "7", "--no-open") as address:
+        yield address
+
+
+def test_figure_8_forwards_and_backwards(page: Page, url: str) -> None:
+    page.goto(url)
+    log_of_n2 = page.get_by_role("row", name="n2").locator(".entries")
+    click(page, "10×")  # noqa: RUF001 - the page's own sign
+    click(page, "Go on")
+    expect(page.locator(".narration")).to_contain_text("(a) n1 leads term 2")
+    page.get_by_role("button", name="(d) n5 has won").click()
+    expect(log_of_n2).to_have_text("135")
+    page.get_by_role("button", name="(c) n1 leads").click()
+    expect(log_of_n2).to_have_text("12")
+
+
+def test_a_fault_by_hand_changes_the_future_and_can_be_undone(page: Page, url: str) -> None:
+    page.goto(url)
+    page.get_by_role("link", name="Free play").click()
+    expect(page.get_by_role("heading", level=1)).to_have_text("Free play")
+    page.get_by_role("slider").fill("700")
+    elections = page.get_by_role("button", name="has a majority")
+    expect(elections).to_have_count(1)
+    click(page, "Kill the leader")
+    expect(elections).to_have_count(2)
+    expect(page.locator(".node.down")).to_have_count(1)
+    click(page, "Undo my last action")
+    expect(elections).to_have_count(1)
+    expect(page.locator(".node.down")).to_have_count(0)
+
+
+def test_paxos_under_a_fault_by_hand(page: Page, url: str) -> None:
+    page.goto(url)
+    page.get_by_role("link", name="Paxos", exact=True).click()
+    expect(page.get_by_role("button", name="p2 learns that tea is chosen")).to_be_attached()
+    page.get_by_role("button", name="p1, proposer").click()
+    click(page, "Cut off")
+    page.get_by_role("button", name="p2 learns that coffee is chosen").click()
+    expect(page.get_by_role("button", name="p2, proposer")).to_contain_text("learned coffee")
+    expect(page.get_by_text("all hold in this run")).to_be_visible()
