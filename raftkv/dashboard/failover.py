@@ -60,12 +60,13 @@ def story_of(term: int, events: Sequence[Event], processes: Mapping[str, str], f
         return None
     old, new = known[max(earlier)], known[term]
     noticed = _first_notice(events, old, new)
+    # If all nodes were stopped together, none has given up the leader, and the cause may lie far back.
+    was_given_up = any(each.kind == "leader_changed" and each.peer and noticed <= each.at <= new.at for each in events)
+    earliest = max(old.at, noticed - CAUSE_S) if was_given_up else old.at
     causes = [
         event
         for event in events
-        if max(old.at, noticed - CAUSE_S) < event.at <= noticed
-        and event.kind in ("fault", "unreachable")
-        and event.node in ("", old.leader)
+        if earliest < event.at <= noticed and event.kind in ("fault", "unreachable") and event.node in ("", old.leader)
     ]
     cause = [event for event in causes if event.kind == "fault"][-1:] or causes[-1:]
     began = cause[0].at if cause else noticed
@@ -112,7 +113,7 @@ def _first_notice(events: Sequence[Event], old: Event, new: Event) -> float:
             event.kind == "leader_changed" and event.leader and event.term < new.term
         ):
             since.pop(event.node, None)  # it was a false alarm
-        elif event.kind in ("leader_changed", "leader_gone", "transfer_started", "quorum_lost"):
+        elif event.kind in ("leader_changed", "leader_gone", "transfer_started", "quorum_lost", "pre_campaign"):
             since.setdefault(event.node, event.at)
     return min(since.values(), default=new.at)
 
@@ -142,7 +143,7 @@ def _summary(told: Sequence[Event], new: Event) -> list[Step]:
         step_of(event)
         for event in told
         if event is noticed
-        or event.kind in MAJOR_KINDS
+        or event.kind in {*MAJOR_KINDS, "unreachable"}
         or (event.kind, event.peer or event.node, event.term) in winning
     ]
 

@@ -18,7 +18,7 @@ def main() -> None:
         terminal = Terminal(Path(folder) / "cluster")
         terminal.environment["BROWSER"] = "true"
         browser = playwright.chromium.launch(**chromium_options())
-        page = browser.new_page(viewport={"width": 1366, "height": 990}, color_scheme="dark")
+        page = browser.new_page(viewport={"width": 1366, "height": 850}, color_scheme="dark")
         with serving(terminal, "cluster", "up", "--base-port", "0", "--open") as url:
             page.goto(url)
             for button in ("Pause the leader", "Heal everything", "Kill the leader"):

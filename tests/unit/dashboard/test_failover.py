@@ -75,6 +75,17 @@ def test_a_transfer_blames_no_silence() -> None:
     assert texts[:2] == ["a hands leadership to b", "b asks for votes in term 2"]
 
 
+def test_the_story_of_a_whole_outage_begins_with_the_outage() -> None:
+    outage = [Event(2, "a", "unreachable"), Event(10, "b", "pre_campaign", 1)]
+    story = story_of(2, [ELECTION[0], *outage, *ELECTION[2:]], {}, [])
+    assert story is not None
+    assert story["elected"] == 8015
+    assert [step["text"] for step in story["summary"][:2]] == [
+        "a no longer answers this page",
+        "b asks for votes in term 2",
+    ]
+
+
 def test_the_first_election_is_no_failover() -> None:
     assert story_of(1, ELECTION, {}, []) is None
 
