@@ -22,7 +22,7 @@ from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
 UNMEASURED = """
-from raftkv.cli import main
+from raftkv.__main__ import main
 from raftkv.server.measures import Histogram
 Histogram.observe = id  # takes one argument, at the least cost
 main()
