@@ -27,6 +27,8 @@ from raftkv.client.options import check_seconds
 from raftkv.recipes.background import Background, wait_at_most
 from raftkv.recipes.cache_entries import ENTRY_BYTES, Entries, Entry, V, estimate_size
 from raftkv.recipes.deadlines import deadline
+from raftkv.recipes.forks import tell_of_forks
+from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import check_count
 from raftkv.recipes.write_behind import WriteBehind
 
@@ -116,6 +118,7 @@ class BaseCache(abc.ABC, Generic[V]):
         if type(jitter) not in (int, float) or not 0 <= jitter < 1:
             raise ConfigError("jitter", f"{jitter!r} is not a share from 0 to below 1")
         limits = check_count("max_items", max_items, sys.maxsize), check_count("max_bytes", max_bytes, sys.maxsize)
+        check_client(client, AsyncClient)
         self._client = client
         self._prefix = prefix
         self._ttl_s, self._miss_ttl_s, self._stale_ttl_s = ttl, min(miss_ttl, ttl), stale_ttl
@@ -136,6 +139,7 @@ class BaseCache(abc.ABC, Generic[V]):
         self._watch_due = 0.0
         self._closed = False
         self._hits = self._loads = self._stale_answers = 0
+        tell_of_forks(self)
 
     @abc.abstractmethod
     async def _read(self, key: str) -> tuple[V | None, int]:
@@ -310,6 +314,10 @@ class BaseCache(abc.ABC, Generic[V]):
             return None
         self._entries.remove(key)
         return entry
+
+    def _after_fork(self) -> None:
+        if self._watcher is not None:  # the child has no watch; freeing the entries would make each fork slow
+            self._lookup = lambda _: None
 
     def _drop_all(self) -> None:
         self._flights.clear()

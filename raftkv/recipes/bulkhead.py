@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from raftkv.client import AsyncClient, ConfigError, KeyValue, Overloaded
 from raftkv.client.keys import Text, to_bytes
+from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import check_count, check_same_number, prefix_of
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.semaphore import Semaphore
@@ -40,6 +41,7 @@ class Bulkhead:
         max_waiting: int | None = None,
         ttl: float = 10.0,
     ) -> None:
+        check_client(client, AsyncClient)
         if max_waiting is not None and (type(max_waiting) is not int or max_waiting < 0):
             raise ConfigError("max_waiting", f"{max_waiting!r} is not a whole number from 0 on")
         self._client, self._name, self._ttl_s, self._max_waiting = client, name, ttl, max_waiting

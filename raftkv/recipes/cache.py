@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Unpack
+from typing import Unpack, cast
 
 from raftkv.client import (
     AsyncClient,
@@ -112,7 +112,7 @@ class Cache(BaseCache[V]):
 
     async def _read(self, key: str) -> tuple[V | None, int]:
         revision = self._client.revision
-        return await self._load_value(key), revision
+        return await _result_of(self._load_value(key)), revision
 
     async def _set(self, given: Text, value: V | None) -> None:
         if self._store is None:
@@ -122,7 +122,7 @@ class Cache(BaseCache[V]):
     async def _write(self, key: str, value: V | None) -> None:
         assert self._store is not None, "`_set` has checked it"
         async with self._changing(key):
-            await self._store(key, value)
+            await _result_of(self._store(key, value))
 
     def _on_event(self, event: Event) -> None:
         if event.kind == "delete":
@@ -132,3 +132,8 @@ class Cache(BaseCache[V]):
             self._drop(key_text(event.value), event.revision)
         elif event.key == self._cleared:
             self._drop_all()
+
+
+async def _result_of(returned: Awaitable[V]) -> V:
+    # A plain function has done its work by now. After an error here, its write behind would be repeated for ever.
+    return await returned if hasattr(returned, "__await__") else cast("V", returned)

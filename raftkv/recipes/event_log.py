@@ -43,6 +43,7 @@ from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
 from raftkv.recipes.event_snapshots import LogState, SnapshotStore
 from raftkv.recipes.following import PAUSE_S
+from raftkv.recipes.mixups import check_client, check_plain
 from raftkv.recipes.names import prefix_of
 from raftkv.recipes.transactions import commit_repeatable, items_read, pause_after_conflict
 
@@ -93,6 +94,7 @@ class EventLog:
 
     def __init__(self, client: AsyncClient, name: Text, *, codec: Codec = json) -> None:
         prefix = prefix_of(name, "log")
+        check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._codec = codec
@@ -313,6 +315,7 @@ class EventLog:
             initial: the state before the first event. It is copied.
             snapshots: begin with the latest snapshot of this name that is not too new.
         """
+        check_plain("apply", apply)
         start, end = await self._plan_rebuild(initial, until, at, snapshots)
         state = start.state
         async with contextlib.aclosing(self._pages(start.version, end)) as pages:

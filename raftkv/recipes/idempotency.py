@@ -27,6 +27,7 @@ from raftkv.client.keys import Text
 from raftkv.client.options import check_seconds
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
+from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import id_text, prefix_of
 from raftkv.recipes.ownership import Ownership, try_to_own
 from raftkv.recipes.shared_leases import Expiry, in_background
@@ -73,8 +74,7 @@ def once(
         InvalidRequest: the function has run, but its answer cannot be encoded (code ANSWER_NOT_STORED).
         Unavailable, OutcomeUnknown: the cluster did not answer. Call again with the same id.
     """
-    if not isinstance(client, AsyncClient):
-        raise ConfigError("client", "this `once` takes an AsyncClient; for a Client, use raftkv.recipes.blocking")
+    check_client(client, AsyncClient)
 
     def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):

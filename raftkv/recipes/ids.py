@@ -11,10 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import random
 import threading
-import weakref
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from operator import length_hint
@@ -24,6 +22,8 @@ from typing import Final, NamedTuple, Self
 from raftkv.client import AsyncClient, ConfigError, LockLost, OutcomeUnknown, Overloaded, RaftkvError
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.keys import Text
+from raftkv.recipes.forks import tell_of_forks
+from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import check_same_number, prefix_of
 from raftkv.recipes.ownership import Ownership, try_to_own
 from raftkv.recipes.shared_leases import in_background
@@ -58,6 +58,7 @@ class Ids:
         check_ttl(ttl)
         if getattr(epoch, "tzinfo", None) is None:
             raise ConfigError("epoch", f"{epoch!r} is not a datetime with a time zone")
+        check_client(client, AsyncClient)
         self._client = client
         self._prefix = prefix_of(name, "ids")
         self._ttl_s = ttl
@@ -70,7 +71,7 @@ class Ids:
         self._block: Iterator[int] = iter(())  # the unused ids of one millisecond
         self._check_at = 0.0  # by `perf_counter`: when clock and lease must be checked again
         self._lock = threading.Lock()  # the blocking twin makes ids in other threads
-        _all.add(self)
+        tell_of_forks(self)
 
     @property
     def worker(self) -> int | None:
@@ -188,6 +189,10 @@ class Ids:
                     self._last_ms = max(self._last_ms, int(found.record.split()[0]))
                 return found
 
+    def _after_fork(self) -> None:
+        self._lock = threading.Lock()
+        self._forget_number()  # the child would make the same ids as its parent
+
     def _forget_number(self) -> None:
         with self._lock:
             self._ownership, self._reserved_ms, self._block, self._check_at = None, -1, iter(()), 0.0
@@ -195,16 +200,3 @@ class Ids:
 
 def _record(ms: int, ownership: Ownership) -> bytes:
     return f"{ms} {ownership.token}".encode()
-
-
-_all: Final[weakref.WeakSet[Ids]] = weakref.WeakSet()
-
-
-def _after_fork() -> None:
-    for ids in _all:  # the child would make the same ids as its parent
-        ids._lock = threading.Lock()
-        ids._forget_number()
-
-
-if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_after_fork)

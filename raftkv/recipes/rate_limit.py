@@ -36,6 +36,8 @@ from raftkv.client.calls.retry import backoff_s
 from raftkv.client.keys import Text
 from raftkv.client.options import check_seconds
 from raftkv.recipes.background import Background, wait_at_most
+from raftkv.recipes.forks import tell_of_forks
+from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import check_count, prefix_of
 from raftkv.recipes.token_bucket import TokenBucket
 from raftkv.recipes.waiting import time_limit
@@ -75,6 +77,7 @@ class RateLimit:
     ) -> None:
         check_seconds("per", per)
         check_seconds("timeout", timeout)
+        check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._key = prefix_of(name, "rate-limit") + b"bucket"
@@ -99,6 +102,7 @@ class RateLimit:
         # Demand is measured from the answer on. Otherwise slow exchanges would shrink the batches, and cause more.
         self._answered_at = -math.inf
         self._quiet_until = -math.inf  # until then, the refill alone is no reason for an exchange
+        tell_of_forks(self)
 
     async def allow(self, cost: int = 1) -> bool:
         """Spend `cost` tokens if they are there. This never waits for tokens.
@@ -129,6 +133,10 @@ class RateLimit:
         if self._is_cut_off:
             return EXPIRY_S
         return max(0.0, self._available_at(cost) - clock.now())
+
+    def _after_fork(self) -> None:
+        self._lock = threading.Lock()
+        self._batch, self._seen_at = 0, -math.inf  # parent and child would both spend the batch
 
     def _available_at(self, cost: int) -> float:
         missing = cost - self._batch - self._seen_tokens

@@ -19,8 +19,9 @@ from typing import Any, Final
 
 from raftkv.client.options import check_seconds
 from raftkv.recipes.deadlines import as_failure
+from raftkv.recipes.mixups import is_async
 from raftkv.recipes.names import check_count
-from raftkv.recipes.wrapping import LOG, Block, Errors, F, Listeners, decorate, in_block, is_async, matcher
+from raftkv.recipes.wrapping import LOG, Block, Errors, F, Listeners, decorate, in_block, matcher
 
 BAD_CALLS_MAX: Final = 1_000_000
 

@@ -19,6 +19,7 @@ from raftkv.client.connections.breaker import BreakerState
 from raftkv.recipes.background import Background, wait_at_most
 from raftkv.recipes.circuit_breaker import CircuitBreaker
 from raftkv.recipes.following import follow
+from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import prefix_of
 from raftkv.recipes.wrapping import LOG
 
@@ -50,6 +51,7 @@ async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIt
 
 class _Sharing:
     def __init__(self, client: AsyncClient, breaker: CircuitBreaker) -> None:
+        check_client(client, AsyncClient)
         self._client = client
         self._breaker = breaker
         self._key = prefix_of(breaker.name, "breaker") + b"open"

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from raftkv.client import ConfigError
+from raftkv.recipes.mixups import check_plain, checked_result, is_async
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -22,16 +23,12 @@ Errors: TypeAlias = type[Exception] | tuple[type[Exception], ...] | Callable[[Ex
 def matcher(on: Errors) -> Callable[[Exception], bool]:
     """The function that says whether an error is among `on`."""
     if callable(on) and not isinstance(on, type):
+        check_plain("on", on)
         return on
     classes: tuple[Any, ...] = on if isinstance(on, tuple) else (on,)
     if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
         raise ConfigError("on", f"{on!r} is not a class of Exception, a tuple of such classes, or a function")
     return lambda error: isinstance(error, classes)
-
-
-def is_async(function: Callable[..., Any]) -> bool:
-    """Whether `function`, which may be an object with `__call__`, was defined with `async def`."""
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
 
 
 def decorate(
@@ -50,11 +47,7 @@ def decorate(
         return await run_async(functools.partial(function, *args, **kwargs))
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        result = run(functools.partial(function, *args, **kwargs))
-        if inspect.iscoroutine(result):
-            result.close()
-            raise TypeError(f"{function!r} returned a coroutine: define it with `async def`")
-        return result
+        return checked_result(function, run(functools.partial(function, *args, **kwargs)))
 
     return cast("F", functools.wraps(function)(wrapper_async if is_async(function) else wrapper))
 
@@ -107,6 +100,7 @@ class Listeners(Generic[T]):
 
     def add(self, listener: Callable[[T], object]) -> Callable[[], object]:
         """Add a listener. Returns a function that removes it."""
+        check_plain("listener", listener)
         key = object()
         self._listeners[key] = listener
         return lambda: self._listeners.pop(key, None)

@@ -7,13 +7,14 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic
 
-from raftkv.client import Closed, InvalidRequest
+from raftkv.client import Closed, InvalidRequest, QuotaExceeded, Unauthenticated
 from raftkv.recipes.background import Background
 from raftkv.recipes.cache_entries import Entries, Entry, V
 
 LOG: Final = logging.getLogger("raftkv")
 WRITERS: Final = 16  # writes of different keys that are under way at a time
 RETRY_S: Final = 1.0
+PASSING_REFUSALS: Final = (QuotaExceeded, Unauthenticated)  # they say nothing against the write itself
 
 
 class WriteBehind(Generic[V]):
@@ -80,12 +81,12 @@ class WriteBehind(Generic[V]):
             entry = self.pending.by_key[key]
             try:
                 await self._write(key, entry.value)
-            except InvalidRequest as error:  # it can never succeed
-                LOG.error("raftkv cache: the write of %r is given up: %s", key, error)
-                self._refused = error
             except Exception as error:  # noqa: BLE001 - the source is the user's code; the caller reports it
-                self.pending.by_key.move_to_end(key)  # so that keys which always fail do not hold up the others
-                return error
+                if not isinstance(error, InvalidRequest) or isinstance(error, PASSING_REFUSALS):
+                    self.pending.by_key.move_to_end(key)  # so that keys which always fail do not hold up the others
+                    return error
+                LOG.error("raftkv cache: the write of %r is given up: %s", key, error)  # it can never succeed
+                self._refused = error
             if self.pending.by_key[key] is entry:
                 self.pending.remove(key)
         return None

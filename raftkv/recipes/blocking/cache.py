@@ -9,13 +9,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from typing import Final, Generic, Self, Unpack
 
-from raftkv.client import Client, ConfigError
+from raftkv.client import Client
 from raftkv.client.keys import Text
 from raftkv.recipes import cache, key_cache
 from raftkv.recipes.base_cache import BaseCache, CacheOptions, CacheStats, key_text
 from raftkv.recipes.blocking.entering import entered
 from raftkv.recipes.cache_entries import V
-from raftkv.recipes.wrapping import is_async
+from raftkv.recipes.mixups import call_plain, check_client, check_plain
 
 THREADS_MAX: Final = 64
 
@@ -57,6 +57,7 @@ class KeyCache(BlockingBaseCache[bytes]):
     _twin: key_cache.KeyCache
 
     def __init__(self, client: Client, prefix: Text, **options: Unpack[CacheOptions]) -> None:
+        check_client(client, Client)
         super().__init__(client, key_cache.KeyCache(client._twin, prefix, **options))
 
     def put(self, key: Text, value: Text) -> None:
@@ -86,17 +87,18 @@ class Cache(BlockingBaseCache[V]):
         writer_ttl: float = 5.0,
         **options: Unpack[CacheOptions],
     ) -> None:
-        for field, function in (("load", load), ("store", store)):
-            if function is not None and is_async(function):
-                raise ConfigError(field, "this Cache takes a plain function; for `async def`, use raftkv.recipes")
+        check_client(client, Client)
+        check_plain("load", load)
+        if store is not None:
+            check_plain("store", store)
         threads = self._threads = ThreadPoolExecutor(THREADS_MAX, "raftkv-cache")
 
         async def load_in_thread(key: str) -> V | None:
-            return await asyncio.wrap_future(threads.submit(contextvars.copy_context().run, load, key))
+            return await asyncio.wrap_future(threads.submit(contextvars.copy_context().run, call_plain, load, key))
 
         async def store_in_thread(key: str, value: V | None) -> None:
             assert store is not None, "the twin does not get this function then"
-            await asyncio.wrap_future(threads.submit(store, key, value))
+            await asyncio.wrap_future(threads.submit(call_plain, store, key, value))
 
         in_thread = None if store is None else store_in_thread
         twin = cache.Cache(client._twin, name, load_in_thread, store=in_thread, writer_ttl=writer_ttl, **options)
@@ -117,7 +119,7 @@ class Cache(BlockingBaseCache[V]):
             self._call(self._twin._set(key, value))
         else:
             with self.changing(key):
-                self._store_through(key_text(key), value)
+                call_plain(self._store_through, key_text(key), value)
 
     def changing(self, key: Text) -> AbstractContextManager[None]:
         """As `Cache.changing`."""

@@ -15,6 +15,7 @@ from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec
 from raftkv.recipes.event_log import VERSION_MAX, LogEvent
 from raftkv.recipes.event_snapshots import LogState
+from raftkv.recipes.mixups import check_client, check_plain
 
 S = TypeVar("S")
 
@@ -23,6 +24,7 @@ class EventLog:
     """As `raftkv.recipes.EventLog`."""
 
     def __init__(self, client: Client, name: Text, *, codec: Codec = json) -> None:
+        check_client(client, Client)
         self._call = client._call
         self._twin = event_log.EventLog(client._twin, name, codec=codec)
 
@@ -58,6 +60,7 @@ class EventLog:
         snapshots: str | None = None,
     ) -> LogState[S]:
         """As `EventLog.rebuild`."""
+        check_plain("apply", apply)
         start, end = self._call(self._twin._plan_rebuild(initial, until, at, snapshots))
         return LogState(end, functools.reduce(apply, self.read(after=start.version, until=end), start.state))
 

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import json
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar, cast
 
-from raftkv.client import Client, ConfigError
+from raftkv.client import Client
 from raftkv.client.keys import Text
 from raftkv.recipes.codec import Codec
 from raftkv.recipes.idempotency import KEEP_DEFAULT_S, Answers, Request, Selector
+from raftkv.recipes.mixups import call_plain, check_client, check_plain
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -29,12 +29,10 @@ def once(
     codec: Codec = json,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
     """As `raftkv.recipes.once`, for a plain function."""
-    if not isinstance(client, Client):
-        raise ConfigError("client", "this `once` takes a Client; for an AsyncClient, use raftkv.recipes")
+    check_client(client, Client)
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        if inspect.iscoroutinefunction(function):
-            raise ConfigError("function", "this `once` takes a plain function; else use raftkv.recipes")
+        check_plain("function", function)
         answers = Answers(client._twin, function, key, name, fingerprint, keep, ttl, timeout, codec)
 
         @functools.wraps(function)
@@ -44,7 +42,7 @@ def once(
                 record = client._call.run(request.begin(), lambda _: request.end())
                 if record is None:
                     with request.running():
-                        record = request.encode(function(*args, **kwargs))
+                        record = request.encode(call_plain(function, *args, **kwargs))
                     client._call(request.store(record))
             except BaseException:
                 client._call.complete(request.end)

@@ -9,12 +9,14 @@ from typing import Self
 from raftkv.client import Client
 from raftkv.client.keys import Text
 from raftkv.recipes import ids
+from raftkv.recipes.mixups import check_client
 
 
 class Ids:
     """As `raftkv.recipes.Ids`. Any number of threads can use one."""
 
     def __init__(self, client: Client, name: Text = "ids", *, ttl: float = 10.0, epoch: datetime = ids.EPOCH) -> None:
+        check_client(client, Client)
         self._call = client._call
         self._twin = ids.Ids(client._twin, name, ttl=ttl, epoch=epoch)
 

@@ -10,6 +10,7 @@ from raftkv.recipes import bulkhead, rate_limit, shared_breaker
 from raftkv.recipes.blocking.coordination import BlockingHolding
 from raftkv.recipes.blocking.entering import entered
 from raftkv.recipes.circuit_breaker import CircuitBreaker
+from raftkv.recipes.mixups import check_client
 
 
 class RateLimit:
@@ -26,6 +27,7 @@ class RateLimit:
         timeout: float = 2.0,
         fail_open: bool = False,
     ) -> None:
+        check_client(client, Client)
         self._call = client._call
         self._twin = rate_limit.RateLimit(
             client._twin, name, rate, per=per, burst=burst, timeout=timeout, fail_open=fail_open
@@ -59,6 +61,7 @@ class Bulkhead:
         max_waiting: int | None = None,
         ttl: float = 10.0,
     ) -> None:
+        check_client(client, Client)
         self._client = client
         self._twin = bulkhead.Bulkhead(
             client._twin, name, permits, service=service, share=share, max_waiting=max_waiting, ttl=ttl
@@ -75,4 +78,5 @@ class Bulkhead:
 
 def share_breaker(client: Client, breaker: CircuitBreaker) -> AbstractContextManager[CircuitBreaker]:
     """As `raftkv.recipes.share_breaker`."""
+    check_client(client, Client)
     return entered(client, shared_breaker.share_breaker(client._twin, breaker))

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import SimpleQueue
 from typing import Any
 
-from raftkv.client import Client, ConfigError
+from raftkv.client import Client
 from raftkv.client.blocking.coordination import in_loop
 from raftkv.client.keys import Text
+from raftkv.recipes.deadlines import time_left
+from raftkv.recipes.mixups import call_plain, check_client, check_plain
 from raftkv.recipes.names import check_count
 from raftkv.recipes.saga import saga
 from raftkv.recipes.saga.saga import Resolution, SagaId
@@ -27,11 +28,12 @@ class Saga:
     def __init__(
         self, client: Client, name: Text, steps: Sequence[Step] = (), *, ttl: float = 10.0, keep: float | None = None
     ) -> None:
+        check_client(client, Client)
         self._call = client._call
         self._twin = saga.Saga(client._twin, name, steps, ttl=ttl, keep=keep)
         for step in steps:
-            if inspect.iscoroutinefunction(step.action) or inspect.iscoroutinefunction(step.compensate):
-                raise ConfigError("steps", f"step {step.name!r} has an async function: use raftkv.recipes.Saga")
+            check_plain("steps", step.action)
+            check_plain("steps", step.compensate or step.action)
         self._stopped = asyncio.Event()  # used only in the client's thread
 
     def start(self, id: SagaId, data: object = None) -> bool:
@@ -39,7 +41,7 @@ class Saga:
         return self._call(self._twin.start(id, data))
 
     def run(self, id: SagaId, data: object = None) -> SagaState:
-        """As `Saga.run`. The steps run in this thread."""
+        """As `Saga.run`. The steps run in this thread. After a `deadline`, none begins, and TimeIsUp is raised."""
         new = self._twin._new(id, data)
         jobs: SimpleQueue[_Job | None] = SimpleQueue()  # None: the twin has ended
         tasks: list[asyncio.Task[SagaState]] = []
@@ -56,6 +58,7 @@ class Saga:
         try:
             self._call(in_loop(begin))
             while (job := jobs.get()) is not None:
+                time_left()  # after the caller's deadline, compensations would fail too, and the saga would be stuck
                 job.run()
         except BaseException:
             self._call.complete(lambda: [task.cancel() for task in tasks])
@@ -130,7 +133,7 @@ class _Job:
     def run(self) -> None:
         send = self.result.get_loop().call_soon_threadsafe
         try:
-            send(self._end, self._function(self._attempt), None)
+            send(self._end, call_plain(self._function, self._attempt), None)
         except Exception as error:  # noqa: BLE001 - the twin decides what follows from it
             send(self._end, None, error)
 

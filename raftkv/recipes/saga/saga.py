@@ -33,6 +33,7 @@ from raftkv.client.keys import Text
 from raftkv.client.options import check_seconds
 from raftkv.client.txn import Branches
 from raftkv.recipes.following import follow
+from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import check_count, id_text
 from raftkv.recipes.ownership import NotOwned, try_to_own
 from raftkv.recipes.saga import state as states
@@ -69,6 +70,7 @@ class Saga:
         keep: float | None = None,
     ) -> None:
         check_ttl(ttl)
+        check_client(client, AsyncClient)
         self._client = client
         self._keys = SagaKeys(name)
         self._ttl_s = ttl

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, Client, Closed, ConfigError, RequestTooLarge, Unavailable
+from raftkv import AsyncClient, Client, Closed, ConfigError, QuotaExceeded, RequestTooLarge, Unavailable
 from raftkv.local import LocalCluster
 from raftkv.local.faults.proxy import Conditions, Link, Proxy
 from raftkv.recipes import base_cache
@@ -21,6 +21,7 @@ from raftkv.recipes.deadlines import TimeIsUp
 from raftkv.recipes.key_cache import KeyCache
 from tests.integration.guarding.conftest import StartWorker, eventually, kill, only_raftkv
 from tests.integration.test_coordination_etcd import until
+from tests.integration.workflows.faults import is_closed_after_a_fork
 from tests.unit.client.twins import check_twins
 
 pytestmark = pytest.mark.integration
@@ -158,6 +159,28 @@ async def test_writes_behind_are_merged_bounded_and_not_lost(client: AsyncClient
     assert (source.rows, source.stores) == ({"a": "during the write", "b": 1}, 3)
 
 
+async def test_a_full_quota_only_delays_a_write_behind(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*_: object, **__: object) -> None:
+        raise QuotaExceeded("full")
+
+    source = Source()
+    async with source.cache(client, write_behind=3600) as cache:
+        await cache.put("k", 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "put", refuse)
+            with pytest.raises(QuotaExceeded):
+                await cache.flush()
+    assert source.rows == {"k": 1}
+
+
+async def test_a_plain_function_is_a_source_too(client: AsyncClient) -> None:
+    rows: dict[str, int] = {}
+    async with Cache(client, "rows", rows.get, store=rows.__setitem__, write_behind=3600) as cache:
+        await cache.put("k", 1)
+        await cache.flush()
+        assert (await cache.get("k"), cache.stats().pending_writes) == (1, 0)
+
+
 async def test_keys_follow_any_writer_without_another_load(client: AsyncClient, other: AsyncClient) -> None:
     async with KeyCache(client, "c/", write_behind=0.01) as cache:
         assert await cache.get(b"c/\xff") is None
@@ -195,6 +218,7 @@ def test_threads(blocking_client: Client) -> None:
     with blocking.KeyCache(blocking_client, "c/") as keys:
         keys.put("c/k", "v")
         assert keys.get("c/k") == b"v"
+        assert is_closed_after_a_fork(lambda: keys.get("c/k"))
         keys.delete("c/k")
         assert keys.get("c/k") is None
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, BreakerConfig, BreakerState, ConfigError, DeadlineExceeded, Overloaded
+from raftkv import AsyncClient, BreakerConfig, BreakerState, Client, ConfigError, DeadlineExceeded, Overloaded
 from raftkv.local import LocalCluster
 from raftkv.local.faults.proxy import Conditions, Proxy
 from raftkv.recipes import rate_limit
@@ -23,6 +23,7 @@ from raftkv.recipes.shared_breaker import share_breaker
 from tests.integration.guarding.conftest import StartWorker, eventually, kill, only_raftkv
 from tests.integration.guarding.worker import BURST, RATE
 from tests.integration.test_coordination_etcd import until
+from tests.integration.workflows.faults import is_closed_after_a_fork
 from tests.unit.client.twins import check_twins
 
 pytestmark = pytest.mark.integration
@@ -86,6 +87,14 @@ async def test_slow_exchanges_do_not_keep_batches_small(client: AsyncClient, mon
     limit = RateLimit(client, "api", 100_000, timeout=30)
     assert all([await limit.allow() for _ in range(1000)])
     assert client.stats().calls < 10
+
+
+@only_raftkv
+def test_a_forked_child_does_not_spend_the_batch(blocking_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rate_limit, "clock", SimpleNamespace(now=lambda: 0.0, RATE_ERROR=0))
+    limit = blocking.RateLimit(blocking_client, "api", 100_000, timeout=30)
+    assert all(limit.allow() for _ in range(3))
+    assert is_closed_after_a_fork(limit.allow)
 
 
 async def test_a_wrong_clock_refills_once_and_stops_nothing(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Coroutine
+import os
+import warnings
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any
 
-from raftkv import AsyncClient, OutcomeUnknown, TxnResult
+from raftkv import AsyncClient, Closed, OutcomeUnknown, TxnResult
 from raftkv.client.txn import Branches
 
 
@@ -43,3 +45,17 @@ async def running(coroutine: Coroutine[Any, Any, Any]) -> AsyncIterator[asyncio.
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
+
+
+def is_closed_after_a_fork(call: Callable[[], object]) -> bool:
+    """Whether `call` raises Closed in a forked child."""
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # this process has threads
+        child = os.fork()
+    if child == 0:
+        try:
+            call()
+        except Closed:
+            os._exit(0)
+        finally:
+            os._exit(1)
+    return os.waitpid(child, 0)[1] == 0

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 import pytest
 
-from raftkv import AsyncClient, Client, Closed, ConfigError, Overloaded
+from raftkv import AsyncClient, Client, ConfigError, Overloaded
 from raftkv.recipes import Ids, blocking
 from raftkv.recipes import ids as module
-from tests.integration.workflows.faults import expire_owners, lose_answers
+from tests.integration.workflows.faults import expire_owners, is_closed_after_a_fork, lose_answers
 
 pytestmark = pytest.mark.integration
 NOW_S = 1_800_000_000
@@ -72,7 +71,6 @@ async def test_no_two_have_one_number(client: AsyncClient, monkeypatch: pytest.M
         await Ids(client, epoch=datetime(2020, 1, 1, tzinfo=UTC)).next()
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_threads_share_a_number_and_a_forked_child_does_not(threaded: Client) -> None:
     with blocking.Ids(threaded) as ids:
         with ThreadPoolExecutor(4) as threads:
@@ -80,11 +78,4 @@ def test_threads_share_a_number_and_a_forked_child_does_not(threaded: Client) ->
         assert len(set().union(*lists)) == 120_000
         assert all(each == sorted(each) for each in lists)
         assert abs(ids.parts(ids.next()).time - time.time()) < 30
-        if (child := os.fork()) == 0:
-            try:
-                ids.next()
-            except Closed:
-                os._exit(0)
-            finally:
-                os._exit(1)
-        assert os.waitpid(child, 0)[1] == 0
+        assert is_closed_after_a_fork(ids.next)

@@ -184,3 +184,10 @@ def test_threads(threaded: Client) -> None:
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(lambda id: work(id, threading.get_ident()), [0, 1] * 8)) == [{0}, {1}] * 8
     assert sorted(runs) == [0, 1]
+
+
+def test_work_that_nothing_awaits_does_not_use_up_its_id(threaded: Client) -> None:
+    decorate = blocking.once(threaded, key="id", name="n")
+    with pytest.raises(TypeError, match="returned a coroutine"):
+        decorate(lambda id: asyncio.sleep(0))("a")
+    assert decorate(lambda id: 1)("a") == 1

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, DeadlineExceeded, Key, Put
-from raftkv.recipes import NeedsPerson, Saga, Step, StepAttempt, StepRefused, blocking
+from raftkv.recipes import NeedsPerson, Saga, Step, StepAttempt, StepRefused, TimeIsUp, blocking, deadline, time_left
 from raftkv.recipes.saga.execution import TAKEOVERS_MAX
 from tests.integration.workflows.faults import expire_owners, lose_answers, running
 
@@ -202,3 +202,24 @@ def test_threads_finish_their_step_when_they_are_stopped(threaded: Client) -> No
     with pytest.raises(KeyboardInterrupt):
         saga.run(1)
     assert saga.run(1).results == {"first": "raftkv-saga_0", "second": threading.get_ident()}
+
+
+def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(threaded: Client) -> None:
+    limit = deadline(3600)
+
+    def use_up_the_time(_: StepAttempt) -> None:
+        limit.end = 0
+
+    def call(_: StepAttempt) -> None:
+        time_left()
+
+    saga = blocking.Saga(threaded, "s", [Step(use_up_the_time, call, attempts=1), Step(call, attempts=1)])
+    with pytest.raises(TimeIsUp), limit:
+        saga.run(1)
+    assert saga.run(1).status == "completed"
+
+
+def test_a_compensation_that_nothing_awaits_does_not_count_as_done(threaded: Client) -> None:
+    step = Step(lambda _: 1 / 0, lambda _: asyncio.sleep(0), name="a", external=True, attempts=1)
+    state = blocking.Saga(threaded, "s", [step]).run(1)
+    assert (state.status, "returned a coroutine" in state.history[-1].detail) == ("stuck", True)

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
+from typing import Any
 
 import pytest
 
-from raftkv import recipes
+from raftkv import AsyncClient, Client, ConfigError, recipes
 from raftkv.recipes import blocking
 from raftkv.recipes.recipe_lock import RecipeLock
 from tests.unit.client.twins import check_twins
@@ -42,3 +43,22 @@ def test_whatever_is_public_has_a_twin_with_the_same_parameters(
     ours: type, twin: type, left_out: Collection[str]
 ) -> None:
     check_twins(ours, twin, left_out)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda module, client: module.once(client, key="id"),
+        lambda module, client: module.Saga(client, "n"),
+        lambda module, client: module.EventLog(client, "n"),
+        lambda module, client: module.Ids(client),
+        lambda module, client: module.Cache(client, "n", str),
+        lambda module, client: module.KeyCache(client, "n"),
+        lambda module, client: module.RateLimit(client, "n", 1),
+        lambda module, client: module.Bulkhead(client, "n", 1, service="s", share=1),
+    ],
+)
+def test_the_other_kind_of_client_is_refused(make: Callable[[Any, Any], object]) -> None:
+    for module, kind in ((recipes, Client), (blocking, AsyncClient)):
+        with pytest.raises(ConfigError, match=f"^client: .* got {kind.__name__}"):
+            make(module, object.__new__(kind))

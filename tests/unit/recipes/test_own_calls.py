@@ -242,6 +242,8 @@ def test_what_would_run_unprotected_is_refused() -> None:
     [
         ("policy", lambda: retry(hang)),
         ("on", lambda: retry(on=[OSError])),
+        ("on", lambda: retry(on=hang)),
+        ("listener", lambda: CircuitBreaker("it").on_change(hang)),
         ("timeout", lambda: retry(timeout=0)),
         ("seconds", lambda: deadline(float("nan"))),
         ("bad_calls", lambda: SafeMode("it", bad_calls=0)),
