@@ -66,7 +66,7 @@ class Quotas:
         return (await self._context.call(QUOTA_DELETE, request, Purpose.WRITE, timeout)).deleted
 
     async def list(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Quota, ...]:
-        """The quotas, sorted by prefix. A user without the role root sees those that overlap its permissions."""
+        """The quotas, sorted by prefix. A user sees the prefixes that it may read or write as a whole."""
         response = await self._context.call(QUOTA_LIST, quota_pb2.QuotaListRequest(), Purpose.READ, timeout)
         namespace = self._context.namespace.prefix
         return tuple(self._quota(each) for each in response.quotas if each.prefix.startswith(namespace))

@@ -142,8 +142,8 @@ async def test_maintenance_logs_in_again(root, tmp_path):
 
 async def test_writes_a_watch_and_locks_go_on_while_tokens_end(root, settings):
     async with AsyncClient(**settings) as client, client.watch("k") as watch:
-        held = await client.lock("l", ttl=4).acquire()
-        waiting = asyncio.create_task(client.lock("l", ttl=4).acquire())
+        held = await client.lock("l", ttl=10).acquire()
+        waiting = asyncio.create_task(client.lock("l", ttl=10).acquire())
         written = []
         is_over = False
 

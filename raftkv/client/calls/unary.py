@@ -228,6 +228,8 @@ async def _after_failure(
     if pool.closed:
         _raise_if_closed(pool, endpoint, mutation, failed)
     fault = fault_from_rpc_error(error)
+    if method.path == AUTHENTICATE.path:  # the calls that wait for the login may end sooner, and should say why
+        pool.login.retry_after_s = fault.retry_after_s if fault.kind is FaultKind.OVERLOADED else 0.0
     failed.count += 1
     failed.tried.add(endpoint)
     learn_from_fault(pool, endpoint, epoch, fault)

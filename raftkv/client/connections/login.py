@@ -35,9 +35,10 @@ class Login:
     Attributes:
         metadata: carries the latest token, which may have expired.
         is_due: whether calls have to wait for a login. Never true for a client without credentials.
+        retry_after_s: the pause that a node's limit on logins has asked of the latest attempt; 0.0 if none.
     """
 
-    __slots__ = ("_authenticate", "_ended", "_failure", "_pool", "is_due", "metadata")
+    __slots__ = ("_authenticate", "_ended", "_failure", "_pool", "is_due", "metadata", "retry_after_s")
 
     def __init__(self, pool: Pool, authenticate: Authenticate | None) -> None:
         """
@@ -46,6 +47,7 @@ class Login:
         """
         self.metadata: TokenMetadata = ()
         self.is_due = authenticate is not None
+        self.retry_after_s = 0.0
         self._pool: Final = pool
         self._authenticate: Final = authenticate
         self._ended: asyncio.Event | None = None  # of the login that is under way
@@ -109,7 +111,7 @@ class Login:
             self.is_due, self._failure = False, None
             self._pool.find_leader()  # the nodes may have refused to say that without a token
         finally:
-            self._ended = None
+            self._ended, self.retry_after_s = None, 0.0
             ended.set()
 
     def timeout_error(self) -> DeadlineExceeded:
@@ -119,4 +121,9 @@ class Login:
             return DeadlineExceeded(pool.unreachable_text(), code="UNREACHABLE")
         if pool.no_node_serves():
             return NoLeaderInTime("no node can serve: the cluster has no leader, or no quorum", code="NO_LEADER")
+        if self.retry_after_s:
+            text = "the login has to wait: too many logins, or too many wrong passwords from this address"
+            error = DeadlineExceeded(text, code="TOO_MANY_REQUESTS")
+            error.retry_after_s = self.retry_after_s
+            return error
         return DeadlineExceeded(f"the login did not end in time: {', '.join(pool.addresses)}", code="DEADLINE_EXCEEDED")
