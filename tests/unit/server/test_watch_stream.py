@@ -72,7 +72,7 @@ async def test_a_stream_that_has_much_to_send_lets_others_have_their_turn() -> N
     for _ in range(10):
         buffer.respond(1, watch_id=1, cancel_reason="x" * 30_000)
     writer: Any = Writer()
-    task = loop.create_task(service._write(writer, buffer))
+    task = loop.create_task(service._write(writer, buffer, writer, None))  # without rates, the caller is not used
     written = []
     for _ in range(6):
         for _ in range(5):
