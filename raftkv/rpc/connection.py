@@ -14,7 +14,7 @@ import contextlib
 import logging
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, cast
 from urllib.parse import unquote
@@ -37,6 +37,7 @@ from raftkv.rpc.headers import (
     status_of_http,
     status_of_reset,
 )
+from raftkv.rpc.held_calls import CallBudgets, HeldCalls
 from raftkv.rpc.http2 import Http2
 from raftkv.rpc.limits import BETWEEN_NODES, Limits
 from raftkv.rpc.pings import Pings
@@ -157,11 +158,14 @@ class Connection(asyncio.Protocol):
         self._pings.heard = True
         self.arrivals += 1
         self.traffic.received += len(data)
+        self._receive(self._reader.split(data), data)
+
+    def _receive(self, parts: Iterable[tuple[Call | None, bytes]], data: bytes) -> None:
         # `_request_flush` writes nothing while a flush is due. So all that is sent while this method runs leaves in one
         # write.
         flushes_at_once, self._flush_due = not self._flush_due, True
         try:
-            for call, part in self._reader.split(data):
+            for call, part in parts:
                 if self._lost is not None:
                     return
                 if call is not None:
@@ -214,6 +218,10 @@ class Connection(asyncio.Protocol):
     def has_room(self) -> bool:
         """Whether the peer accepts another call now."""
         return len(self._calls) < self._calls_max
+
+    def limit_new_calls(self, budgets: CallBudgets) -> None:
+        """Begin the peer's calls only as `budgets` allow."""
+        self._reader.held = HeldCalls(budgets, lambda frames: self._receive([(None, frames)], frames))
 
     async def wait_settled(self) -> None:
         """Wait for the peer's first answer, its settings.
@@ -622,6 +630,8 @@ class Connection(asyncio.Protocol):
     def _end_all_calls(self, reason: str) -> None:
         self._sender.is_paused = True
         self._pings.stop()
+        if self._reader.held is not None:
+            self._reader.held.close()
         self._lost = self._lost or CallStatus(grpc.StatusCode.UNAVAILABLE, reason)
         self.settled.set()
         self.retired.set()

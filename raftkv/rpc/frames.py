@@ -22,6 +22,7 @@ from h2.exceptions import FrameTooLargeError
 
 if TYPE_CHECKING:
     from raftkv.rpc.call import Call
+    from raftkv.rpc.held_calls import HeldCalls
 
 PREFACE_BYTES: Final = 24  # a client sends these before its first frame
 
@@ -62,6 +63,9 @@ class FrameReader:
             frame_bytes_max: the longest frame that this side accepts, without its header.
             before_frames: how many bytes come before the first frame.
         """
+        self.held: HeldCalls | None = None
+        """Takes the frames of new calls that have to wait; None if none ever has to."""
+        self._newest_stream_id = 0
         self._calls = calls
         self._frame_bytes_max = frame_bytes_max
         self._before_frames = before_frames
@@ -84,7 +88,7 @@ class FrameReader:
             data = bytes(self._rest)
             self._rest.clear()
         begin = offset = 0  # data[begin:offset] are frames for h2 that were not yielded yet
-        end = len(data)
+        end, held = len(data), self.held
         if self._before_frames:
             offset = min(self._before_frames, end)
             self._before_frames -= offset
@@ -102,6 +106,18 @@ class FrameReader:
             if stop > end:
                 self._wanted = _HEADER_BYTES + size
                 break
+            if held is not None and (kind == _HEADERS or held.frames) and not self._in_headers:
+                is_new = kind == _HEADERS and flags & END_HEADERS and stream_id > self._newest_stream_id
+                if kind == _HEADERS:
+                    self._newest_stream_id = max(stream_id, self._newest_stream_id)
+                if held.must_wait() if is_new else kind != _HEADERS and stream_id in held.frames:
+                    if frames := data[begin:offset] + held.hold(stream_id, data[offset:stop]):
+                        yield None, frames
+                    begin = offset = stop
+                    continue
+                if kind == _HEADERS and held.frames:
+                    yield None, data[begin:offset] + held.release(len(held.frames))
+                    begin = offset
             if kind != _DATA:
                 if kind in (_HEADERS, _PUSH_PROMISE, _CONTINUATION):
                     self._in_headers = not flags & END_HEADERS

@@ -22,6 +22,7 @@ from raftkv.rpc.accepting import Acceptor
 from raftkv.rpc.call import Call, CallStatus, internal_error
 from raftkv.rpc.connection import LOG, Connection, Traffic, address_text
 from raftkv.rpc.dropped import DroppedLog
+from raftkv.rpc.held_calls import CallBudgets
 from raftkv.rpc.limits import BETWEEN_NODES, Limits
 from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
@@ -89,6 +90,7 @@ class Server:
     def __init__(self, handlers: Mapping[str, Handler], limits: Limits = BETWEEN_NODES) -> None:
         self._handlers = dict(handlers)
         self._limits = limits
+        self._new_calls = CallBudgets()
         self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection that is being made
         self._connections: set[ServedConnection] = set()
         self._all_lost = asyncio.Event()  # set when the last connection is closed
@@ -236,6 +238,7 @@ class Server:
 
         connection = Connection(self._limits, on_call=serve_excess if is_excess else self.serve, on_lost=self._lost)
         connection.traffic = self.traffic
+        connection.limit_new_calls(self._new_calls)
         return connection
 
     @property

@@ -1,0 +1,44 @@
+"""A flood of new calls begins over many rounds, loses nothing, and holds up no call that is under way."""
+
+from __future__ import annotations
+
+import pytest
+from h2.events import DataReceived, ResponseReceived, StreamEnded
+
+from raftkv.rpc import held_calls
+from raftkv.rpc.limits import Limits
+from tests.unit.rpc.raw_client import ECHO, client_of, head, message
+
+STREAMS = range(3, 203, 2)
+
+
+@pytest.mark.parametrize("oddity", ["none", "trailers", "long headers", "reset", "no room"])
+async def test_a_flood_of_calls(oddity: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(held_calls, "CALLS_PER_ROUND", 2)
+    monkeypatch.setattr(held_calls, "RESERVE_PER_ROUND", 1)
+    if oddity == "no room":
+        monkeypatch.setattr(held_calls, "BYTES_MAX", 500)
+    async with client_of(Limits(calls_max=1000, frame_bytes=1 << 14, keepalive_s=60)) as client:
+        h2, expected = client.h2, {1: message(1)}
+        h2.send_headers(1, head(ECHO))
+        await client.send()
+        await client.until(lambda: client.of(ResponseReceived))
+        for stream in STREAMS:
+            odd = oddity if stream == 101 else "none"
+            # Each block adds a header to the table of the compression, so a wrong order would garble later ones.
+            h2.send_headers(stream, head(ECHO, ("own", "x" * 30_000 if odd == "long headers" else str(stream))))
+            h2.send_data(stream, message(stream)[:4])
+            if odd == "reset":
+                h2.reset_stream(stream)
+                continue
+            expected[stream] = message(stream)
+            h2.send_data(stream, message(stream)[4:], end_stream=odd != "trailers")
+            if odd == "trailers":
+                h2.send_headers(stream, [("last", "word")], end_stream=True)
+        h2.send_data(1, message(1), end_stream=True)
+        await client.send()
+        await client.until(lambda: len(client.of(StreamEnded)) == len(expected))
+    echoes = {event.stream_id: event.data for event in client.seen if isinstance(event, DataReceived)}
+    assert echoes == expected
+    if oddity == "none":
+        assert list(echoes).index(1) < len(STREAMS) // 2
