@@ -9,7 +9,7 @@ import socket
 import sys
 import threading
 import webbrowser
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
@@ -70,7 +70,9 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
         if layout is None or not supervisor:
             raise ClusterNotRunning(directory)
         endpoints, access["tls"] = tuple(map(layout.client, layout.nodes)), layout.client_tls()
-    connect = partial(AsyncClient, timeout=settings.timeout_s, **access)
+
+    def connect(addresses: Sequence[str]) -> AsyncClient:
+        return AsyncClient(addresses, timeout=settings.timeout_s, **access)
 
     async def show() -> None:
         async with connect(endpoints) as client:
