@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 
+from raftkv.rpc.budget import Budget
 from raftkv.server.auth.access import Caller
 from raftkv.server.config import NodeConfig
 from raftkv.server.errors import TooManyRequests
@@ -61,6 +62,6 @@ class Admission:
         self.rates = Rates(*rates) if any(rates) else None
         self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max)
         self.inflight_reads = InflightShare(self.inflight, "inflight_reads")
-        self.write_budget = budgets.Budget(budgets.WRITES)
-        self.read_budget = budgets.Budget(budgets.READS)
-        self.watch_budget = budgets.Budget(budgets.WATCHES)
+        self.write_budget = Budget(budgets.WRITES)
+        self.read_budget = Budget(budgets.READS)
+        self.watch_budget = Budget(budgets.WATCHES)

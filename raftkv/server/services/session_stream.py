@@ -24,6 +24,7 @@ import grpc
 
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv.rpc.budget import Budget
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.auth.access import Caller
 from raftkv.server.errors import InvalidField, NotSupported, Stopping
@@ -32,7 +33,7 @@ from raftkv.server.limits import Inflight, unlimited
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.admission import Admission, Rates
 from raftkv.server.services.background_reads import BackgroundReads
-from raftkv.server.services.budgets import CALL_COST, Budget
+from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import ANSWER_EARLY_S, MethodCounts, Stream
 from raftkv.server.tracing import RequestTrace
 from raftkv.state.results import Result

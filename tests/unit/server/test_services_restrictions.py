@@ -11,10 +11,10 @@ from fake_node import FakeNode, Served, failure, serve, trailers, until
 
 from raftkv._pb import session_pb2
 from raftkv._pb.kv_pb2 import PutRequest
+from raftkv.rpc.budget import Budget
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
 from raftkv.server.services import restrictions
-from raftkv.server.services.budgets import Budget
 from raftkv.server.token_buckets import TokenBuckets
 from raftkv.state import prefix_quotas
 from raftkv.state.machine import StateMachine
