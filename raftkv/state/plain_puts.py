@@ -99,6 +99,8 @@ def apply_plain_puts(
                 last_session = -1
                 low, high = _NO_KEYS
             kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
+        elif kind == _AS_USER and len(data) >= _AS_USER_BYTES:  # authentication is off: each identity has all rights
+            kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
         size = len(data)
         if kind == _SESSION_CALL and size > _CALL_BYTES:
             # These are the checks of `Sessions.admit`, in the same order. A repeated `seq` must change nothing.

@@ -24,6 +24,8 @@ from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.rights import ALL_RIGHTS, Rights
 
 _AS_USER = CommandKind.AS_USER
+_ALSO_FROM_NODES = (CommandKind.COMPACT, CommandKind.ALARM)
+"""The state machine applies these without a user, so a node that lags must not believe that authentication is off."""
 
 
 class Needs(enum.Enum):
@@ -47,7 +49,7 @@ def token_of(context: Context) -> str | None:
 class Caller:
     """Who makes a call. Its methods raise `Refused` if it is no user, or lacks the right."""
 
-    __slots__ = ("_common_name", "_has_token", "_identity", "_node", "host", "is_ahead")
+    __slots__ = ("_has_token", "_identity", "_node", "common_name", "host", "is_ahead")
 
     def __init__(
         self,
@@ -60,7 +62,7 @@ class Caller:
         self._node = node
         self.host = host
         self._identity = identity  # from a valid token
-        self._common_name = common_name
+        self.common_name = common_name
         self._has_token = has_token
         self.is_ahead = False
         """Whether the token is newer than this node's state."""
@@ -71,15 +73,15 @@ class Caller:
         return cls(node, identity=NODE_IDENTITY)
 
     def _find_identity(self) -> bytes | None:
-        if self._identity or not self._common_name:
+        if self._identity or not self.common_name:
             return self._identity
-        user = self._node.machine.auth.users.get(self._common_name)
+        user = self._node.machine.auth.users.get(self.common_name)
         return None if user is None else IDENTITY.pack(user.id, WITHOUT_LOGIN)
 
     def _unknown(self) -> Refused:
         if self._has_token:
             return refused(self._node, RefusalCode.INVALID_AUTH_TOKEN)
-        return refused(self._node, RefusalCode.PERMISSION_DENIED if self._common_name else RefusalCode.USER_NAME_EMPTY)
+        return refused(self._node, RefusalCode.PERMISSION_DENIED if self.common_name else RefusalCode.USER_NAME_EMPTY)
 
     def rights(self) -> Rights:
         """The caller's present rights."""
@@ -137,6 +139,8 @@ class Caller:
 
     async def propose(self, kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
         """As `NodeApi.propose`, with the caller's rights."""
+        if kind in _ALSO_FROM_NODES and not self._node.machine.auth.enabled:
+            await self._node.read_barrier(deadline)
         return await self._node.propose(*self.command(kind, payload), deadline)
 
 

@@ -27,7 +27,7 @@ async def propose_restriction(
         Refused: by the state machine.
         WrongVersion: it would be the cluster's first one, and a member is not known to understand it.
     """
-    result = None if _all_understand(node) else await _without_log(node, kind, payload, deadline)
+    result = None if node.machine.has_had_restrictions else await _without_log(node, kind, payload, deadline)
     if result is None:
         result = await caller.propose(kind, payload, deadline)
     if isinstance(result, Refusal):
@@ -44,11 +44,11 @@ async def _without_log(node: NodeApi, kind: CommandKind, payload: bytes, deadlin
     await node.read_barrier(deadline)
     empty = StateMachine(MemoryStore())
     [[result]] = empty.apply(1, 1, [Group(0, 0, ((0, kind, payload),))])
+    if not empty.has_had_restrictions and not node.machine.has_had_restrictions:
+        return result  # an older version may still return, and would hash such an entry differently
     for _ in range(GREETING_POLLS):
         if _all_understand(node):
             return None
-        if not empty.has_had_restrictions:
-            return result
         await asyncio.sleep(GREETING_POLL_S)
     raise WrongVersion(
         "a member is down or runs an older version of raftkv: start and upgrade all nodes before the first user, role "

@@ -180,7 +180,9 @@ class SessionService:
             grows: whether the command needs space.
         """
         kind, payload = _session_command(message, kind, payload)
-        if self._node.machine.auth.enabled:
+        auth = self._node.machine.auth
+        # Authentication may be on when the command is applied. A certificate's user cannot log in and try again then.
+        if auth.enabled or (auth.users and request.stream.caller.common_name):
             kind, payload = request.stream.caller.command(kind, payload)
         if grows:
             perhaps_done = message.perhaps_done and message.session > 0

@@ -12,12 +12,14 @@ from fake_node import FakeNode, Served, failure, serve, trailers, until
 from raftkv._pb import session_pb2
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.rpc.budget import Budget
+from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
 from raftkv.server.services import restrictions
 from raftkv.server.token_buckets import TokenBuckets
 from raftkv.state import prefix_quotas
 from raftkv.state.machine import StateMachine
+from raftkv.state.results import PutDone
 from raftkv.state.store import MemoryStore
 from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, under
 
@@ -97,10 +99,28 @@ async def test_a_node_that_lags_catches_up_before_it_decides(
     node.machine, node.leader = StateMachine(MemoryStore()), 77
     assert await app.outcome("Put", key=b"app/k") == OK
     assert current.revision == 2
-    for method, fields in (("MemberRemove", {"ID": 77}), ("Range", {"key": b"app/k"}), ("UserList", {})):
+    for method, fields in (
+        ("MemberRemove", {"ID": 77}),
+        ("Range", {"key": b"app/k"}),
+        ("UserList", {}),
+        ("Compact", {"revision": 1}),
+        ("Alarm", {"action": "ACTIVATE", "memberID": 77, "alarm": "CORRUPT"}),
+    ):
         node.machine = StateMachine(MemoryStore())
         assert await Login(served.channel).outcome(method, **fields) == NO_USER
     assert not node.asked
+
+
+async def test_a_write_by_certificate_may_be_overtaken_by_auth_enable(
+    served: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node, caller = served.node, Login(served.channel)
+    monkeypatch.setattr(Access, "caller", lambda *_: Caller(node, common_name="root"))
+    await caller.add_user("root")
+    assert await caller.outcome("Stream", requests=PUT) == OK
+    put = node.proposed[-1]
+    await caller("AuthEnable")
+    assert await node.propose(*put, None) == PutDone(3)
 
 
 async def test_no_password_enters_the_log_and_http_clients_name_their_token(served: Served, app: Login) -> None:
@@ -114,10 +134,11 @@ async def test_the_first_restriction_waits_for_all_members(served: Served, monke
     caller, served.node.feature_level = Login(served.channel), 2
     assert "older version" in await caller.outcome("RoleAdd", name="r")
     assert "older version" in await caller.outcome("QuotaSet", prefix=b"a", max_keys=1)
-    assert await caller.outcome("AuthDisable") == OK
-    assert await caller.outcome("UserDelete", name="u") == "etcdserver: user name not found"
-    assert not served.node.proposed
-    served.node.feature_level = 3
+    for level in (2, 3):
+        served.node.feature_level = level
+        assert await caller.outcome("AuthDisable") == OK
+        assert await caller.outcome("UserDelete", name="u") == "etcdserver: user name not found"
+    assert not served.node.proposed, "an older version may still return"
     await caller("RoleAdd", name="r")
     served.node.feature_level = 0  # as after a restart while a member is down
     await caller("RoleDelete", role="r")

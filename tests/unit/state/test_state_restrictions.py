@@ -102,6 +102,14 @@ def test_a_session_belongs_to_its_user_and_outlives_a_login(kv: Driver) -> None:
     assert not list(kv.store.iterate(b"e/", b"e0"))
 
 
+def test_while_authentication_is_off_each_identity_has_all_rights(kv: Driver) -> None:
+    a, b = log_in(kv, "a"), log_in(kv, "b")
+    put = put_in(kv.call(AsUser(a, SessionOpen())).session, 1, b"a/1")
+    kv.apply(change(disable={}))
+    assert not any(map(code, kv.apply(AsUser(b, put), put, AsUser(a, PutRequest(key=b"b/1", value=b"v")))))
+    assert kv.machine.revision == 3
+
+
 def test_a_lease_with_many_keys_is_checked_in_the_store(kv: Driver) -> None:
     kv.apply(grant("a", b"c/", b"c0"))
     a, root = log_in(kv, "a"), log_in(kv, "root")
