@@ -25,6 +25,11 @@ class Budget:
             asyncio.get_running_loop().call_soon(self._refill)
         return True
 
+    def overdraw(self, cost: int) -> None:
+        """Count work that begins now in any case. Later rounds pay for it."""
+        if not self.take(cost):
+            self._left -= cost
+
     async def wait(self, cost: int) -> None:
         """Wait until work may begin, and count it."""
         if not self.take(cost):
@@ -33,7 +38,8 @@ class Budget:
             await turn
 
     def _refill(self) -> None:
-        self._left = self._per_round
+        debt, self._left = -self._left, self._per_round
+        self.take(debt)
         while self._waiting and self._left > 0:
             cost, turn = self._waiting.popleft()
             if not turn.cancelled():
