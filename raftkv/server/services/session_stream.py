@@ -150,6 +150,7 @@ class SessionStreamHandler:
         self._unanswered: dict[int, Request] = {}  # by id
         self._count = 0  # requests whose answers are not sent yet
         self._bytes = 0  # of the unanswered requests, and of the answers to be sent
+        self._turn_left = 0  # how much more may begin in this round, after the stream has waited for a budget
         self._has_room = asyncio.Event()  # set when `_count` or `_bytes` falls
         self._ready_reads: deque[tuple[Request, RangeRequest]] = deque()  # may be served from this node's state
         self._range_reads = 0  # how many reads of more than one key run
@@ -204,7 +205,10 @@ class SessionStreamHandler:
             if count > REQUESTS_AT_ONCE or self._count + count > REQUESTS_MAX or self._bytes + len(raw) > BYTES_MAX:
                 return False
             if count and not self._budget_of(requests[0]).take(count + CALL_COST):
-                return False
+                if count + CALL_COST > self._turn_left:
+                    return False
+                self._turn_left -= count + CALL_COST
+                self._budget_of(requests[0]).overdraw(count + CALL_COST)
             for message in requests:
                 self._begin(message)
         except Exception as fault:  # noqa: BLE001 - `run_to_end` raises it
@@ -225,6 +229,12 @@ class SessionStreamHandler:
             self._begin(message)
         for request_id in batch.cancelled:
             self._drop(request_id)
+        # Small messages that have gathered meanwhile share this turn, so that their answers leave together.
+        self._turn_left = REQUESTS_AT_ONCE - len(batch.requests)
+        self._loop.call_soon(self._end_turn)
+
+    def _end_turn(self) -> None:
+        self._turn_left = 0
 
     def _budget_of(self, first: pb.SessionRequest) -> Budget:
         """The budget for requests that begin together. The first one decides, because that is cheap."""

@@ -25,8 +25,10 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
+from raftkv.rpc.budget import Budget
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
+from raftkv.rpc.held_calls import CallBudgets
 from raftkv.rpc.limits import Limits
 from tests.unit.rpc.raw_client import ECHO, head, message
 
@@ -76,12 +78,16 @@ class Wire(asyncio.Transport):
 class Peer:
     """The other end: makes frames, and reads those of the connection."""
 
-    def __init__(self, rng: random.Random, is_client: bool) -> None:
+    def __init__(self, rng: random.Random, is_client: bool, holds_calls: bool = False) -> None:
         self.rng = rng
         self.calls: list[Call] = []
         self.encoder = Encoder()
         self.wire = Wire()
         self.connection = Connection(LIMITS, on_call=self._serve if is_client else None)
+        if holds_calls:
+            budgets = CallBudgets()
+            budgets.shared = budgets.reserve = Budget(1)
+            self.connection.limit_new_calls(budgets)
         self.connection.connection_made(self.wire)
         self.is_client = is_client
         self.receive((PREFACE if is_client else b"") + SettingsFrame(0).serialize())
@@ -183,6 +189,9 @@ class Peer:
 
     async def frames(self) -> list[Frame]:
         """What the connection has sent since the last time."""
+        held = self.connection._reader.held
+        while held is not None and held.frames:  # noqa: ASYNC110 - each round begins some
+            await asyncio.sleep(0)
         await asyncio.sleep(0)  # it batches its writes
         data = memoryview(bytes(self.wire.written).removeprefix(PREFACE))
         self.wire.written.clear()
@@ -213,9 +222,9 @@ class Peer:
         assert all(call.ended is not None for call in self.calls)
 
 
-@pytest.fixture(params=["client", "server"])
+@pytest.fixture(params=["client", "held client", "server"])
 def peer_of(request: pytest.FixtureRequest) -> Callable[[int], Peer]:
-    return lambda seed: Peer(random.Random(seed), is_client=request.param == "client")
+    return lambda seed: Peer(random.Random(seed), "client" in request.param, "held" in request.param)
 
 
 async def test_what_is_allowed_never_ends_the_connection(peer_of: Callable[[int], Peer]) -> None:
