@@ -122,7 +122,9 @@ class AuthService:
         return encode_response(self._node, pb.AuthRoleListResponse(roles=sorted(auth.roles)))
 
     async def _read(self, context: Context) -> tuple[Caller, AuthState]:
-        await self._node.read_barrier(deadline_of(context))
+        # Clients with a password log in before a serializable read, which must work during an outage.
+        if self._node.leader or self._node.machine.has_had_restrictions:
+            await self._node.read_barrier(deadline_of(context))
         return self._access.caller(context), self._node.machine.auth
 
     def _change(self, name: str, request_type: Any, field: str) -> Method:

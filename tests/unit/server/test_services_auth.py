@@ -56,6 +56,16 @@ async def test_users_and_roles_are_not_found_as_in_etcd(served: Served, name: st
     assert trailers(error)["raftkv-executed"] == "no"
 
 
+async def test_a_cluster_that_never_had_users_says_so_without_a_leader(served: Served) -> None:
+    served.node.leader = 0
+    served.node.hold()
+    await ask(served, "AuthStatus", pb.AuthStatusRequest())
+    await ask(served, "UserList", pb.AuthUserListRequest())
+    await ask(served, "RoleList", pb.AuthRoleListRequest())
+    error = await failure(ask(served, "Authenticate", pb.AuthenticateRequest(name="u")))
+    assert error.details() == "etcdserver: authentication is not enabled"
+
+
 async def test_empty_names_are_refused(served: Served) -> None:
     error = await failure(ask(served, "UserAdd", pb.AuthUserAddRequest(password="p")))
     assert (error.code(), error.details()) == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
