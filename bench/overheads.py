@@ -1,10 +1,10 @@
 """What mutual TLS and metrics cost 100 callers of the SDK in puts a second.
 
-Three clusters run all the time, and short rounds alternate, so other work on the machine affects them alike.
+Many short rounds alternate, so other work on the machine affects all ways alike.
 
-    plain        as by default; in each round one of its nodes is scraped
-    tls          the same with mutual TLS on all ports
-    unmeasured   never scraped, and its histograms do nothing; only the plain counters remain
+    plain        as by default, and each node is scraped every 5 s, as in cluster/observe
+    unmeasured   the same cluster, not scraped, with histograms that do nothing; only the plain counters remain
+    tls          as plain, on a cluster with mutual TLS on all ports
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import os
+import signal
 import statistics
 import sys
 import time
@@ -21,13 +23,17 @@ from common import Report, make_parser
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
-UNMEASURED = """
+SWITCHABLE_NODE = """
+import signal
 from raftkv.__main__ import main
 from raftkv.server.measures import Histogram
-Histogram.observe = id  # takes one argument, at the least cost
+ways = {signal.SIGUSR1: Histogram.observe, signal.SIGUSR2: id}  # `id` takes one argument, at the least cost
+for number in ways:
+    signal.signal(number, lambda number, _: setattr(Histogram, "observe", ways[number]))
 main()
 """
-WAYS = {"unmeasured": {"command": (sys.executable, "-c", UNMEASURED, "node")}, "plain": {}, "tls": {"tls": True}}
+WAYS = ("unmeasured", "plain", "tls")
+SCRAPE_EVERY_S = 5
 GOALS = (("metrics cost", "plain", "unmeasured", 0.02), ("mutual TLS costs", "tls", "plain", 0.15))
 NUMBERS = itertools.count()
 
@@ -54,31 +60,36 @@ async def main() -> int:
     """Run the benchmark; returns the exit code."""
     parser = make_parser(__doc__.partition("\n")[0])
     parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--rounds", type=int, default=20, help="rounds with each cluster")
-    parser.add_argument("--seconds", type=float, default=1.0, help="length of a round")
+    parser.add_argument("--rounds", type=int, default=150, help="rounds of each way")
+    parser.add_argument("--seconds", type=float, default=0.2, help="length of a round")
     options = parser.parse_args()
     report = Report("overheads", options)
     rates: dict[str, list[float]] = {way: [] for way in WAYS}
     async with contextlib.AsyncExitStack() as stack:
-        running = []
-        for way, settings in WAYS.items():
-            cluster = AsyncLocalCluster(options.nodes, arguments=options.node_argument, **settings)
+        running, command = {}, (sys.executable, "-c", SWITCHABLE_NODE, "node")
+        for tls in (False, True):
+            cluster = AsyncLocalCluster(options.nodes, arguments=options.node_argument, command=command, tls=tls)
             await stack.enter_async_context(cluster)
             client = await stack.enter_async_context(AsyncClient(cluster.endpoints, tls=cluster.tls, timeout=30))
             await put_for(client, 0.5)
-            running.append((way, cluster, client))
-        for number, order in zip(range(options.rounds), itertools.cycle(itertools.permutations(running))):
-            for way, cluster, client in order:
+            running[tls] = cluster, client
+        rounds_per_scrape = max(1, round(SCRAPE_EVERY_S / options.seconds / options.nodes))
+        for number, order in zip(range(options.rounds), itertools.cycle(itertools.permutations(WAYS))):
+            for way in order:
+                cluster, client = running[way == "tls"]
+                for name in cluster.names:
+                    os.kill(cluster.process(name).pid, signal.SIGUSR2 if way == "unmeasured" else signal.SIGUSR1)
                 began = time.monotonic()
                 puts = asyncio.gather(*(put_for(client, options.seconds) for _ in range(options.callers)))
-                if way != "unmeasured":
-                    await scrape(cluster, cluster.endpoints[number % options.nodes])
+                if way != "unmeasured" and number % rounds_per_scrape == 0:
+                    await scrape(cluster, cluster.endpoints[number // rounds_per_scrape % options.nodes])
                 rates[way].append(sum(await puts) / (time.monotonic() - began))
     report.add("puts_per_s", rates)
     report.line(", ".join(f"{way}: {statistics.median(each):.0f} puts/s" for way, each in rates.items()))
     for text, way, without, most in GOALS:
-        costs = [1 - rate / other for rate, other in zip(rates[way], rates[without], strict=True)]
-        cost, error = statistics.median(costs), statistics.stdev(costs) / len(costs) ** 0.5
+        usual = statistics.mean(rates[without])
+        costs = [(other - rate) / usual for rate, other in zip(rates[way], rates[without], strict=True)]
+        cost, error = statistics.mean(costs), statistics.stdev(costs) / len(costs) ** 0.5
         report.goal(f"{text} at most {most:.0%} of the puts: {cost:.1%}, give or take {error:.1%}", cost <= most)
     return report.finish()
 

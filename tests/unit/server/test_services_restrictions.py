@@ -160,6 +160,18 @@ async def test_quotas(root: Login, app: Login, monkeypatch: pytest.MonkeyPatch) 
     await app("Put", key=b"app/3")
 
 
+@pytest.mark.parametrize("served", [{"client_bytes_per_s": 10_000}], indirect=True)
+async def test_a_watch_beyond_its_rate_is_slowed_and_loses_nothing(root: Login, app: Login) -> None:
+    stream, loop = app("Watch"), asyncio.get_running_loop()
+    for _ in range(5):
+        await stream.write({"create_request": {"key": b"app/k"}})
+        await stream.read()
+    began = loop.time()
+    await root("Put", key=b"app/k", value=bytes(4_100))
+    assert {(await stream.read()).watch_id for _ in range(5)} == set(range(5))
+    assert loop.time() - began > 0.5, "four events overdraw the bucket by 6,400 bytes"
+
+
 @pytest.mark.parametrize("served", [{"client_bytes_per_s": 100}], indirect=True)
 async def test_a_user_beyond_its_bytes_is_refused_but_keeps_its_leases(root: Login, app: Login) -> None:
     await root("Put", key=b"app/k", value=bytes(100_000))
