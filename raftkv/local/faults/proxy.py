@@ -109,27 +109,29 @@ class Proxy:
             yield proxies
 
     async def __aenter__(self) -> Self:
-        await self._listen()
+        await self.listen()
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._refuse()
+        self.refuse()
         await asyncio.sleep(0)  # the loop hands over the connections that it has accepted already
         while self._tasks:
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks)
-        self._refuse()
+        self.refuse()
 
     async def link_of(self, port: int) -> Link:
         """The link of a new connection from this port. A subclass may tell callers apart."""
         return self.link
 
-    async def _listen(self) -> None:
+    async def listen(self) -> None:
+        """Accept new connections."""
         self._server = await asyncio.start_server(self._accept, self._host, self.port, start_serving=False)
         await self._server.start_serving()
 
-    def _refuse(self) -> None:
+    def refuse(self) -> None:
+        """Refuse new connections. Open ones go on."""
         if self._server is not None:
             self._server.close()
             self._server = None
@@ -141,7 +143,7 @@ class Proxy:
                 _, writer = await asyncio.open_connection(*self._target)
                 writer.close()
                 break
-        await self._listen()
+        await self.listen()
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
@@ -177,7 +179,7 @@ class Proxy:
                     link.connections -= 1
         except* ConnectionRefusedError:
             if self._server is not None:
-                self._refuse()
+                self.refuse()
                 self._spawn(self._listen_again())
         except* OSError:
             pass  # one side, or the link, has ended the connection
