@@ -18,6 +18,7 @@ import itertools
 import multiprocessing
 import sys
 import time
+from collections import defaultdict
 
 import uvloop
 from common import Report, make_cluster, make_parser, summary
@@ -79,14 +80,16 @@ class Load:
 
         send(*range(CALLERS_PER_CONNECTION))
         while (raw := await call.read()) is not None:
-            served = []
+            served, refused = [], defaultdict(list)  # as in the SDK, callers that are due together share a message
             for response in SessionResponses.FromString(raw).responses:
                 if response.HasField("error"):
                     assert response.error.retry_after_ms, response.error
                     self.refused += 1
-                    asyncio.get_running_loop().call_later(response.error.retry_after_ms / 1000, send, response.id)
+                    refused[response.error.retry_after_ms].append(response.id)
                 else:
                     served.append(response.id)
+            for wait_ms, callers in refused.items():
+                asyncio.get_running_loop().call_later(wait_ms / 1000, send, *callers)
             self.done += len(served)
             send(*served)
 
@@ -151,17 +154,22 @@ async def main() -> int:
                 for number in range(LEASES):
                     lease = await leases.enter_async_context(client.lease(2.0))
                     await client.put(f"leased/{number}", "", lease=lease.id)
-                leader, best = cluster.endpoint(await cluster.wait_leader()), 0.0
+                leader, rates = cluster.endpoint(await cluster.wait_leader()), {}
                 for callers in (100, 300, 1000):
                     rate, _ = await loop.run_in_executor(pool, run_load, leader, way, callers, options.seconds / 5)
                     report.line(f"{way}, {callers} callers: {rate:.0f} puts/s")
-                    best = max(best, rate)
+                    rates[callers] = rate
                 term = max(row.term or 0 for row in await cluster.status(timeout_s=10))
                 load = loop.run_in_executor(pool, run_load, leader, way, options.callers, options.seconds)
                 refusal_ms = summary(await time_refusals(leader, load))
                 rate, refusals = await load
                 kept = len(await client.range("leased/", prefix=True))
                 elections = max(row.term or 0 for row in await cluster.status(timeout_s=10)) - term
+                # The machine and the store change over time, so the best load runs once more after the overload.
+                callers = max(rates, key=rates.__getitem__)
+                after, _ = await loop.run_in_executor(pool, run_load, leader, way, callers, options.seconds / 3)
+                report.line(f"{way}, {callers} callers afterwards: {after:.0f} puts/s")
+                best = (rates[callers] + after) / 2
             figures = {"best": round(best), "puts_per_s": round(rate), "refusals_per_s": round(refusals)}
             report.add(way, {**figures, "refusal_ms": refusal_ms, "leases_kept": kept, "elections": elections})
             report.line(f"{way}, {options.callers} callers: {report.content[way]}")

@@ -24,12 +24,14 @@ RETRIES_PER_S = 1_000
 SPREAD_S_MAX = 4.0
 """A refusal costs nearly as much as a put. So if many callers are refused, each is asked to wait a little longer than
 the one before, and they come back at this rate; but none waits for more than this time in addition."""
+RETRY_GROUP = 50
+"""This many refusals in a row name the same time. Requests that came in one message then return in one."""
 
 
 class Inflight:
     """Counts the requests in progress and their bytes, of all calls or of one kind."""
 
-    __slots__ = ("_names", "_spread_until", "bytes", "bytes_max", "requests", "requests_max")
+    __slots__ = ("_names", "_refusals", "_spread_until", "_wait_s", "bytes", "bytes_max", "requests", "requests_max")
 
     def __init__(self, requests_max: int, bytes_max: int, kind: str = "") -> None:
         """
@@ -42,6 +44,8 @@ class Inflight:
         # The names of the two limits, for errors.
         self._names = (f"{kind}_max", f"{kind}_bytes_max") if kind else ("inflight_requests_max", "inflight_bytes_max")
         self._spread_until = 0.0  # the refused callers so far are spread until this time
+        self._refusals = 0
+        self._wait_s = 0.0  # beyond `RETRY_AFTER_S`, for the present group of refusals
         self.requests = 0
         self.requests_max = requests_max
         self.bytes = 0
@@ -63,10 +67,11 @@ class Inflight:
     def _retry_after_s(self) -> float:
         now = time.monotonic()
         ahead_s = max(0.0, self._spread_until - now)
-        if ahead_s > SPREAD_S_MAX:
-            return RETRY_AFTER_S + random.uniform(SPREAD_S_MAX / 2, SPREAD_S_MAX)
-        self._spread_until = now + ahead_s + 1 / RETRIES_PER_S
-        return RETRY_AFTER_S + ahead_s
+        if not ahead_s or self._refusals % RETRY_GROUP == 0:
+            self._wait_s = ahead_s if ahead_s <= SPREAD_S_MAX else random.uniform(SPREAD_S_MAX / 2, SPREAD_S_MAX)
+        self._refusals += 1
+        self._spread_until = now + min(ahead_s, SPREAD_S_MAX + 1) + 1 / RETRIES_PER_S
+        return RETRY_AFTER_S + self._wait_s
 
     @contextlib.contextmanager
     def during(self, size: int) -> Iterator[None]:

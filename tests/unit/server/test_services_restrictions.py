@@ -237,6 +237,7 @@ def test_many_refused_callers_are_spread() -> None:
         except TooManyRequests as fault:
             waits.append(fault.retry_after_s)
     assert waits[0] == RETRY_AFTER_S < max(waits) <= RETRY_AFTER_S + SPREAD_S_MAX
+    assert len(set(waits)) < len(waits) / 10, "neighbours return together"
 
 
 def test_buckets_fill_at_their_rate_and_full_ones_are_forgotten() -> None:
