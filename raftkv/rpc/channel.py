@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+import weakref
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -67,6 +68,7 @@ class Channel:
         self._secured: Final = secured
         self._state = IDLE
         self._connection: Connection | None = None  # not None in the state READY
+        self._retired: weakref.WeakSet[Connection] = weakref.WeakSet()  # earlier ones, which may still be open
         self._waiting: deque[_Pending] = deque()  # calls that begin when the channel is ready and has room
         self._state_waiters: list[asyncio.Future[None]] = []
         self._task: asyncio.Task[None] | None = None  # keeps the channel connected
@@ -192,7 +194,10 @@ class Channel:
                     raise
                 self._connection = None
                 connection.go_away()  # closes it after its last call
+                self._retired.add(connection)
         finally:
+            for connection in list(self._retired):
+                connection.abort("the channel was closed")
             self._connection = None
             if self._state is not SHUTDOWN:  # the event loop ends
                 self._set_state(SHUTDOWN)

@@ -261,6 +261,19 @@ async def test_a_closed_channel_ends_its_calls(peer: Peer, open_channel: Any) ->
         await echo(channel)(b"a")
 
 
+async def test_a_closed_channel_closes_its_earlier_connections_too(peer: Peer, open_channel: Any) -> None:
+    channel = open_channel(peer.address)
+    holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
+    await until(lambda: peer.running == 1)
+    earlier = channel._connection
+    earlier.retired.set()
+    await until(lambda: channel._connection not in (None, earlier))
+    await channel.close()
+    assert earlier._transport is None
+    with pytest.raises(grpc.aio.AioRpcError, match="closed"):
+        await holding
+
+
 async def test_calls_get_time_to_end_when_the_channel_is_closed(peer: Peer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))

@@ -67,7 +67,8 @@ async def test_a_connection_that_breaks_with_calls_is_logged(caplog: pytest.LogC
     connection = await dial(f"127.0.0.1:{port}", 5.0)
     await connection.open(IDLE, ()).wait_accepted()
     (theirs,) = server._connections
-    theirs.connection_lost(ConnectionResetError("reset by peer"))
+    theirs._transport._force_close(ConnectionResetError("reset by peer"))
+    await until(lambda: not server._connections)
     connection.abort("the test has ended")
     await server.stop(0)
     assert caplog.messages == [f"raftkv: the connection of {theirs.peer_name} was dropped: reset by peer"]
