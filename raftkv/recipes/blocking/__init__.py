@@ -30,6 +30,7 @@ from raftkv.recipes.blocking.coordination import (
     Registry,
     ScheduledTask,
     Semaphore,
+    T,
     follow,
 )
 from raftkv.recipes.blocking.event_log import EventLog
@@ -87,6 +88,7 @@ __all__ = [
     "Step",
     "StepAttempt",
     "StepRefused",
+    "T",  # a type variable; released programs may import it
     "TimeIsUp",
     "Timestamp",
     "VersionConflict",
