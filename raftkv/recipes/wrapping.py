@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import functools
 import inspect
 import logging
@@ -52,14 +53,14 @@ def decorate(
     return cast("F", functools.wraps(function)(wrapper_async if is_async(function) else wrapper))
 
 
-class Block:
+class Block(abc.ABC):
     """The context manager around one call, for `with` and for `async with`."""
 
-    def _begin(self) -> None:
-        raise NotImplementedError
+    @abc.abstractmethod
+    def _begin(self) -> None: ...
 
-    def _end(self, error: BaseException | None) -> None:
-        raise NotImplementedError
+    @abc.abstractmethod
+    def _end(self, error: BaseException | None) -> None: ...
 
     def __enter__(self) -> None:
         self._begin()
