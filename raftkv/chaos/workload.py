@@ -50,7 +50,7 @@ class Worker:
                 await asyncio.sleep(self._chance.uniform(0, 2 * _PAUSE_S))
 
         async with asyncio.TaskGroup() as tasks:
-            for one_round in (self._use_register, self._use_register, self._tally, self._hold_lock):
+            for one_round in (self._use_register, self._use_register, self._read, self._tally, self._hold_lock):
                 tasks.create_task(repeat(one_round))
             tasks.create_task(repeat(lambda: self._keep_lease(stop)))
 
@@ -81,6 +81,11 @@ class Worker:
                 call.answer(await self._client.delete(key))
         elif (item := await self._get(key)) and choice < 0.55:
             await self._put(key, if_revision=item.mod_revision)
+
+    async def _read(self) -> None:
+        """Only read. At a node that is cut off, the other tasks hang in writes, just when a read could be stale."""
+        await self._get(f"{DATA}registers/{self._chance.randrange(_REGISTERS)}")
+        await asyncio.sleep(4 * _PAUSE_S)
 
     async def _tally(self) -> None:
         key = f"{DATA}tallies/{self.name}"
