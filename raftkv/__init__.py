@@ -1,7 +1,7 @@
 """raftkv: a linearizable key-value and lock service that you install with pip.
 
-All names of the SDK can be used from here, for instance `raftkv.AsyncClient` and `raftkv.Client`. The first use of one
-loads the SDK with gRPC; `import raftkv` alone does not, and so `raftkv --help` is fast.
+This package re-exports the client SDK, for example `raftkv.AsyncClient` and `raftkv.Client`. The SDK and gRPC are
+imported on first use, to keep `import raftkv` and `raftkv --help` fast.
 """
 
 from __future__ import annotations

@@ -1,17 +1,23 @@
-"""`python -m raftkv`: the same as the command `raftkv`. Supervisors start nodes this way."""
+"""`python -m raftkv`: the same as the command `raftkv`.
+
+In a local cluster, a parent process called the supervisor starts each node this way.
+"""
 
 from __future__ import annotations
 
-from raftkv import standard_streams
+from raftkv import process_title, standard_streams
 from raftkv.local import lifeline
 
-standard_streams.open_missing()
-_fault_channel = lifeline.fault_channel()
-lifeline.attach()  # before the slow imports: from here on the process ends when its supervisor ends
+standard_streams.reopen_closed_streams()
+if __name__ == "__main__":
+    process_title.hide_arguments()  # keeps secrets in the command line out of `ps`
+_fault_channel = lifeline.fault_channel()  # the supervisor injects faults through this socket
+# From here on, this process exits if its supervisor dies, even during the slow imports below.
+lifeline.attach()
 if _fault_channel is not None:
     from raftkv import injected
 
-    injected.attach(_fault_channel)
+    injected.attach(_fault_channel)  # network, disk and clock functions can now simulate faults
 
 from raftkv.cli import main  # noqa: E402
 

@@ -1,4 +1,4 @@
-"""How many members a cluster may have. Nodes, local clusters and the command line refuse more."""
+"""The maximum number of members in a cluster, enforced by the server, local clusters and the CLI."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files that only their owner can access, whatever the user's umask."""
+"""Helpers that create files and directories accessible only to their owner, regardless of the umask."""
 
 from __future__ import annotations
 
@@ -15,27 +15,27 @@ GROUP_MAY_READ = 0o027
 
 
 def make_directory(path: Path) -> None:
-    """Create a directory that only its owner can access. If it exists already, `restrict` it to its owner."""
+    """Create an owner-only directory, or `restrict` an existing one."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     restrict(path, OWNER_ONLY)
 
 
 def restrict(path: Path, mask: int) -> None:
-    """Remove the permissions in `mask` if users outside the group have any permission.
+    """If `path` grants any access to "others" (mode bits 0o007), clear the permission bits in `mask`.
 
-    If only the group has permissions, they are kept: then the owner has given them on purpose.
+    A mode such as 0o750 stays unchanged, because the owner probably meant to give the group access.
     """
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & 0o007:
-        with contextlib.suppress(PermissionError):  # it belongs to another user
+        with contextlib.suppress(PermissionError):  # the path is owned by another user
             path.chmod(mode & ~mask)
 
 
 def opener(path: str, flags: int) -> int:
-    """For `open(..., opener=opener)`: only the owner can access the file, even if it existed before."""
+    """Open a new or existing file, and restrict it to its owner. Use as `open(..., opener=opener)`."""
     descriptor = os.open(path, flags, 0o600)
-    status = os.fstat(descriptor)
-    if stat.S_ISREG(status.st_mode) and status.st_mode & OWNER_ONLY:
+    file_stat = os.fstat(descriptor)
+    if stat.S_ISREG(file_stat.st_mode) and file_stat.st_mode & OWNER_ONLY:  # the group or others have access
         with contextlib.suppress(PermissionError):
             os.fchmod(descriptor, 0o600)
     return descriptor
@@ -43,9 +43,9 @@ def opener(path: str, flags: int) -> int:
 
 @contextlib.contextmanager
 def umask(mask: int = OWNER_ONLY) -> Iterator[None]:
-    """Set the umask in the block. It applies to the whole process, so no other thread may create files meanwhile."""
-    before = os.umask(mask)
+    """Temporarily set the umask. The umask is process-wide, so other threads must not create files meanwhile."""
+    previous_mask = os.umask(mask)
     try:
         yield
     finally:
-        os.umask(before)
+        os.umask(previous_mask)

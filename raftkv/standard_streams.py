@@ -1,8 +1,9 @@
-"""Opens the standard streams if they are closed when the process starts. Old init scripts start processes in this way.
+"""Replaces closed standard streams with /dev/null. Some init scripts start a process with closed streams.
 
-Otherwise the next file or socket would get the number of such a stream: printed text would go into it, and libuv, which
-runs a node's event loop, would end the process. So every command calls `open_missing` first. This module must load
-fast: it imports the standard library only.
+If descriptor 0, 1 or 2 stayed closed, the next new file or socket would reuse that number. Printed text could
+then corrupt that file. In addition, libuv (the library behind a node's event loop) would abort the process when it
+closes such a descriptor. Every command therefore calls `reopen_closed_streams` first. To keep startup fast, this module
+imports only the standard library.
 """
 
 from __future__ import annotations
@@ -10,26 +11,27 @@ from __future__ import annotations
 import os
 import sys
 
-_closed: set[int] = set()
+_closed_at_startup: set[int] = set()
 
 
-def was_closed(number: int) -> bool:
-    """Whether standard stream `number` was closed when this process started, so that anything written to it is lost."""
-    return number in _closed
+def was_closed(fd: int) -> bool:
+    """Return whether descriptor `fd` was closed at startup and now points to /dev/null."""
+    return fd in _closed_at_startup
 
 
-def open_missing() -> None:
+def reopen_closed_streams() -> None:
     """Open /dev/null for each closed standard stream."""
     while True:
-        descriptor = os.open(os.devnull, os.O_RDWR)  # gets the lowest number that is free
+        descriptor = os.open(os.devnull, os.O_RDWR)  # the OS assigns the lowest free descriptor
         if descriptor > 2:
             os.close(descriptor)
             break
-        os.set_inheritable(descriptor, True)  # child processes need it as well
-        _closed.add(descriptor)
-    # Python sets closed streams to None. sys.stdin stays None, so that commands can tell it from an empty input.
-    for number, name in ((1, "stdout"), (2, "stderr")):
+        os.set_inheritable(descriptor, True)  # child processes need standard streams too
+        _closed_at_startup.add(descriptor)
+    # Python sets closed streams to None. Leave sys.stdin as None, so that commands can tell a closed stdin from an
+    # empty one.
+    for fd, name in ((1, "stdout"), (2, "stderr")):
         if getattr(sys, name) is None:
-            stream = open(number, "w", encoding="utf-8", errors="backslashreplace", closefd=False)  # noqa: SIM115
+            stream = open(fd, "w", encoding="utf-8", errors="backslashreplace", closefd=False)  # noqa: SIM115
             setattr(sys, name, stream)
             setattr(sys, f"__{name}__", stream)

@@ -27,12 +27,17 @@ DESCRIPTOR: _descriptor.FileDescriptor
 class FollowRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    SLOW_FIELD_NUMBER: _builtins.int
+    slow: _builtins.bool
+    """Send two periodic reports a second instead of ten. Events are reported as quickly as ever."""
     def __init__(
         self,
+        *,
+        slow: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["slow", b"slow"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,4 +1,5 @@
-"""`raftkv chaos`: plays a scenario of faults against a cluster while clients work, and gives a verdict.
+"""`raftkv chaos`: injects faults into a cluster under client load, and checks the results.
 
-Start reading at `run`. The files in `scenarios/` are those of `cluster/chaos/`; they lie here to be part of a wheel.
+Start reading at `run.py`. The built-in scenarios are in this package's `scenarios/`, so that wheels include them.
+The repository's `cluster/chaos/` directory has a symlink to each scenario.
 """

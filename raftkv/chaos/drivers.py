@@ -1,4 +1,8 @@
-"""The ways in which a run causes a fault: by a local cluster's supervisor, a user's program, or its own proxies."""
+"""Drivers inject the faults of a chaos run.
+
+A driver works through a *supervisor* (the parent process of a local cluster's nodes), a *hook* (a command that the user
+supplies), or TCP proxies.
+"""
 
 from __future__ import annotations
 
@@ -13,96 +17,112 @@ from typing import Any
 
 from raftkv.chaos.errors import ChaosError
 from raftkv.chaos.scenario import PROCESS_FAULTS
+from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.injector import conditions_of
 from raftkv.local.faults.kinds import Fault, make_fault
 from raftkv.local.faults.proxy import Proxy
 
 Driver = Callable[[str, str, str | None], contextlib.AbstractAsyncContextManager[object]]
-"""Takes kind, target and amount. The fault lasts for the block."""
+"""Takes a fault's kind, target and amount, such as ("delay", "n1", "100ms"). The fault is active inside the returned
+context manager."""
 _HOOK_TIMEOUT_S = 120.0
 
 
-def by_supervisor(ask: Callable[..., Awaitable[Any]]) -> Driver:
-    """`ask(operation, **arguments)` does what `raftkv.local.control.ask` does."""
+def supervisor_driver(ask: Callable[..., Awaitable[Any]]) -> Driver:
+    """Return a driver for a local cluster. `ask(operation, **arguments)` sends a request to its supervisor."""
     lock = asyncio.Lock()  # two restarts of one node must not overlap
 
     @contextlib.asynccontextmanager
-    async def cause(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
+    async def inject(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
         if kind in PROCESS_FAULTS:
             async with lock:
-                hit = await ask(kind, target=target)
+                affected_nodes = await ask(kind, target=target)
             try:
                 yield
             finally:
-                if hit:  # a node that had ended by itself stays down, so that the verdict shows it
+                if affected_nodes:  # a node that had already crashed stays down, so that the run reports it
                     async with lock:
-                        await ask(PROCESS_FAULTS[kind][0], target=",".join(hit), wait=False)
+                        # Undo the fault, but do not wait for the nodes to become ready.
+                        await ask(PROCESS_FAULTS[kind].undo_operation, target=",".join(affected_nodes), wait=False)
         else:
             fault = await ask("inject", kind=kind, target=target, amount=amount)
             try:
                 yield
             finally:
-                await ask("heal", id=fault["id"])
+                try:
+                    await ask("heal", id=fault["id"])
+                except LocalClusterError as error:
+                    # The user may have healed the fault already, for example from the dashboard.
+                    if not str(error).startswith("there is no fault"):
+                        raise
 
-    return cause
+    return inject
 
 
-def by_hook(command: Sequence[str]) -> Driver:
-    """Run `COMMAND begin KIND TARGET [AMOUNT]`, and later the same with `end`."""
+def hook_driver(command: Sequence[str]) -> Driver:
+    """Return a driver that runs `COMMAND begin KIND TARGET [AMOUNT]`, and later the same command with `end`."""
 
-    async def call(*arguments: str) -> None:
+    async def run_hook(*arguments: str) -> None:
         words = [*command, *arguments]
-        # No pipe: a node that the hook starts would keep it open. Its own session keeps Ctrl-C from the hook.
+        # A node that the hook starts would keep a pipe open, so the output goes to a file.
+        # The hook runs in a new process session so that Ctrl-C does not interrupt it.
         with tempfile.TemporaryFile() as output:
             process = await asyncio.create_subprocess_exec(
                 *words, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
             )
             try:
-                code = await asyncio.wait_for(process.wait(), _HOOK_TIMEOUT_S)
+                exit_code = await asyncio.wait_for(process.wait(), _HOOK_TIMEOUT_S)
             except TimeoutError:
                 os.killpg(process.pid, signal.SIGKILL)
                 await process.wait()
                 raise ChaosError(f"`{shlex.join(words)}` took more than {_HOOK_TIMEOUT_S:g} s") from None
-            if code:
+            if exit_code:
                 output.seek(0)
-                said = output.read().decode(errors="replace").strip().rpartition("\n")[2]
-                raise ChaosError(f"`{shlex.join(words)}` ended with {code}: {said or 'it said nothing'}")
+                last_line = output.read().decode(errors="replace").strip().rpartition("\n")[2]
+                raise ChaosError(f"`{shlex.join(words)}` exited with code {exit_code}: {last_line or 'no output'}")
 
     @contextlib.asynccontextmanager
-    async def cause(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
+    async def inject(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
         arguments = (kind, target) if amount is None else (kind, target, amount)
         try:
-            await call("begin", *arguments)
-            yield
-        finally:
-            await call("end", *arguments)  # a `begin` that failed may have done a part
-
-    return cause
-
-
-def by_proxies(proxies: Sequence[Proxy]) -> Driver:
-    """Disturb the connections through these proxies, which lead from the clients to the nodes."""
-    active: list[Fault] = []
-
-    def apply() -> None:
-        for proxy in proxies:
-            proxy.link.set(conditions_of(active))
-
-    @contextlib.asynccontextmanager
-    async def cause(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
-        active.append(fault := await fault_of_clients(kind, amount))
-        apply()
+            await run_hook("begin", *arguments)
+        except BaseException as error:
+            try:
+                await run_hook("end", *arguments)  # the failed `begin` may have injected part of the fault
+            except ChaosError as cleanup_error:
+                raise ChaosError(f"{error}; then {cleanup_error}") from error
+            raise
         try:
             yield
         finally:
-            active.remove(fault)
-            apply()
+            await run_hook("end", *arguments)
 
-    return cause
+    return inject
 
 
-async def fault_among(names: Sequence[str], kind: str, target: str, amount: str | None) -> Fault:
-    """The fault for a target that has only names in it."""
+def proxy_driver(proxies: Sequence[Proxy]) -> Driver:
+    """Return a driver that disturbs the connections through `proxies`, which sit between clients and nodes."""
+    active_faults: list[Fault] = []
+
+    def update_proxies() -> None:
+        for proxy in proxies:
+            proxy.link.set(conditions_of(active_faults))
+
+    @contextlib.asynccontextmanager
+    async def inject(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
+        active_faults.append(fault := await make_client_fault(kind, amount))
+        update_proxies()
+        try:
+            yield
+        finally:
+            active_faults.remove(fault)
+            update_proxies()
+
+    return inject
+
+
+async def make_node_fault(names: Sequence[str], kind: str, target: str, amount: str | None) -> Fault:
+    """Return a fault for a `target` such as "n1,n2" or "all". `names` lists every node in the cluster."""
 
     async def resolve(words: str) -> list[str]:
         return list(names) if words == "all" else words.split(",")
@@ -110,6 +130,6 @@ async def fault_among(names: Sequence[str], kind: str, target: str, amount: str 
     return await make_fault(kind, target, amount, resolve)
 
 
-async def fault_of_clients(kind: str, amount: str | None) -> Fault:
-    """A fault of the network between clients and nodes."""
-    return await fault_among((), kind, "clients/nodes", amount)
+async def make_client_fault(kind: str, amount: str | None) -> Fault:
+    """Return a network fault between clients and nodes."""
+    return await make_node_fault((), kind, "clients/nodes", amount)

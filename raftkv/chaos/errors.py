@@ -1,5 +1,8 @@
-"""The error of a run that cannot begin or go on. A violation is no error, but a part of the verdict."""
+"""The exception for a chaos run that cannot start or continue."""
 
 
 class ChaosError(Exception):
-    """The text is one line for the user."""
+    """A run could not finish checking the cluster. The message is a single line for the user.
+
+    Guarantee violations appear in the run's result instead.
+    """

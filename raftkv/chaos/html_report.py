@@ -1,4 +1,7 @@
-"""A report as one HTML file, without scripts and without requests. All texts are escaped: keys and names are users'."""
+"""Renders the report of a chaos run as one self-contained HTML file. Text that comes from users is escaped.
+
+A *gap* is an interval without an acknowledged write. It starts at the time `gap.before` and ends at `gap.after`.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,17 @@ from pathlib import Path
 from string import Template
 
 from raftkv import __version__
-from raftkv.chaos.report import Episode, Report
+from raftkv.chaos.report import ChaosReport, Episode
 from raftkv.durations import seconds_text
 from raftkv.testing.checkers import CheckResult
 from raftkv.testing.checkers.result import SHOWN_MAX
 
-_COLUMNS = 150
-_MARKS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}
+_COLUMNS = 150  # the number of time intervals in a throughput chart
+_MARKS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}  # a check's outcome (`CheckResult.word`) -> its symbol
 
 
-def render(report: Report) -> str:
-    """The text of the file."""
+def render(report: ChaosReport) -> str:
+    """Return the HTML of the report."""
     scenario, verdict = report.scenario, report.verdict
     return Template(Path(__file__).with_name("report.html").read_text("utf-8")).substitute(
         name=escape(scenario.name),
@@ -28,13 +31,13 @@ def render(report: Report) -> str:
         f"seed {report.seed} · raftkv {__version__}",
         state="holds" if verdict.ok else "VIOLATED",
         verdict=escape(verdict.headline),
-        checks="".join(map(_check, verdict.results)),
+        checks="".join(map(_check_item, verdict.results)),
         proofs="".join(
             f"<pre><b>{result.name}:</b> {escape(str(each))}</pre>"
             for result in verdict.results
             for each in result.violations[:SHOWN_MAX]
         ),
-        lanes="".join(f'<div class="name">{escape(name)}</div>{lane}' for name, lane in _Lanes(report).all()),
+        lanes="".join(f'<div class="name">{escape(name)}</div>{lane}' for name, lane in _Lanes(report).render()),
         throughput=_rows((group, report.summary(group)) for group in ("writes", "reads", "errors")),
         gaps=_rows(
             (f"{gap.length_ms:,.0f} ms", f"at {gap.before:.2f} s: {report.faults_during(gap)}") for gap in report.gaps
@@ -43,7 +46,7 @@ def render(report: Report) -> str:
     )
 
 
-def _check(result: CheckResult) -> str:
+def _check_item(result: CheckResult) -> str:
     mark = f'<span class="{result.word}">{_MARKS[result.word]} {result.word.lower()}</span>'
     return f"<li>{mark}<b>{result.name}</b><small>{result.summary}</small></li>"
 
@@ -53,21 +56,21 @@ def _rows(rows: Iterable[tuple[str, str]]) -> str:
 
 
 class _Lanes:
-    """The rows of the picture. They share one axis of time."""
+    """The timeline chart. Its rows, called *lanes*, share one time axis."""
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: ChaosReport) -> None:
         self._report = report
         self._duration_s = report.scenario.duration_s
 
-    def all(self) -> Iterator[tuple[str, str]]:
-        """The name and the HTML of each."""
+    def render(self) -> Iterator[tuple[str, str]]:
+        """Yield the label and the HTML of each lane. An *episode* is one fault from its start to its end."""
         report = self._report
-        faults: dict[tuple[str, int], list[Episode]] = {}  # faults of one kind that overlap get further rows
+        faults: dict[tuple[str, int], list[Episode]] = {}  # by kind and row; overlapping faults need several rows
         for each in sorted(report.episodes, key=lambda episode: episode.start):
             row = 0
-            while (before := faults.setdefault((each.kind, row), [])) and before[-1].end > each.start:
+            while (row_episodes := faults.setdefault((each.kind, row), [])) and row_episodes[-1].end > each.start:
                 row += 1
-            before.append(each)
+            row_episodes.append(each)
         for (kind, _), episodes in sorted(faults.items()):
             yield kind, _lane(self._bar(each.start, each.end, "fault", each.target, each.text) for each in episodes)
         for node, roles in sorted(report.roles.items()):
@@ -76,30 +79,35 @@ class _Lanes:
                 label = f"term {role.term}" if role.term else ""
                 bars.append(self._bar(role.time, end, role.name.replace(" ", "-"), label, f"{role.name} {label}"))
             yield node, _lane(bars)
-        yield "gaps", _lane(self._bar(g.before, g.after, "gap", "", f"{g.length_ms:,.0f} ms") for g in report.gaps)
-        proofs = [each.operations for result in report.verdict.results for each in result.violations]
-        if times := {round(proof[-1].end, 1) for proof in proofs if proof}:
+        yield (
+            "gaps",
+            _lane(self._bar(gap.before, gap.after, "gap", "", f"{gap.length_ms:,.0f} ms") for gap in report.gaps),
+        )
+        violating_operations = [each.operations for result in report.verdict.results for each in result.violations]
+        if times := {round(operations[-1].end, 1) for operations in violating_operations if operations}:
             yield "violations", _lane(self._bar(time, time + 0.1, "violation", "", "violation") for time in times)
         for group in ("writes", "reads", "errors"):
             yield group, self._chart(group)
-        step = next(each for each in (1, 2, 5, 10, 30, 60, 300, 600) if self._duration_s <= 8 * each)
-        seconds = range(0, math.ceil(self._duration_s), step)
-        yield "", _lane(self._bar(each, each + step, "tick", f"{each} s", "") for each in seconds)
+        tick_s = next(each for each in (1, 2, 5, 10, 30, 60, 300, 600) if self._duration_s <= 8 * each)
+        seconds = range(0, math.ceil(self._duration_s), tick_s)
+        yield "", _lane(self._bar(each, each + tick_s, "tick", f"{each} s", "") for each in seconds)
 
     def _bar(self, start: float, end: float, style: str, label: str, title: str) -> str:
+        """Return the HTML of a bar that spans a time interval. `style` is its CSS class, and `title` is its tooltip."""
         if start >= self._duration_s:
             return ""
         left, width = start / self._duration_s, (min(end, self._duration_s) - start) / self._duration_s
-        place = f"left:{left:.3%};width:{width:.3%}"
-        return f'<span class="{style}" style="{place}" title="{start:.2f} s {escape(title)}">{escape(label)}</span>'
+        position = f"left:{left:.3%};width:{width:.3%}"
+        return f'<span class="{style}" style="{position}" title="{start:.2f} s {escape(title)}">{escape(label)}</span>'
 
     def _chart(self, group: str) -> str:
+        """Return the HTML of a throughput chart. `group` is "writes", "reads" or "errors"."""
         rates = self._report.rates(group, _COLUMNS)
-        most = max(rates)
-        steps = "".join(f"V{100 - 100 * rate / (most or 1):.1f}h1" for rate in rates)
+        peak_rate = max(rates)
+        path = "".join(f"V{100 - 100 * rate / (peak_rate or 1):.1f}h1" for rate in rates)
         return (
-            f'<div class="chart {group}"><small>{f"up to {most:,.0f} a second" if most else "none"}</small>'
-            f'<svg viewBox="0 0 {_COLUMNS} 100" preserveAspectRatio="none"><path d="M0 100{steps}V100z"/></svg></div>'
+            f'<div class="chart {group}"><small>{f"up to {peak_rate:,.0f} per second" if peak_rate else "none"}</small>'
+            f'<svg viewBox="0 0 {_COLUMNS} 100" preserveAspectRatio="none"><path d="M0 100{path}V100z"/></svg></div>'
         )
 
 

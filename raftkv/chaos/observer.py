@@ -1,4 +1,4 @@
-"""Asks each node for its role all through a run: for the timeline, and to aim faults at the leader."""
+"""Polls the role of each node during a chaos run, for the report and for faults that target the leader."""
 
 from __future__ import annotations
 
@@ -10,47 +10,47 @@ from raftkv.client import AsyncClient
 
 POLL_S = 0.1
 _TIMEOUT_S = 0.5
-SERVING = ("leader", "follower")
+SERVING_ROLES = ("leader", "follower")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Role:
-    """What a node said of itself from a time on: leader, follower, no leader, or silent."""
+class ObservedRole:
+    """A node's role, and the time at which it was first observed."""
 
     time: float
-    name: str
-    term: int
+    name: str  # "leader", "follower", "no leader", or "silent" if the node did not respond
+    term: int  # 0 unless the node is the leader
 
 
 class Observer:
-    """Calls `on_leader` with the name and the role of each new leader."""
+    """Records the nodes' role changes, and calls `on_leader(node, role)` for each new leader."""
 
-    def __init__(self, clock: Callable[[], float], on_leader: Callable[[str, Role], None]) -> None:
-        self.roles: dict[str, list[Role]] = {}
+    def __init__(self, clock: Callable[[], float], on_leader: Callable[[str, ObservedRole], None]) -> None:
+        self.roles: dict[str, list[ObservedRole]] = {}  # each node's role changes
         self.leader = ""
         """The leader of the highest term so far."""
         self._term = 0
-        self._served_at: dict[str, float] = {}
+        self._served_at: dict[str, float] = {}  # when each node was last seen as leader or follower
         self._clock = clock
         self._on_leader = on_leader
 
     def has_served(self, node: str, since: float) -> bool:
-        """Whether the node has led or followed since that time."""
+        """Return whether the node has been seen as leader or follower at or after `since`."""
         return self._served_at.get(node, -1.0) >= since
 
     async def follow(self, node: str, client: AsyncClient) -> None:
-        """Follow the node behind the client's only endpoint, until cancelled."""
+        """Poll one node until cancelled. That node must be the client's only endpoint."""
         roles = self.roles[node] = []
         while True:
-            asked = self._clock()
+            requested_at = self._clock()
             status = (await client.cluster.status(timeout=_TIMEOUT_S))[0].status
             if status is None:
-                role = Role(asked, "silent", 0)
+                role = ObservedRole(requested_at, "silent", 0)
             else:
                 name = "leader" if status.is_leader else "follower" if status.leader else "no leader"
-                role = Role(self._clock(), name, status.raft_term if status.is_leader else 0)
-            if role.name in SERVING:
-                self._served_at[node] = asked
+                role = ObservedRole(self._clock(), name, status.raft_term if status.is_leader else 0)
+            if role.name in SERVING_ROLES:
+                self._served_at[node] = requested_at
             if not roles or (roles[-1].name, roles[-1].term) != (role.name, role.term):
                 roles.append(role)
             if role.term > self._term:

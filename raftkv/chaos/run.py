@@ -1,6 +1,10 @@
-"""One run of a scenario.
+"""Runs one chaos scenario against a cluster.
 
-connect --> clients work, faults come and go --> all faults end --> the cluster must recover --> the history is checked
+Clients work while the scenario's steps inject and heal faults. After the last fault, the cluster must recover. Finally,
+the checkers examine the history of the clients' operations.
+
+A fault has a kind (`step.do`), a target and, for some kinds, an *amount*, such as the length of a delay.
+`PROCESS_FAULTS` describes the kinds that halt a process, such as "kill" and "pause". `KINDS` describes the other kinds.
 """
 
 from __future__ import annotations
@@ -18,9 +22,9 @@ from typing import Any
 
 from raftkv.chaos import drivers
 from raftkv.chaos.errors import ChaosError
-from raftkv.chaos.observer import POLL_S, Observer, Role
-from raftkv.chaos.report import Episode, Report
-from raftkv.chaos.scenario import CLIENTS, PROCESS_FAULTS, Scenario, Step
+from raftkv.chaos.observer import POLL_S, ObservedRole, Observer
+from raftkv.chaos.report import ChaosReport, Episode
+from raftkv.chaos.scenario import CLIENTS, PROCESS_FAULTS, Scenario, ScenarioStep
 from raftkv.chaos.workload import CALL_TIMEOUT_S, Worker
 from raftkv.client import AsyncClient, RaftkvError
 from raftkv.local.faults.kinds import KINDS
@@ -28,22 +32,26 @@ from raftkv.local.faults.proxy import Proxy
 from raftkv.testing.checkers import CheckResult, History, Verdict, Violation, check
 
 RECOVERY_S = 30.0
-"""How long the cluster may take to serve again after the last fault."""
-_WATCHERS = 3
+"""How long the cluster may take to recover after the last fault."""
+_WATCHERS = 3  # how many of the clients also run a watch
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClusterAccess:
-    """How a run reaches its cluster. Without a driver, only the clients' connections can have faults."""
+    """How a run reaches its cluster.
+
+    `async with driver(kind, target, amount)` injects a fault into nodes or their links, and heals it on exit. Without a
+    driver, faults can target only the clients' connections (`CLIENTS`).
+    """
 
     endpoints: Sequence[str]
     connect: Callable[[Sequence[str]], AsyncClient]
     driver: drivers.Driver | None
-    is_local: bool = False
+    is_local: bool = False  # whether raftkv started the cluster on this machine
 
 
 class Run:
-    """Use it once. `tell` gets each line of the timeline, with its time in seconds, when it happens."""
+    """A single-use run. It calls `on_event(seconds, text)` for each new timeline entry."""
 
     def __init__(
         self,
@@ -51,80 +59,97 @@ class Run:
         cluster: ClusterAccess,
         seed: int,
         mistakes: Sequence[str],
-        tell: Callable[[float, str], None],
+        on_event: Callable[[float, str], None],
     ) -> None:
-        self._scenario, self._cluster, self._seed, self._mistakes, self._tell = scenario, cluster, seed, mistakes, tell
-        self._began = time.monotonic()
+        self._scenario = scenario
+        self._cluster = cluster
+        self._seed = seed
+        self._mistakes = mistakes  # deliberate client bugs; see `Worker`
+        self._on_event = on_event
+        self._started_at = time.monotonic()
         self._history = History(clock=self._now)
-        self._observer = Observer(self._now, self._on_leader)
+        self._observer = Observer(self._now, self._on_leader)  # polls each node for its Raft role
         self._prefix = f"raftkv-chaos/{uuid.uuid4().hex[:8]}/"
-        self._names: list[str] = []
-        self._episodes: list[Episode] = []
+        self._node_names: list[str] = []
+        self._episodes: list[Episode] = []  # one for each fault that was injected and healed
         self._timeline: list[tuple[float, str]] = []
         self._stop = asyncio.Event()
-        self._exits = contextlib.AsyncExitStack()
+        self._exit_stack = contextlib.AsyncExitStack()
         self._tasks: list[asyncio.Task[None]] = []
         self._proxies: list[Proxy] = []
 
-    async def play(self) -> Report:
-        """Play the scenario. Faults and keys of the run are gone afterwards, also after an error or a cancellation.
+    async def play(self) -> ChaosReport:
+        """Play the scenario. Its faults are healed and its keys deleted, even after an error or a cancellation.
 
         Raises:
-            ChaosError, LocalClusterError: the scenario does not fit the cluster, or a fault could not be caused.
-            RaftkvError: the cluster did not serve before the first fault.
+            ChaosError, LocalClusterError: the scenario does not fit the cluster, or a fault could not be injected.
+            RaftkvError: the cluster was unavailable before the first fault.
         """
-        async with self._exits:
-            own = await self._connect(self._cluster.endpoints)
-            nodes = await self._find_nodes(own)
+        async with self._exit_stack:
+            control_client = await self._connect(self._cluster.endpoints)  # for setup, the last check and cleanup
+            nodes = await self._find_nodes(control_client)
             await self._check_steps()
             await self._insert_proxies()
-            revision = (await own.put("begun", "", timeout=RECOVERY_S)).revision
-            self._exits.push_async_callback(self._remove_keys, own)
+            revision = (await control_client.put("begun", "", timeout=RECOVERY_S)).revision
+            self._exit_stack.push_async_callback(self._remove_keys, control_client)
             workers = await self._connect_workers()
-            self._exits.push_async_callback(self._end_tasks)
-            self._began = time.monotonic()
+            self._exit_stack.push_async_callback(self._cancel_tasks)
+            self._started_at = time.monotonic()
             for name, client in nodes.items():
                 self._spawn(self._observer.follow(name, client))
             watches = {each.name: self._spawn(each.watch(revision + 1)) for each in workers[:_WATCHERS]}
-            work = [self._spawn(each.work(self._stop)) for each in workers]
+            worker_tasks = [self._spawn(each.work(self._stop)) for each in workers]
             await self._play_steps()
-            recovery = await self._recover(Worker("last", own, self._history, self._seed), work, watches)
+            recovery = await self._recover(
+                Worker("last", control_client, self._history, self._seed), worker_tasks, watches
+            )
         verdict = Verdict((*check(self._history).results, recovery))
-        return Report(
+        return ChaosReport(
             self._scenario, self._seed, self._history, self._timeline, self._episodes, self._observer.roles, verdict
         )
 
-    # ---- before ----
+    # ---- setup ----
 
     async def _connect(self, endpoints: Sequence[str]) -> AsyncClient:
-        client = await self._exits.enter_async_context(self._cluster.connect(endpoints))
+        client = self._cluster.connect(endpoints)
+        # Verify each TLS certificate against the node's host, not the proxy's host.
+        client._context.pool.server_names = {
+            proxy.address: endpoint.rpartition(":")[0].strip("[]")
+            for proxy, endpoint in zip(self._proxies, self._cluster.endpoints, strict=False)  # there may be no proxies
+        }
+        await self._exit_stack.enter_async_context(client)
         await client.connect()
         return client.with_options(namespace=self._prefix, timeout=CALL_TIMEOUT_S)
 
-    async def _find_nodes(self, own: AsyncClient) -> dict[str, AsyncClient]:
-        """A client for each node that the endpoints name."""
-        members = {each.id: each.name or f"{each.id:x}" for each in await own.cluster.members(timeout=RECOVERY_S)}
+    async def _find_nodes(self, control_client: AsyncClient) -> dict[str, AsyncClient]:
+        """Return a client for each endpoint, by the name of the endpoint's node."""
+        members = {
+            each.id: each.name or f"{each.id:x}" for each in await control_client.cluster.members(timeout=RECOVERY_S)
+        }
         nodes = {}
-        for each in await own.cluster.status():
+        for each in await control_client.cluster.status():
             if each.status is None or each.status.member_id not in members:
-                raise ChaosError(f"{each.endpoint} must serve when a run begins: {each.error or 'it is no member'}")
+                raise ChaosError(f"{each.endpoint} must be available when a run begins: {each.error or 'not a member'}")
             nodes[members[each.status.member_id]] = await self._connect([each.endpoint])
-        if self._cluster.driver and (missing := sorted(set(members.values()) - set(nodes))):
-            raise ChaosError(f"no endpoint leads to {missing[0]}; a run with faults must see every member")
-        self._names = sorted(nodes)
+        if self._cluster.driver and (missing_names := sorted(set(members.values()) - set(nodes))):
+            raise ChaosError(f"no endpoint for {missing_names[0]}; a run with faults must reach every member")
+        self._node_names = sorted(nodes)
         return nodes
 
     async def _check_steps(self) -> None:
         for step in self._scenario.steps:
             if step.target != CLIENTS and self._cluster.driver is None:
                 raise ChaosError(
-                    f"{self._scenario.name} needs `{step.do}` of nodes: give a program that does it with --hook, "
-                    "or run bad-connections or calm, which need none"
+                    f"{self._scenario.name} injects `{step.do}` faults into nodes; pass a --hook program to do that, "
+                    "or run bad-connections or calm, which need no hook"
                 )
-            await self._draw(step, 0, random.Random(0))
+            await self._draw_fault(step, 0, random.Random(0))
 
     async def _insert_proxies(self) -> None:
-        """A local cluster's first fault of the network takes long. So cause one without effect before the run."""
+        """Inject a no-op network fault, so that a local cluster inserts proxies between its nodes now.
+
+        The insertion is slow, and would otherwise delay the first real network fault.
+        """
         kinds = [KINDS[step.do] for step in self._scenario.steps if step.do in KINDS and step.target != CLIENTS]
         if self._cluster.is_local and self._cluster.driver and any(kind.is_network for kind in kinds):
             async with self._cluster.driver("drop", "all", "0"):
@@ -133,12 +158,12 @@ class Run:
     async def _connect_workers(self) -> list[Worker]:
         endpoints = self._cluster.endpoints
         if any(step.target == CLIENTS for step in self._scenario.steps):
-            self._proxies = await self._exits.enter_async_context(Proxy.before(endpoints))
+            self._proxies = await self._exit_stack.enter_async_context(Proxy.before(endpoints))  # one per endpoint
             endpoints = [proxy.address for proxy in self._proxies]
         workers = []
         for number in range(self._scenario.clients):
-            # Every second client knows one node only. The others would leave a node that is cut off, and never learn
-            # whether it gives wrong answers.
+            # Pin half of the clients to one node each. Unpinned clients avoid a partitioned node, so they would miss
+            # its wrong responses.
             client = await self._connect([endpoints[number // 2 % len(endpoints)]] if number % 2 else endpoints)
             workers.append(Worker(f"c{number + 1}", client, self._history, self._seed, self._mistakes))
         return workers
@@ -146,127 +171,149 @@ class Run:
     # ---- faults ----
 
     async def _play_steps(self) -> None:
-        of_clients = drivers.by_proxies(self._proxies)
-        steps = []
+        client_driver = drivers.proxy_driver(self._proxies)
+        step_tasks = []
         for number, step in enumerate(self._scenario.steps):
-            driver = of_clients if step.target == CLIENTS else self._cluster.driver
-            assert driver is not None, "checked before"
-            steps.append(self._spawn(self._play_step(step, driver, random.Random(f"{self._seed} {number}"))))
+            driver = client_driver if step.target == CLIENTS else self._cluster.driver
+            assert driver is not None, "_check_steps should have rejected a step that needs a missing driver"
+            step_tasks.append(self._spawn(self._play_step(step, driver, random.Random(f"{self._seed} {number}"))))
+
+        async def finish_steps() -> None:
+            # Steps must never be cancelled, because a partly injected or partly healed fault would stay in the cluster.
+            # Unlike `gather`, `wait` does not pass a cancellation on to the tasks.
+            self._stop.set()
+            if step_tasks:
+                await asyncio.wait(step_tasks)
+
         try:
             await self._wait_until(self._scenario.duration_s)
-        finally:
-            # Steps are never cancelled: a fault that is half begun could not be ended.
-            self._stop.set()
-            await asyncio.gather(*steps, return_exceptions=True)
-        for task in steps:
+            await finish_steps()
+        except asyncio.CancelledError:
+            await finish_steps()
+            raise
+        for task in step_tasks:
             task.result()
+        if step_tasks and not self._episodes:
+            self._log_event("no fault was injected; try a longer --duration")
 
-    async def _play_step(self, step: Step, driver: drivers.Driver, chance: random.Random) -> None:
-        due, turns = step.first_s, itertools.count()
+    async def _play_step(self, step: ScenarioStep, driver: drivers.Driver, rng: random.Random) -> None:
+        due_at, repetitions = step.first_s, itertools.count()
         try:
-            while due < self._scenario.duration_s and await self._wait_until(due):
-                if chance.random() < step.probability:
-                    await self._cause(step, driver, next(turns), chance)
-                due = max(due + (step.every_s or math.inf), self._now())
+            while due_at < self._scenario.duration_s and await self._wait_until(due_at):
+                if rng.random() < step.probability:
+                    await self._inject_and_heal(step, driver, next(repetitions), rng)
+                due_at = max(due_at + (step.every_s or math.inf), self._now())
         except Exception:
             self._stop.set()
             raise
 
-    async def _cause(self, step: Step, driver: drivers.Driver, turn: int, chance: random.Random) -> None:
-        while not self._observer.leader and await self._wait_until(self._now() + POLL_S):
-            pass
-        target, amount, text = await self._draw(step, turn, chance)
-        asked = self._now()
+    async def _inject_and_heal(
+        self, step: ScenarioStep, driver: drivers.Driver, repetition: int, rng: random.Random
+    ) -> None:
+        while not self._observer.leader:
+            if not await self._wait_until(self._now() + POLL_S):
+                return
+        target, amount, text = await self._draw_fault(step, repetition, rng)
+        requested_at = self._now()
         async with driver(step.do, target, amount):
-            began = self._note(text)
-            await self._wait_until(began + chance.uniform(*step.lasts_s))
-        remedy = PROCESS_FAULTS[step.do][0] if step.do in PROCESS_FAULTS else "heal"
-        ended = self._note(f"{remedy.removesuffix('e')}ed {f'{step.do} ' if remedy == 'heal' else ''}{target}")
-        # A node that is stopped hands over before it ends. That belongs to the fault.
-        self._episodes.append(Episode(asked if step.do == "stop" else began, ended, step.do, target, text))
-        # A rolling restart takes the next node only when this one is back.
-        while remedy == "restart" and not all(self._observer.has_served(name, ended) for name in target.split(",")):
+            started_at = self._log_event(text)
+            await self._wait_until(started_at + rng.uniform(*step.lasts_s))
+        process_fault = PROCESS_FAULTS.get(step.do)
+        ended_at = self._log_event(
+            f"{process_fault.end_text} {target}" if process_fault else f"healed {step.do} {target}"
+        )
+        # On "stop", a leader transfers leadership before it exits. The transfer counts as part of the fault.
+        self._episodes.append(
+            Episode(requested_at if step.do == "stop" else started_at, ended_at, step.do, target, text)
+        )
+        if process_fault is None or process_fault.undo_operation != "restart":
+            return
+        # A rolling restart continues only after the restarted nodes serve again.
+        while not all(self._observer.has_served(name, ended_at) for name in target.split(",")):
             if not await self._wait_until(self._now() + POLL_S):
                 break
 
-    async def _draw(self, step: Step, turn: int, chance: random.Random) -> tuple[str, str | None, str]:
-        """Target and amount for one turn of a step, and words for the timeline."""
-        amount = step.draw_amount(chance)
+    async def _draw_fault(self, step: ScenarioStep, repetition: int, rng: random.Random) -> tuple[str, str | None, str]:
+        """Return the target, the amount and the timeline text for one repetition of a step."""
+        amount = step.draw_amount(rng)
         if step.target == CLIENTS:
-            return CLIENTS, amount, (await drivers.fault_of_clients(step.do, amount)).text
-        target = step.draw_target(self._names, self._observer.leader or self._names[0], turn, chance)
+            return CLIENTS, amount, (await drivers.make_client_fault(step.do, amount)).text
+        target = step.draw_target(self._node_names, self._observer.leader or self._node_names[0], repetition, rng)
         if step.do in PROCESS_FAULTS:
-            return target, None, f"{PROCESS_FAULTS[step.do][1]} {target}"
-        return target, amount, (await drivers.fault_among(self._names, step.do, target, amount)).text
+            return target, None, f"{PROCESS_FAULTS[step.do].start_text} {target}"
+        return target, amount, (await drivers.make_node_fault(self._node_names, step.do, target, amount)).text
 
-    # ---- after ----
+    # ---- recovery and cleanup ----
 
     async def _recover(
-        self, last: Worker, work: Sequence[asyncio.Task[None]], watches: dict[str, asyncio.Task[None]]
+        self, final_worker: Worker, worker_tasks: Sequence[asyncio.Task[None]], watches: dict[str, asyncio.Task[None]]
     ) -> CheckResult:
-        """Check that everything works again. A cluster that answers nothing would break no other promise."""
-        healed, problems = self._now(), []
+        """Check that everything works again. The other checkers would accept a cluster that never responds."""
+        healed_at, problems = self._now(), []
         try:
             async with asyncio.timeout(RECOVERY_S):
-                awaited = "a call of a client has not returned"
-                await asyncio.gather(*work)
-                newest = max(each.revision for each in self._history)
+                timeout_message = "a client call has not returned"
+                await asyncio.gather(*worker_tasks)
+                newest_revision = max(each.revision for each in self._history)
                 while True:
                     try:
-                        awaited = "the cluster takes no reads and writes"
-                        revision = await last.finish()
+                        timeout_message = "the cluster is not serving reads and writes"
+                        revision = await final_worker.finish()  # reads all keys, then makes one last write
                         break
                     except RaftkvError:
                         await asyncio.sleep(POLL_S)
-                while silent := [name for name in self._names if not self._observer.has_served(name, healed)]:
-                    awaited = f"{silent[0]} neither leads nor follows"
+                while silent_nodes := [
+                    name for name in self._node_names if not self._observer.has_served(name, healed_at)
+                ]:
+                    timeout_message = f"{silent_nodes[0]} is neither leader nor follower"
                     await asyncio.sleep(POLL_S)
-                if revision <= newest:
-                    problems.append(f"the revision has gone back from {newest}: a later write got {revision}")
-                    watches = {}  # they would wait for ever
+                if revision <= newest_revision:
+                    problems.append(f"the revision went backwards from {newest_revision}: a later write got {revision}")
+                    watches = {}  # the watches would wait forever for revisions that were lost
                 for name, watch in watches.items():
-                    awaited = f"the watch of {name} has not caught up"
+                    timeout_message = f"the watch of {name} has not caught up"
                     try:
                         await watch
                     except RaftkvError as error:
                         problems.append(f"the watch of {name} has failed: {error}")
         except TimeoutError:
-            problems.append(f"{awaited}, {RECOVERY_S:g} s after the last fault")
-        return CheckResult("recovery", len(self._names), "nodes", tuple(map(Violation, problems)))
+            problems.append(f"{timeout_message}, {RECOVERY_S:g} s after the last fault")
+        return CheckResult("recovery", len(self._node_names), "nodes", tuple(map(Violation, problems)))
 
-    async def _end_tasks(self) -> None:
+    async def _cancel_tasks(self) -> None:
         self._stop.set()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _remove_keys(self, own: AsyncClient) -> None:
+    async def _remove_keys(self, control_client: AsyncClient) -> None:
         try:
-            await own.delete("", prefix=True)
+            await control_client.delete("", prefix=True)
         except RaftkvError as error:
-            self._note(f"the keys under {self._prefix} could not be deleted: {error}")
+            self._log_event(f"the keys under {self._prefix} could not be deleted: {error}")
 
-    # ---- time ----
+    # ---- helpers ----
 
     def _now(self) -> float:
-        return time.monotonic() - self._began
+        return time.monotonic() - self._started_at
 
-    async def _wait_until(self, due: float) -> bool:
-        """False if the run is stopped before."""
+    async def _wait_until(self, due_at: float) -> bool:
+        """Sleep until `due_at` and return True. Return False as soon as the run is stopped."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(due - self._now()):
+            async with asyncio.timeout(due_at - self._now()):
                 await self._stop.wait()
         return not self._stop.is_set()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        self._tasks.append(asyncio.create_task(work))
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        self._tasks.append(asyncio.create_task(coroutine))
         return self._tasks[-1]
 
-    def _note(self, text: str) -> float:
+    def _log_event(self, text: str) -> float:
+        """Add an entry to the timeline, and return its time."""
         now = self._now()
         self._timeline.append((now, text))
-        self._tell(now, text)
+        self._on_event(now, text)
         return now
 
-    def _on_leader(self, node: str, role: Role) -> None:
-        self._note(f"{node} leads in term {role.term}")
+    def _on_leader(self, node: str, role: ObservedRole) -> None:
+        self._log_event(f"{node} leads in term {role.term}")

@@ -1,4 +1,9 @@
-"""Reads a scenario: a TOML file that says which faults come when. docs/chaos.md has the format."""
+"""Reads a scenario: a TOML file that schedules faults. docs/chaos.md has the format.
+
+`PROCESS_FAULTS` describes the faults that affect a node's process, and `KINDS` describes all others. Some faults take
+an *amount*, such as the length of a delay. `TIME`, `OFFSET` and `PROBABILITY` are *units*: each parses and validates
+one type of value.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ import random
 import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.chaos.errors import ChaosError
 from raftkv.cluster_size import MEMBERS_MAX
@@ -17,56 +22,68 @@ from raftkv.user_text import read_toml
 
 FOLDER = Path(__file__).with_name("scenarios")
 CLIENTS = "clients"
-"""The target that means the connections between the run's clients and the cluster."""
+"""A fault with this target affects the connections between the clients and the cluster."""
 CLIENTS_MAX = 200
 PERIOD = dataclasses.replace(TIME, least=0.01, most=3600, expected="a time from 10ms to 1h")
-# What can be done to a process: (what undoes it, the words for it)
+"""Parses and validates the durations in a scenario."""
+
+
+class ProcessFault(NamedTuple):
+    """A fault that affects a node's process. The two texts appear in reports, as in "killed n1"."""
+
+    start_text: str
+    undo_operation: str  # this cluster operation heals the fault
+    end_text: str
+
+
 PROCESS_FAULTS = {
-    "kill": ("restart", "killed"),
-    "stop": ("restart", "stopped"),
-    "pause": ("resume", "paused"),
-    "power-cut": ("restart", "cut the power of"),
+    "kill": ProcessFault("killed", "restart", "restarted"),
+    "stop": ProcessFault("stopped", "restart", "restarted"),
+    "pause": ProcessFault("paused", "resume", "resumed"),
+    "power-cut": ProcessFault("cut the power to", "restart", "restarted"),
 }
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Step:
-    """One `[[fault]]` table. Pairs are ranges, from which each turn draws a value."""
+class ScenarioStep:
+    """One `[[fault]]` table. Each repetition draws random values from the ranges `amount` and `lasts_s`."""
 
-    do: str
-    target: str
+    do: str  # the kind of fault
+    target: str  # nodes ("n1,n2"), the traffic between groups ("n1,n2/n3"), or the traffic in one direction ("n1:n2")
     amount: tuple[float, float] | None
-    is_offset: bool
-    first_s: float
-    every_s: float | None
+    is_offset: bool  # whether `amount` is a clock offset rather than a clock rate
+    first_s: float  # when the fault is first injected
+    every_s: float | None  # None if the fault is not repeated
     lasts_s: tuple[float, float]
-    probability: float
+    probability: float  # the chance that each repetition actually happens
 
-    def draw_amount(self, chance: random.Random) -> str | None:
-        """An amount as text, in seconds, bytes, or as a factor."""
+    def draw_amount(self, rng: random.Random) -> str | None:
+        """Return a random amount as text: a number of seconds or bytes, or a factor."""
         if self.amount is None:
             return None
-        return format(chance.uniform(*self.amount), "+.4f" if self.is_offset else ".4f").rstrip("0").rstrip(".")
+        amount = rng.uniform(*self.amount)
+        decimals = 9 if abs(amount) < 0.01 else 4  # four decimals would round a probability of 0.001 % to zero
+        return f"{amount:{'+' if self.is_offset else ''}.{decimals}f}".rstrip("0").rstrip(".")
 
-    def draw_target(self, names: Sequence[str], leader: str, turn: int, chance: random.Random) -> str:
-        """The target with names of nodes in place of words such as `leader`."""
-        followers = [name for name in chance.sample(names, len(names)) if name != leader]
-        size = max(1, (len(names) - 1) // 2)
-        words = {
+    def draw_target(self, names: Sequence[str], leader: str, repetition: int, rng: random.Random) -> str:
+        """Return the target, with words such as `leader` replaced by node names. `names` lists all nodes."""
+        followers = [name for name in rng.sample(names, len(names)) if name != leader]
+        minority_size = max(1, (len(names) - 1) // 2)
+        nodes_by_word = {
             "all": names,
             "leader": [leader],
             "follower": followers[:1],
             "followers": followers,
-            "random": [chance.choice(names)],
-            "next": [names[turn % len(names)]],
-            "minority": [leader, *followers][:size],
-            "other-minority": followers[-size:],
+            "random": [rng.choice(names)],
+            "next": [names[repetition % len(names)]],
+            "minority": [leader, *followers][:minority_size],
+            "other-minority": followers[-minority_size:],
         } | {name: [name] for name in names}
 
-        def replace(found: re.Match[str]) -> str:
-            if not (nodes := words.get(found[0].strip())):
-                known = ", ".join(word for word in words if words[word])
-                raise ChaosError(f"{self.do}: the target {found[0]!r} is none of {known}")
+        def replace(match: re.Match[str]) -> str:
+            if not (nodes := nodes_by_word.get(match[0].strip())):
+                valid_words = ", ".join(word for word in nodes_by_word if nodes_by_word[word])
+                raise ChaosError(f"{self.do}: the target {match[0]!r} is not one of {valid_words}")
             return ",".join(sorted(nodes))
 
         return re.sub("[^,/:]+", replace, self.target)
@@ -74,90 +91,94 @@ class Step:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Scenario:
-    """One file."""
+    """The contents of one scenario file."""
 
     name: str
     description: str
     nodes: int
     clients: int
     duration_s: float
-    steps: tuple[Step, ...]
+    steps: tuple[ScenarioStep, ...]
 
 
 def names() -> list[str]:
-    """The scenarios that come with raftkv."""
+    """Return the names of the built-in scenarios."""
     return sorted(path.stem for path in FOLDER.glob("*.toml"))
 
 
 def load(name: str) -> Scenario:
-    """The scenario with this name, or in this file. Raises ChaosError, which names the key that is wrong."""
+    """Return the built-in scenario `name`, or read the file `name`. Raises ChaosError if the scenario is invalid."""
     path = FOLDER / f"{name}.toml" if name in names() else Path(name)
     if not path.exists():
-        raise ChaosError(f"{name!r} is no file and no scenario; there are {', '.join(names())}")
-    place = str(path)
+        raise ChaosError(f"{name!r} is neither a file nor a built-in scenario; choose from {', '.join(names())}")
+    location = str(path)
     try:
         content = read_toml(path)
         _check_keys(content, ("description", "nodes", "clients", "duration", "fault"))
-        nodes, clients = _count(content, "nodes", 5, MEMBERS_MAX), _count(content, "clients", 10, CLIENTS_MAX)
+        nodes, clients = (
+            _parse_count(content, "nodes", 5, MEMBERS_MAX),
+            _parse_count(content, "clients", 10, CLIENTS_MAX),
+        )
         duration_s = PERIOD.read("duration", content.get("duration", 30))
         tables = content.get("fault", [])
         if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
-            raise ValueError("fault: each fault is a table that begins with [[fault]]")
+            raise ValueError("fault: each fault must be a table that begins with [[fault]]")
         steps = []
         for number, table in enumerate(tables, 1):
-            place = f"{path}, fault {number}"
-            steps.append(_step(table))
+            location = f"{path}, fault {number}"
+            steps.append(_parse_step(table))
     except (OSError, ValueError, LocalClusterError) as error:
-        raise ChaosError(f"{place}: {error}") from None
+        raise ChaosError(f"{location}: {error}") from None
     return Scenario(path.stem, str(content.get("description", "")), nodes, clients, duration_s, tuple(steps))
 
 
-def _step(table: Mapping[str, Any]) -> Step:
+def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
     _check_keys(table, ("do", "target", "amount", "first", "every", "lasts", "probability"))
     do, target = str(table.get("do", "")), table.get("target")
     if do not in PROCESS_FAULTS and do not in KINDS:
-        raise ValueError(f"do: {do!r} is none of {', '.join([*PROCESS_FAULTS, *KINDS])}")
+        raise ValueError(f"do: {do!r} is not one of {', '.join([*PROCESS_FAULTS, *KINDS])}")
     if not isinstance(target, str) or not target:
-        raise ValueError('target: must be a text such as "leader"')
+        raise ValueError('target: must be a string such as "leader"')
     if not (do in KINDS and KINDS[do].is_network) and (target == CLIENTS or re.search("[/:]", target)):
-        raise ValueError(f"target: {target!r} is for faults of the network, and {do} takes nodes")
+        raise ValueError(f"target: {target!r} is only valid for network faults; {do} must target nodes")
     amount, unit = None, None
     if do in KINDS:
-        (low, unit), (high, high_unit) = (read_amount(do, each) for each in _range("amount", table.get("amount")))
+        # The unit is None if the fault takes no amount.
+        (low, unit), (high, high_unit) = (read_amount(do, each) for each in _parse_range("amount", table.get("amount")))
         if unit is not high_unit:
-            raise ValueError("amount: a range has two rates or two offsets")
+            raise ValueError("amount: a range must have two rates or two offsets")
         amount = None if unit is None else (low, high)
     elif "amount" in table:
         raise ValueError(f"{do} takes no amount")
-    shortest, longest = (PERIOD.read("lasts", each) for each in _range("lasts", table.get("lasts", 2)))
-    return Step(
+    shortest_s, longest_s = (PERIOD.read("lasts", each) for each in _parse_range("lasts", table.get("lasts", 2)))
+    return ScenarioStep(
         do,
         target,
         amount,
         is_offset=unit is OFFSET,
         first_s=dataclasses.replace(PERIOD, least=0, expected="a time up to 1h").read("first", table.get("first", 2)),
         every_s=PERIOD.read("every", table["every"]) if "every" in table else None,
-        lasts_s=(shortest, longest),
+        lasts_s=(shortest_s, longest_s),
         probability=PROBABILITY.read("probability", table.get("probability", 1)),
     )
 
 
-def _range(key: str, value: Any) -> list[Any]:
+def _parse_range(key: str, value: Any) -> list[Any]:
     if not isinstance(value, list):
         return [value, value]
     if len(value) != 2:
-        raise ValueError(f"{key}: a range has two values, not {len(value)}")
+        raise ValueError(f"{key}: a range must have two values, not {len(value)}")
     return value
 
 
-def _count(content: Mapping[str, Any], key: str, default: int, most: int) -> int:
+def _parse_count(content: Mapping[str, Any], key: str, default: int, maximum: int) -> int:
     count = content.get(key, default)
-    if type(count) is not int or not 1 <= count <= most:
-        raise ValueError(f"{key}: {count!r} is not a number from 1 to {most}")
+    if type(count) is not int or not 1 <= count <= maximum:
+        raise ValueError(f"{key}: {count!r} is not a number from 1 to {maximum}")
     return count
 
 
-def _check_keys(table: Mapping[str, Any], known: Collection[str]) -> None:
+def _check_keys(table: Mapping[str, Any], allowed_keys: Collection[str]) -> None:
     for key in table:
-        if key not in known:
-            raise ValueError(f"unknown key {key!r} (known: {', '.join(known)})")
+        if key not in allowed_keys:
+            raise ValueError(f"unknown key {key!r} (known: {', '.join(allowed_keys)})")

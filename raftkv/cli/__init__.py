@@ -1,8 +1,9 @@
 """The `raftkv` command.
 
-Exit codes: 0 done, 1 the operation failed (the reason is one line on stderr), 2 wrong usage, 3 a write may be done or
-not, 130 interrupted. `lock NAME -- COMMAND` ends with COMMAND's exit code.
-The module of a command is imported only when the command is used, so that `raftkv --help` answers at once.
+Exit codes: 0 success, 1 failure (with a one-line reason on stderr), 2 usage error, 3 the outcome of a write is unknown,
+130 interrupted. `lock NAME -- COMMAND` exits with COMMAND's exit code.
+
+A command's module is imported only when the command is used, so that `raftkv --help` is fast.
 """
 
 from __future__ import annotations
@@ -15,38 +16,39 @@ from typing import Any, NoReturn
 
 import click
 
-from raftkv import __version__, standard_streams
+from raftkv import __version__, process_title, standard_streams
 from raftkv.cli import environment
 from raftkv.cli.errors import print_error
 from raftkv.cli.options import SuggestingGroup, client_options, write_options
 
-# name: (section, module:attribute, help line). The help lines are here so that showing them imports nothing.
+# Command name -> (help section, "module:attribute" of the command, help line). The help lines are kept here so that
+# `raftkv --help` need not import the commands.
 _COMMANDS = {
     "put": ("Keys and values", "kv:put", "Write a key."),
     "get": ("Keys and values", "kv:get", "Read a key, a range or a prefix."),
     "del": ("Keys and values", "kv:delete", "Delete a key, a range or a prefix."),
     "txn": ("Keys and values", "txn:txn", "Run one transaction, read from stdin."),
-    "compact": ("Keys and values", "kv:compact", "Forget the history before a revision."),
-    "watch": ("Keys and values", "watch:watch", "Show changes of keys as they happen."),
+    "compact": ("Keys and values", "kv:compact", "Discard the history before a revision."),
+    "watch": ("Keys and values", "watch:watch", "Show changes to keys as they happen."),
     "lease": ("Coordination", "lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
     "lock": ("Coordination", "lock:lock", "Hold a lock, or run a command under it."),
-    "elect": ("Coordination", "lock:elect", "Stand in an election, or see who leads."),
+    "elect": ("Coordination", "lock:elect", "Campaign in an election, or observe its leader."),
     "auth": ("Access", "auth:auth", "Authentication: enable, disable, status."),
     "user": ("Access", "auth:user", "Users: add, get, list, passwd, grant-role, revoke-role, delete."),
     "role": ("Access", "auth:role", "Roles: add, get, list, grant-permission, revoke-permission, delete."),
     "quota": ("Access", "quota:quota", "Limit the keys and bytes under a prefix: set, list, delete."),
     "dashboard": ("Cluster", "dashboard:command", "Show the cluster live in a browser."),
     "status": ("Cluster", "endpoint:status", "Show the state of each endpoint."),
-    "health": ("Cluster", "endpoint:health", "Check that each endpoint can serve."),
-    "trace": ("Cluster", "trace:trace", "Show where the time of one put or get goes."),
+    "health": ("Cluster", "endpoint:health", "Check the health of each endpoint."),
+    "trace": ("Cluster", "trace:trace", "Show where one put or get spends its time."),
     "hash": ("Cluster", "endpoint:hashkv", "Compare the content hash of each endpoint."),
-    "endpoint": ("Cluster", "endpoint:endpoint", "The same three, as etcdctl spells them."),
+    "endpoint": ("Cluster", "endpoint:endpoint", "Run status, health or hashkv with etcdctl's syntax."),
     "member": ("Cluster", "member:member", "Show the members."),
-    "move-leader": ("Cluster", "member:move_leader", "Hand leadership to another member."),
+    "move-leader": ("Cluster", "member:move_leader", "Transfer leadership to another member."),
     "alarm": ("Cluster", "maintenance:alarm", "List or clear alarms."),
-    "defrag": ("Cluster", "maintenance:defrag", "Give unused disk space back."),
-    "snapshot": ("Cluster", "maintenance:snapshot", "Back the whole state up: save, status, restore."),
-    "recover": ("Cluster", "restore:recover", "Form a cluster anew when a majority is lost for good."),
+    "defrag": ("Cluster", "maintenance:defrag", "Reclaim unused disk space."),
+    "snapshot": ("Cluster", "maintenance:snapshot", "Full backups: save, status, restore."),
+    "recover": ("Cluster", "restore:recover", "Rebuild a cluster that has permanently lost its quorum."),
     "demo": ("On this machine", "demo:command", "Watch five nodes lose their leader three times."),
     "cluster": (
         "On this machine",
@@ -54,24 +56,24 @@ _COMMANDS = {
         "Run a cluster here: up, status, kill, partition, heal, restart, upgrade, logs, down.",
     ),
     "sim": ("On this machine", "sim:command", "Learn Raft and Paxos in a browser, in simulated time."),
-    "chaos": ("On this machine", "chaos:chaos", "Play faults while clients work, and get a verdict."),
+    "chaos": ("On this machine", "chaos:chaos", "Inject faults under load and check the results."),
     "node": ("On this machine", "node:command", "Run one node."),
-    "completion": ("On this machine", "completion:command", "Print the lines that make a shell complete commands."),
-    "version": ("On this machine", "version:version", "Print the versions of raftkv and of what it runs on."),
+    "completion": ("On this machine", "completion:command", "Print a shell completion script."),
+    "version": ("On this machine", "version:version", "Print the versions of raftkv and its dependencies."),
 }
-# Commands that run nodes, read their data, write locked files or send signals. Windows has no way to do that.
+# Commands that run nodes, read their data, use file locks, or send signals. These need POSIX system calls.
 _NOT_ON_WINDOWS = {"lock", "elect", "snapshot", "recover", "demo", "chaos", "dashboard", "sim", "cluster", "node"}
-PERHAPS_DONE = 3  # the exit code if it is unknown whether a write was done
-_ALIASES = {"compaction": "compact", "delete": "del"}  # other names that are accepted too, but not in the help
+EXIT_OUTCOME_UNKNOWN = 3
+_ALIASES = {"compaction": "compact", "delete": "del"}  # accepted, but not listed in the help
 
 
 class LazyGroup(SuggestingGroup):
-    """The group of all commands. A command is imported when it is used."""
+    """The group of all commands. It imports each command on demand."""
 
     aliases = _ALIASES
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """The names of all commands, in the order in which the help shows them."""
+        """Return the names of all commands, in the order in which the help shows them."""
         return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -87,7 +89,7 @@ class LazyGroup(SuggestingGroup):
         return command
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[Any]:
-        """The commands, without importing them."""
+        """Return completions for commands and options, without importing the commands."""
         from click.shell_completion import CompletionItem
 
         commands = [CompletionItem(name, help=text) for name, (_, _, text) in _COMMANDS.items()]
@@ -97,12 +99,12 @@ class LazyGroup(SuggestingGroup):
         ]
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The commands, then the options."""
+        """Write the commands and then the options to the help text."""
         self.format_commands(ctx, formatter)
         write_options(self, ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """The commands by section, without importing them."""
+        """Write the commands to the help text by section, without importing them."""
         sections: dict[str, list[tuple[str, str]]] = {}
         for name, (section, _, text) in _COMMANDS.items():
             sections.setdefault(section, []).append((name, text))
@@ -119,17 +121,21 @@ def cli() -> None:
 
     Try `raftkv demo`, or start a cluster with `raftkv cluster up` and use it with `raftkv put` and `raftkv get`.
     """
+    # `main` hid all arguments from `ps`. Restore only the command's name, as in "raftkv put".
+    process_title.show_command(click.get_current_context().invoked_subcommand or "")
 
 
 def main(arguments: list[str] | None = None) -> NoReturn:
-    """Run the command line and exit with its code."""
-    standard_streams.open_missing()
+    """Run the CLI and exit with its code."""
+    standard_streams.reopen_closed_streams()
+    if arguments is None:
+        process_title.hide_arguments()  # keeps keys and passwords out of `ps`
     sys.exit(run(arguments))
 
 
 def run(arguments: list[str] | None = None) -> int:
-    """Run the command line and return its exit code."""
-    environment.unquote_values()
+    """Run the CLI and return its exit code."""
+    environment.unquote_values()  # strips quotes that an env file left in environment variables
     if "_RAFTKV_COMPLETE" in os.environ:  # the shell asks for completions, or for its completion script
         from raftkv.cli import completion
 
@@ -148,32 +154,32 @@ def run(arguments: list[str] | None = None) -> int:
     except (click.Abort, KeyboardInterrupt):
         return 130
     except BrokenPipeError:
-        # The program that read the output, such as `head`, has ended. Python flushes stdout at exit, and would report
-        # the same error again. So the rest goes to /dev/null.
+        # The reader, such as `head`, has exited. Discard the remaining output, or Python's flush at exit would fail.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
     except Exception as error:  # any other error is shown to the user as one line, not as a traceback
         if os.environ.get("RAFTKV_DEBUG"):
             raise
-        print_error(_reason(error))
+        print_error(_format_error(error))
         return _exit_code(error)
 
 
 def _exit_code(error: Exception) -> int:
-    """The exit code for an error. Compares names of classes, because importing the SDK's errors would take time."""
-    names = {kind.__name__ for kind in type(error).__mro__} if _is_ours(error) else set()
+    """Return the exit code for an error. Class names are compared, because importing the SDK's errors is slow."""
+    names = {kind.__name__ for kind in type(error).__mro__} if _is_raftkv_error(error) else set()
+    # `perhaps_done` is true if the client was closed during a write that may have been applied.
     if "OutcomeUnknown" in names or getattr(error, "perhaps_done", False):
-        return PERHAPS_DONE
+        return EXIT_OUTCOME_UNKNOWN
     return 2 if type(error).__name__ == "ConfigError" else 1
 
 
-def _reason(error: Exception) -> str:
-    """The error as one line for the user."""
-    if _is_ours(error) or isinstance(error, OSError):
+def _format_error(error: Exception) -> str:
+    """Format the error as one line for the user."""
+    if _is_raftkv_error(error) or isinstance(error, OSError):
         return str(error)
-    return f"{type(error).__name__}: {error} (RAFTKV_DEBUG=1 shows where)"
+    return f"{type(error).__name__}: {error} (set RAFTKV_DEBUG=1 for a traceback)"
 
 
-def _is_ours(error: Exception) -> bool:
-    """Whether the class of the error, or one of its base classes, is raftkv's."""
+def _is_raftkv_error(error: Exception) -> bool:
+    """Return whether the class of the error, or one of its base classes, is raftkv's."""
     return any(kind.__module__.startswith("raftkv.") for kind in type(error).__mro__)

@@ -1,4 +1,7 @@
-"""Prints an answer that is a list of rows, in each of the output formats."""
+"""Prints a tabular response in the output format that the user selected: simple, json, table or fields.
+
+As in etcdctl, the "fields" format prints one `"Name" : value` line per field.
+"""
 
 from __future__ import annotations
 
@@ -14,36 +17,43 @@ from raftkv.cli.options import Settings
 Cell = str | bytes | int
 
 
-def show_answer(
+def print_response(
     settings: Settings,
     response: Any,
     lines: Iterable[str],
     columns: Sequence[str] = (),
     rows: Sequence[Sequence[Cell]] = (),
 ) -> None:
-    """Print `response` as JSON, `rows` as a table or as fields, or else `lines`.
+    """Print a response in the format given by `settings.output`.
 
     Args:
-        columns: the names of the fields, such as `RangeEnd`. Without any, `lines` stand in for the table too.
+        settings: the shared options, such as --output and --hex.
+        response: the protobuf message, printed in the "json" format.
+        lines: the text for the "simple" format. If `columns` is empty, the "table" format also prints this text.
+        columns: the column names in CamelCase, such as `RangeEnd`.
+        rows: the values printed in the "table" and "fields" formats.
     """
     if settings.output == "json":
         output.print_json(output.as_json(response))
     elif settings.output == "fields":
-        named = [f'"{name}" : {_field(cell)}' for row in rows for name, cell in zip(columns, row, strict=True)]
-        fields.show([*fields.header(response.header), *named])
+        field_lines = [
+            f'"{name}" : {_format_field(cell)}' for row in rows for name, cell in zip(columns, row, strict=True)
+        ]
+        fields.show([*fields.header(response.header), *field_lines])
     elif settings.output == "table" and columns:
+        # For example, "RangeEnd" becomes "RANGE END".
         titles = [re.sub("(?<=.)(?=[A-Z])", " ", name).upper() for name in columns]
-        output.print_table(titles, [[_cell(cell, settings.hex) for cell in row] for row in rows])
+        output.print_table(titles, [[_format_table_cell(cell, settings.hex) for cell in row] for row in rows])
     else:
         for line in lines:
             click.echo(line)
 
 
-def _field(cell: Cell) -> str:
+def _format_field(cell: Cell) -> str:
     return str(cell).lower() if isinstance(cell, int) else fields.quoted(cell)
 
 
-def _cell(cell: Cell, hex_: bool) -> str:
+def _format_table_cell(cell: Cell, hex_: bool) -> str:
     if isinstance(cell, int):
-        return _field(cell)
+        return _format_field(cell)
     return output.cell_text(cell, hex_=hex_) if isinstance(cell, bytes) else output.cell_text(cell.encode(), hex_=False)

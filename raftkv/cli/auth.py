@@ -1,4 +1,8 @@
-"""The commands `auth`, `user` and `role`, with etcdctl's options and output."""
+"""The commands `auth`, `user` and `role`, with etcdctl's options and output.
+
+`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
+`call` sends one request to the cluster. Its `Purpose` argument determines how the request is routed and retried.
+"""
 
 from __future__ import annotations
 
@@ -9,32 +13,34 @@ import click
 
 from raftkv._pb import auth_pb2
 from raftkv.cli import output
-from raftkv.cli.answers import show_answer
+from raftkv.cli.answers import print_response
 from raftkv.cli.calls import call
 from raftkv.cli.options import Settings, SuggestingGroup, client_command
-from raftkv.cli.passwords import hides_password, hides_password_in_name, read_new_password
+from raftkv.cli.passwords import hide_password, hide_password_in_name, read_new_password
 from raftkv.cli.ranges import range_of
 from raftkv.client import methods
-from raftkv.client.auth import PERMISSION_TYPES, Access
+from raftkv.client.auth import PERMISSION_TYPES, Access  # `Access` is "read", "write" or "readwrite"
 from raftkv.client.connections.credentials import check_text, split_user
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import InvalidRequest
 from raftkv.client.keys import FROM_KEY, prefix_end
 
-ROOT = "root"  # the name of a user, and of the role that allows everything
+ROOT = "root"  # the name of both the superuser and the role that grants all permissions
 
 
-def _checked(ctx: click.Context, param: click.Parameter, value: str) -> str:
+def _validate_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
+    """Reject a user or role name that is empty or is not valid UTF-8. This is a click callback."""
     if not ctx.resilient_parsing:
         check_text(param.human_readable_name, value)
     return value
 
 
-_user_argument = click.argument("user_name", metavar="USER", callback=_checked)
-_role_argument = click.argument("role_name", metavar="ROLE", callback=_checked)
-_interactive_option = click.option("--interactive", type=bool, default=True, hidden=True)  # for scripts of etcdctl
+_user_argument = click.argument("user_name", metavar="USER", callback=_validate_name)
+_role_argument = click.argument("role_name", metavar="ROLE", callback=_validate_name)
+# Accepted for compatibility with scripts written for etcdctl.
+_interactive_option = click.option("--interactive", type=bool, default=True, hidden=True)
 _prefix_option = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-_from_key_option = click.option("--from-key", is_flag=True, help="All keys from KEY on.")
+_from_key_option = click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY.")
 
 
 # ---- auth ----
@@ -42,13 +48,13 @@ _from_key_option = click.option("--from-key", is_flag=True, help="All keys from 
 
 @click.group(cls=SuggestingGroup)
 def auth() -> None:
-    """Switch authentication on and off. Begin with `raftkv user add root`."""
+    """Enable or disable authentication. Run `raftkv user add root` first."""
 
 
 @auth.command()
 @client_command
 def enable(settings: Settings) -> None:
-    """Let only users call the cluster. The user root must exist, and gets the role root."""
+    """Require clients to authenticate. The user root must exist; it is granted the role root."""
     request = auth_pb2.AuthEnableRequest()
     try:
         response = call(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
@@ -57,18 +63,19 @@ def enable(settings: Settings) -> None:
             raise click.ClickException(f"{error.message}; add it with `raftkv user add root`") from None
         if error.code != "ROOT_ROLE_MISSING":
             raise
+        # The user "root" lacks the role "root". Create the role if necessary, grant it, and retry.
         if ROOT not in call(settings, methods.ROLE_LIST, auth_pb2.AuthRoleListRequest()).roles:
             call(settings, methods.ROLE_ADD, auth_pb2.AuthRoleAddRequest(name=ROOT), Purpose.WRITE)
         call(settings, methods.USER_GRANT_ROLE, auth_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT), Purpose.WRITE)
         response = call(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
-    show_answer(settings, response, ["Authentication Enabled"])
+    print_response(settings, response, ["Authentication Enabled"])
 
 
 @auth.command()
 @client_command
 def disable(settings: Settings) -> None:
-    """Let every caller do everything. Users and roles stay."""
-    _change(settings, methods.AUTH_DISABLE, auth_pb2.AuthDisableRequest(), "Authentication Disabled")
+    """Give all clients full access. Users and roles are kept."""
+    _write_and_confirm(settings, methods.AUTH_DISABLE, auth_pb2.AuthDisableRequest(), "Authentication Disabled")
 
 
 @auth.command()
@@ -78,7 +85,7 @@ def status(settings: Settings) -> None:
     response = call(settings, methods.AUTH_STATUS, auth_pb2.AuthStatusRequest())
     enabled, revision = str(response.enabled).lower(), str(response.authRevision)
     lines = [f"Authentication Status: {enabled}", f"AuthRevision: {revision}"]
-    show_answer(settings, response, lines, ("Enabled", "AuthRevision"), [(response.enabled, response.authRevision)])
+    print_response(settings, response, lines, ("Enabled", "AuthRevision"), [(response.enabled, response.authRevision)])
 
 
 # ---- user ----
@@ -86,21 +93,23 @@ def status(settings: Settings) -> None:
 
 @click.group(cls=SuggestingGroup)
 def user() -> None:
-    """Users. A user may do what its roles allow."""
+    """Manage users. Users get their permissions from their roles."""
 
 
+# The callbacks hide the password from `ps`.
 @user.command("add")
-@click.argument("user_name", metavar="USER", callback=hides_password_in_name)
-@click.option("--no-password", is_flag=True, help="Only a client certificate with this common name identifies USER.")
-@click.option("--new-user-password", callback=hides_password, help="The password. Stdin is safer than this flag.")
+@click.argument("user_name", metavar="USER", callback=hide_password_in_name)
+@click.option("--no-password", is_flag=True, help="Authenticate only by a client certificate with common name USER.")
+@click.option("--new-user-password", callback=hide_password, help="The password. Stdin is safer than this flag.")
 @_interactive_option
 @client_command
 def user_add(
     settings: Settings, user_name: str, no_password: bool, new_user_password: str | None, interactive: bool
 ) -> None:
-    """Add a user. Its password is asked for at a terminal; in a script, it is the first line of stdin."""
+    """Add a user. Prompts for the password on a terminal; otherwise reads it from the first line of stdin."""
     if no_password and new_user_password is not None:
-        raise click.UsageError("--no-password and --new-user-password exclude each other; choose one")
+        raise click.UsageError("--no-password and --new-user-password are mutually exclusive; choose one")
+    # USER may have the form NAME:PASSWORD.
     name, password = split_user(user_name, "" if no_password else new_user_password)
     check_text("USER", name)
     if password is None:
@@ -109,7 +118,7 @@ def user_add(
         check_text("password", password)
     options = auth_pb2.UserAddOptions(no_password=no_password)
     request = auth_pb2.AuthUserAddRequest(name=name, password=password, options=options)
-    _change(settings, methods.USER_ADD, request, f"User {name} created")
+    _write_and_confirm(settings, methods.USER_ADD, request, f"User {name} created")
 
 
 @user.command()
@@ -117,10 +126,10 @@ def user_add(
 @_interactive_option
 @client_command
 def passwd(settings: Settings, user_name: str, interactive: bool) -> None:
-    """Change a user's password. It is asked for at a terminal; in a script, it is the first line of stdin."""
+    """Change a user's password. Prompts for it on a terminal; otherwise reads it from the first line of stdin."""
     password = read_new_password(user_name, interactive=interactive)
     request = auth_pb2.AuthUserChangePasswordRequest(name=user_name, password=password)
-    _change(settings, methods.USER_CHANGE_PASSWORD, request, "Password updated")
+    _write_and_confirm(settings, methods.USER_CHANGE_PASSWORD, request, "Password updated")
 
 
 @user.command("delete")
@@ -128,7 +137,9 @@ def passwd(settings: Settings, user_name: str, interactive: bool) -> None:
 @client_command
 def user_delete(settings: Settings, user_name: str) -> None:
     """Delete a user."""
-    _change(settings, methods.USER_DELETE, auth_pb2.AuthUserDeleteRequest(name=user_name), f"User {user_name} deleted")
+    _write_and_confirm(
+        settings, methods.USER_DELETE, auth_pb2.AuthUserDeleteRequest(name=user_name), f"User {user_name} deleted"
+    )
 
 
 @user.command("get")
@@ -139,7 +150,7 @@ def user_get(settings: Settings, user_name: str, detail: bool) -> None:
     """Show the roles of a user."""
     response = call(settings, methods.USER_GET, auth_pb2.AuthUserGetRequest(name=user_name))
     lines = [f"User: {user_name}", *([] if detail else [" ".join(("Roles:", *response.roles))])]
-    show_answer(settings, response, lines, ("Role",), [(name,) for name in response.roles])
+    print_response(settings, response, lines, ("Role",), [(name,) for name in response.roles])
     for name in response.roles if detail else ():
         if settings.output != "json":
             click.echo()
@@ -151,7 +162,7 @@ def user_get(settings: Settings, user_name: str, detail: bool) -> None:
 def user_list(settings: Settings) -> None:
     """List all users."""
     response = call(settings, methods.USER_LIST, auth_pb2.AuthUserListRequest())
-    show_answer(settings, response, response.users, ("User",), [(name,) for name in response.users])
+    print_response(settings, response, response.users, ("User",), [(name,) for name in response.users])
 
 
 @user.command("grant-role")
@@ -159,9 +170,9 @@ def user_list(settings: Settings) -> None:
 @_role_argument
 @client_command
 def grant_role(settings: Settings, user_name: str, role_name: str) -> None:
-    """Give a user a role."""
+    """Grant a role to a user."""
     request = auth_pb2.AuthUserGrantRoleRequest(user=user_name, role=role_name)
-    _change(settings, methods.USER_GRANT_ROLE, request, f"Role {role_name} is granted to user {user_name}")
+    _write_and_confirm(settings, methods.USER_GRANT_ROLE, request, f"Role {role_name} is granted to user {user_name}")
 
 
 @user.command("revoke-role")
@@ -169,9 +180,11 @@ def grant_role(settings: Settings, user_name: str, role_name: str) -> None:
 @_role_argument
 @client_command
 def revoke_role(settings: Settings, user_name: str, role_name: str) -> None:
-    """Take a role from a user."""
+    """Revoke a role from a user."""
     request = auth_pb2.AuthUserRevokeRoleRequest(name=user_name, role=role_name)
-    _change(settings, methods.USER_REVOKE_ROLE, request, f"Role {role_name} is revoked from user {user_name}")
+    _write_and_confirm(
+        settings, methods.USER_REVOKE_ROLE, request, f"Role {role_name} is revoked from user {user_name}"
+    )
 
 
 # ---- role ----
@@ -179,7 +192,7 @@ def revoke_role(settings: Settings, user_name: str, role_name: str) -> None:
 
 @click.group(cls=SuggestingGroup)
 def role() -> None:
-    """Roles. A role may read or write ranges of keys; the role root may do everything."""
+    """Manage roles. A role grants read or write access to key ranges. The role root grants all permissions."""
 
 
 @role.command("add")
@@ -187,15 +200,19 @@ def role() -> None:
 @client_command
 def role_add(settings: Settings, role_name: str) -> None:
     """Add a role without permissions."""
-    _change(settings, methods.ROLE_ADD, auth_pb2.AuthRoleAddRequest(name=role_name), f"Role {role_name} created")
+    _write_and_confirm(
+        settings, methods.ROLE_ADD, auth_pb2.AuthRoleAddRequest(name=role_name), f"Role {role_name} created"
+    )
 
 
 @role.command("delete")
 @_role_argument
 @client_command
 def role_delete(settings: Settings, role_name: str) -> None:
-    """Delete a role, and take it from all users."""
-    _change(settings, methods.ROLE_DELETE, auth_pb2.AuthRoleDeleteRequest(role=role_name), f"Role {role_name} deleted")
+    """Delete a role and revoke it from all users."""
+    _write_and_confirm(
+        settings, methods.ROLE_DELETE, auth_pb2.AuthRoleDeleteRequest(role=role_name), f"Role {role_name} deleted"
+    )
 
 
 @role.command("get")
@@ -211,7 +228,7 @@ def role_get(settings: Settings, role_name: str) -> None:
 def role_list(settings: Settings) -> None:
     """List all roles."""
     response = call(settings, methods.ROLE_LIST, auth_pb2.AuthRoleListRequest())
-    show_answer(settings, response, response.roles, ("Role",), [(name,) for name in response.roles])
+    print_response(settings, response, response.roles, ("Role",), [(name,) for name in response.roles])
 
 
 @role.command("grant-permission")
@@ -225,12 +242,13 @@ def role_list(settings: Settings) -> None:
 def grant_permission(
     settings: Settings, role_name: str, access: Access, key: str, range_end: str | None, prefix: bool, from_key: bool
 ) -> None:
-    """Let a role read or write a key, a range or a prefix. The empty prefix is all keys."""
-    start, end = _range(key, range_end, prefix, from_key)
+    """Let a role read or write a key, a range or a prefix. The empty prefix matches all keys."""
+    start, end = _permission_range(key, range_end, prefix, from_key)
     permission = auth_pb2.Permission(permType=PERMISSION_TYPES[access], key=start, range_end=end)
     request = auth_pb2.AuthRoleGrantPermissionRequest(name=role_name, perm=permission)
-    _change(settings, methods.ROLE_GRANT_PERMISSION, request, f"Role {role_name} updated")
-    if not key and end == FROM_KEY:  # perhaps from a variable that is not set
+    _write_and_confirm(settings, methods.ROLE_GRANT_PERMISSION, request, f"Role {role_name} updated")
+    # An empty KEY may be an accident, such as an unset shell variable.
+    if not key and end == FROM_KEY:
         click.echo("Warning: KEY is empty, so this permission is for all keys", err=True)
 
 
@@ -244,25 +262,29 @@ def grant_permission(
 def revoke_permission(
     settings: Settings, role_name: str, key: str, range_end: str | None, prefix: bool, from_key: bool
 ) -> None:
-    """Take a permission from a role. Name the keys as they were granted."""
-    start, end = _range(key, range_end, prefix, from_key)
+    """Revoke a permission from a role. Specify the same key or range as when the permission was granted."""
+    start, end = _permission_range(key, range_end, prefix, from_key)
     request = auth_pb2.AuthRoleRevokePermissionRequest(role=role_name, key=start, range_end=end)
     keys = f"{'range' if end else 'key'} {_range_text(settings, start, end)}"
-    _change(settings, methods.ROLE_REVOKE_PERMISSION, request, f"Permission of {keys} is revoked from role {role_name}")
+    _write_and_confirm(
+        settings, methods.ROLE_REVOKE_PERMISSION, request, f"Permission of {keys} is revoked from role {role_name}"
+    )
 
 
-def _range(key: str, range_end: str | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+def _permission_range(key: str, range_end: str | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+    """Return the `key` and `range_end` fields of a permission."""
     start, end = range_of(key, range_end, prefix=prefix, from_key=from_key)
     if not start and not end:
         raise click.BadParameter("must not be empty", param_hint="KEY")
+    # FROM_KEY is b"\0". As a start, it is the lowest possible key. As an end, it means "no upper bound".
     return start or FROM_KEY, end
 
 
 # ---- output ----
 
 
-def _change(settings: Settings, method: methods.Method[Any, Any], request: Any, done: str) -> None:
-    show_answer(settings, call(settings, method, request, Purpose.WRITE), [done])
+def _write_and_confirm(settings: Settings, method: methods.Method[Any, Any], request: Any, confirmation: str) -> None:
+    print_response(settings, call(settings, method, request, Purpose.WRITE), [confirmation])
 
 
 def _show_role(settings: Settings, name: str) -> None:
@@ -271,25 +293,31 @@ def _show_role(settings: Settings, name: str) -> None:
     except InvalidRequest as error:
         if name != ROOT or error.code != "ROLE_NOT_FOUND":
             raise
-        everything = auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, range_end=FROM_KEY)
-        response = auth_pb2.AuthRoleGetResponse(perm=[everything])  # users can have this role without `role add`
-    rows = [(auth_pb2.Permission.Type.Name(each.permType), each.key, each.range_end) for each in response.perm]
-    show_answer(settings, response, _role_lines(settings, name, response.perm), ("PermType", "Key", "RangeEnd"), rows)
+        # The root role can be granted even if it was never created with `role add`.
+        full_access = auth_pb2.Permission(permType=auth_pb2.Permission.READWRITE, range_end=FROM_KEY)
+        response = auth_pb2.AuthRoleGetResponse(perm=[full_access])
+    rows = [
+        (auth_pb2.Permission.Type.Name(permission.permType), permission.key, permission.range_end)
+        for permission in response.perm
+    ]
+    print_response(
+        settings, response, _role_lines(settings, name, response.perm), ("PermType", "Key", "RangeEnd"), rows
+    )
 
 
 def _role_lines(settings: Settings, name: str, permissions: Sequence[auth_pb2.Permission]) -> Iterator[str]:
     yield f"Role {name}"
     for title, kind in (("KV Read:", auth_pb2.Permission.READ), ("KV Write:", auth_pb2.Permission.WRITE)):
         yield title
-        for each in permissions:
-            if each.permType in (kind, auth_pb2.Permission.READWRITE):
-                is_prefix = each.key and each.range_end == prefix_end(each.key)
-                note = f" (prefix {output.cell_text(each.key, hex_=settings.hex)})" if is_prefix else ""
-                yield f"\t{_range_text(settings, each.key, each.range_end)}{note}"
+        for permission in permissions:
+            if permission.permType in (kind, auth_pb2.Permission.READWRITE):
+                is_prefix = permission.key and permission.range_end == prefix_end(permission.key)
+                note = f" (prefix {output.cell_text(permission.key, hex_=settings.hex)})" if is_prefix else ""
+                yield f"\t{_range_text(settings, permission.key, permission.range_end)}{note}"
 
 
 def _range_text(settings: Settings, start: bytes, end: bytes) -> str:
-    first, last = (output.cell_text(key, hex_=settings.hex) for key in (start, end))
+    start_text, end_text = (output.cell_text(key, hex_=settings.hex) for key in (start, end))
     if not end:
-        return first
-    return f"[{first}, <open ended>" if end == FROM_KEY else f"[{first}, {last})"
+        return start_text
+    return f"[{start_text}, <open ended>" if end == FROM_KEY else f"[{start_text}, {end_text})"

@@ -14,14 +14,14 @@ import click
 
 @contextlib.contextmanager
 def seekable(file: Path, directory: Path | None = None) -> Iterator[Path]:
-    """Provide the path of a backup that can be read at any position: `file`, or a copy if `file` is a pipe or stdin.
+    """Yield the path of a seekable backup file: `file` itself, or a temporary copy if `file` is a pipe or stdin.
 
-    If the block raises an error whose text has the copy's path, the text gets the path of `file` instead.
+    In errors from the `with` body, the copy's path is replaced by `file`.
 
     Args:
-        file: the backup. "-" is stdin.
-        directory: where to put the copy. If it does not exist, its nearest parent that exists is used. None means
-            $TMPDIR. The copy has no name there, so it is never left behind.
+        file: the backup, or "-" for stdin.
+        directory: where to create the copy; None means $TMPDIR. If the directory does not exist, its nearest existing
+            ancestor is used. The copy has no file name, so it disappears even if this process is killed.
     Raises:
         click.ClickException: the copy cannot be made.
     """
@@ -36,7 +36,7 @@ def seekable(file: Path, directory: Path | None = None) -> Iterator[Path]:
             if str(file) != "-":
                 shutil.copyfileobj(open_files.enter_context(file.open("rb")), copy, 1 << 20)
             elif sys.stdin is None or sys.stdin.isatty():
-                raise click.UsageError("the backup is to come from stdin, and there is none on it")
+                raise click.UsageError("expected a backup on stdin, but stdin is a terminal or is closed")
             else:
                 shutil.copyfileobj(sys.stdin.buffer, copy, 1 << 20)
             copy.flush()
@@ -45,10 +45,10 @@ def seekable(file: Path, directory: Path | None = None) -> Iterator[Path]:
             raise click.ClickException(
                 f"{file}: cannot be copied to {directory or tempfile.gettempdir()}: {error}"
             ) from error
-        path = Path(f"/dev/fd/{copy.fileno()}")
+        copy_path = Path(f"/dev/fd/{copy.fileno()}")
         try:
-            yield path
+            yield copy_path
         except Exception as error:
-            if str(path) not in str(error):
+            if str(copy_path) not in str(error):
                 raise
-            raise click.ClickException(str(error).replace(str(path), str(file))) from error
+            raise click.ClickException(str(error).replace(str(copy_path), str(file))) from error

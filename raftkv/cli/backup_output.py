@@ -1,10 +1,11 @@
-"""Writes the backup of `snapshot save FILE` to a new file, a pipe or a device.
+"""Writes a backup to a new file, a pipe or a device, for the command `snapshot save FILE`.
 
-FILE is                                                `snapshot save`
-a name that does not exist                             writes FILE.part, and renames it when it is complete
-a file, or a link to a file                            refuses; with --overwrite it replaces the file, not the link
--, /dev/stdout, /dev/fd/N, or a link to one of them    writes to that descriptor
-a named pipe, a device                                 opens it and writes to it
+The behaviour depends on what FILE is:
+
+- A path that does not exist: the backup is written to FILE.part, which is renamed to FILE once it is complete.
+- An existing file: the command fails unless --overwrite is given. If FILE is a symlink, its target is replaced.
+- "-", /dev/stdout, /dev/fd/N, or a symlink to such a path: the backup is written to the already open file descriptor.
+- A named pipe or a device: the command writes to it directly.
 """
 
 from __future__ import annotations
@@ -27,22 +28,25 @@ WriteFunction = Callable[[bytes], None]
 
 @contextlib.contextmanager
 def destination(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
-    """Provide a function that writes bytes of the backup to `path`. If the block fails, the incomplete file is removed.
+    """Yield a function that writes backup data to `path`. If the `with` body raises, the partial file is removed.
 
     Raises:
         click.ClickException: `path` cannot be written.
     """
-    stream = _stream(path)
+    stream = _stream_context(path)
     if stream is not None:
-        with _os_errors_explained(path), stream as descriptor:
+        with _translate_os_errors(path), stream as descriptor:
             if os.isatty(descriptor):
-                raise click.UsageError("a backup is not for a terminal; name a file, or pass it on: … | gzip > FILE")
+                raise click.UsageError(
+                    "cannot write a backup to a terminal; name a file or use a pipe: … | gzip > FILE"
+                )
             yield lambda data: write_all(descriptor, data)
         return
-    with _os_errors_explained(path):
+    with _translate_os_errors(path):
         file = None
         try:
-            with signals_delayed():  # a signal between the creation and the assignment would leave FILE.part behind
+            # Delay signals until `file` is assigned, so that the `finally` clause can remove FILE.part.
+            with signals_delayed():
                 file = NewFile(path, replace=overwrite)
             yield file.write
             file.finish()
@@ -52,33 +56,36 @@ def destination(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
 
 
 def is_stream(path: Path) -> bool:
-    """Whether `path` leads to stdout, another open descriptor, a pipe or a device."""
+    """Return whether `path` is a *stream*: stdout, another open file descriptor, a pipe or a device."""
     return str(path) == "-" or _descriptor_of(path) is not None or (path.exists() and not _is_file_or_directory(path))
 
 
-def _stream(path: Path) -> contextlib.AbstractContextManager[int] | None:
-    """The descriptor to write to, if `path` leads to a stream; otherwise None."""
+def _stream_context(path: Path) -> contextlib.AbstractContextManager[int] | None:
+    """Return a context manager that yields the file descriptor for `path`, or None if `path` is not a stream."""
     if str(path) == "-":
-        return contextlib.nullcontext(_stdout())
+        return contextlib.nullcontext(_stdout_descriptor())
     descriptor = _descriptor_of(path)
+    # A standard stream that was closed at startup now points to /dev/null.
     if descriptor is not None and standard_streams.was_closed(descriptor):
-        raise click.UsageError(f"this command was started without {path}")
-    if descriptor is not None:  # if it belongs to a file, opening `path` again would write from the file's start
+        raise click.UsageError(f"cannot write the backup: {path} is closed")
+    if descriptor is not None:
+        # Do not reopen `path`. If the descriptor refers to a regular file, a new descriptor would start at offset 0 and
+        # overwrite earlier output.
         return contextlib.nullcontext(descriptor)
     return _open_stream(path) if is_stream(path) else None
 
 
-def _stdout() -> int:
-    """The descriptor of stdout, after what was printed is written to it."""
+def _stdout_descriptor() -> int:
+    """Flush stdout and return its file descriptor."""
     if standard_streams.was_closed(1):
-        raise click.UsageError("there is no stdout for the backup")
+        raise click.UsageError("cannot write the backup: stdout is closed")
     sys.stdout.flush()
     return sys.stdout.fileno()
 
 
 @contextlib.contextmanager
 def _open_stream(path: Path) -> Iterator[int]:
-    descriptor = os.open(path, os.O_WRONLY)  # for a named pipe, this waits until it has a reader
+    descriptor = os.open(path, os.O_WRONLY)  # for a named pipe, this blocks until a reader opens the pipe
     try:
         yield descriptor
     finally:
@@ -91,9 +98,9 @@ def _is_file_or_directory(path: Path) -> bool:
 
 
 def _descriptor_of(path: Path) -> int | None:
-    """N if `path` is /dev/fd/N or a link to it, such as /dev/stdout. Otherwise None."""
+    """Return N if `path` is /dev/fd/N or a symlink to it, such as /dev/stdout. Otherwise return None."""
     descriptor_directories = {os.path.realpath(directory) for directory in ("/dev/fd", "/proc/self/fd")}
-    for _ in range(40):  # the kernel does not follow more links either
+    for _ in range(40):  # the kernel's limit on the length of a symlink chain
         if path.name.isdecimal() and os.path.realpath(path.parent) in descriptor_directories:
             return int(path.name)
         if not path.is_symlink():
@@ -103,14 +110,14 @@ def _descriptor_of(path: Path) -> int | None:
 
 
 @contextlib.contextmanager
-def _os_errors_explained(path: Path) -> Iterator[None]:
-    """Turn an OSError into one line that names the file."""
+def _translate_os_errors(path: Path) -> Iterator[None]:
+    """Convert an OSError into a ClickException with a one-line message that includes the file name."""
     try:
         yield
     except FileExistsError as error:
         hint = " (--overwrite replaces it)" if os.path.lexists(path) and error.filename == str(path) else ""
         raise click.ClickException(f"{error.filename}: {error.strerror}{hint}") from error
     except BrokenPipeError as error:
-        raise click.ClickException(f"{path}: its reader has ended before it had the whole backup") from error
+        raise click.ClickException(f"{path}: the reader closed the pipe before the backup was complete") from error
     except OSError as error:
         raise click.ClickException(f"{path}: {error.strerror or error}; nothing was saved") from error

@@ -1,7 +1,9 @@
-"""gRPC calls that commands make: to the cluster through the SDK, or to one endpoint.
+"""Makes gRPC calls for CLI commands. A call goes to the cluster through the SDK, or directly to one endpoint.
 
-Commands use protobuf messages, not the SDK's results, because `-o json` shows every field that etcdctl shows. The SDK
-still chooses the node for a call to the cluster, and retries the call until its deadline.
+Commands work with raw protobuf messages rather than the SDK's result objects, because `-o json` must print every field
+that etcdctl prints. For calls to the cluster, the SDK still selects the node and retries until the deadline.
+
+`Settings` holds the command-line options that all commands share. A `Method` describes one RPC.
 """
 
 from __future__ import annotations
@@ -32,22 +34,25 @@ from raftkv.client.methods import AUTHENTICATE, STATUS, Method, RequestT, Respon
 
 T = TypeVar("T")
 
-# For channels to one endpoint. They do not go through the proxy that the environment may name.
+# Direct channels to one endpoint use the SDK's gRPC options, and ignore HTTP proxy settings in the environment.
 CHANNEL_ARGUMENTS = (*CHANNEL_OPTIONS.items(), ("grpc.enable_http_proxy", 0))
-_tokens: dict[tuple[str, Credentials], TokenMetadata] = {}  # by endpoint and user
+# (endpoint, credentials) -> the gRPC metadata that carries the auth token
+_token_cache: dict[tuple[str, Credentials], TokenMetadata] = {}
 
 
 def client_of(settings: Settings) -> AsyncClient:
-    """A new client of the cluster that the settings name."""
+    """Create an SDK client for the cluster configured in `settings`."""
+    # `settings.access` contains the TLS settings, the user name and the password.
     return AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.access)
 
 
 def call(
     settings: Settings, method: Method[RequestT, ResponseT], request: RequestT, purpose: Purpose = Purpose.READ
 ) -> ResponseT:
-    """Make one call to the cluster. Raises as the SDK does.
+    """Make one call to the cluster and return the response. SDK errors propagate to the caller.
 
-    `purpose` tells the SDK which nodes can answer the request, and whether the SDK may repeat it.
+    `purpose` is the kind of request, such as a read or a write. It determines which nodes may serve the request, and
+    whether the SDK may retry it.
     """
 
     async def make_call() -> ResponseT:
@@ -64,19 +69,19 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 @functools.cache
 def _runner() -> asyncio.Runner:
-    # One loop for all calls of a command: grpc.aio is bound to the first loop that uses it.
+    # All calls share one event loop, because grpc.aio is bound to the first loop that uses it.
     runner = asyncio.Runner()
     atexit.register(runner.close)
     return runner
 
 
 def endpoints_of(settings: Settings) -> tuple[str, ...]:
-    """The endpoints that the settings name, each as `host:port`."""
+    """Return the configured endpoints as `host:port` strings."""
     return resolve_endpoints(settings.endpoints, tls=settings.tls is not None)
 
 
 def channel(settings: Settings, endpoint: str) -> grpc.Channel:
-    """A gRPC channel to one endpoint, for use without asyncio."""
+    """Open a synchronous gRPC channel to one endpoint."""
     if settings.tls is None:
         return grpc.insecure_channel(endpoint, options=CHANNEL_ARGUMENTS)
     options = (*CHANNEL_ARGUMENTS, *settings.tls.channel_options().items())
@@ -86,38 +91,43 @@ def channel(settings: Settings, endpoint: str) -> grpc.Channel:
 def call_endpoint(
     settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT
 ) -> ResponseT:
-    """Make one call to one endpoint. Use it for requests about a node, not about the cluster.
+    """Make one call to one endpoint. Use this for requests that concern a specific node, such as Status.
 
     Raises:
-        RaftkvError: the node did not answer, or refused.
+        RaftkvError: the node did not respond, or rejected the request.
     """
-    attempt = functools.partial(_call_at, settings, endpoint, method, request)
-    if method.path == STATUS.path:  # a login may need a quorum, and the status is most wanted when there is none
+    attempt = functools.partial(_call_with_metadata, settings, endpoint, method, request)
+    if method.path == STATUS.path:
+        # Try without a token first. Logging in may need a quorum, and status matters most when quorum is lost.
         with contextlib.suppress(AuthError):
             return attempt(())
     return with_token(settings, endpoint, attempt)
 
 
 def with_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetadata], T]) -> T:
-    """Call `attempt` with the metadata for a call to one endpoint. Logs in there unless its last token is accepted."""
+    """Call `attempt` with the auth token metadata for `endpoint`, and return its result.
+
+    This function logs in if no token is cached, or if the node rejects the cached token. If the user gave no
+    credentials, `attempt` receives empty metadata.
+    """
     credentials = settings.credentials
     if credentials is None:
         return attempt(())
-    if (endpoint, credentials) in _tokens:
+    if (endpoint, credentials) in _token_cache:
         with contextlib.suppress(AuthError):
-            return attempt(_tokens[endpoint, credentials])
+            return attempt(_token_cache[endpoint, credentials])
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
     metadata: TokenMetadata = ()
     try:
-        metadata = ((TOKEN_HEADER, _call_at(settings, endpoint, AUTHENTICATE, request, ()).token),)
+        metadata = ((TOKEN_HEADER, _call_with_metadata(settings, endpoint, AUTHENTICATE, request, ()).token),)
     except InvalidRequest as error:
-        if error.code not in NO_TOKEN_NEEDED:
+        if error.code not in NO_TOKEN_NEEDED:  # no token is needed if authentication is disabled or unsupported
             raise
-    _tokens[endpoint, credentials] = metadata
+    _token_cache[endpoint, credentials] = metadata
     return attempt(metadata)
 
 
-def _call_at(
+def _call_with_metadata(
     settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
 ) -> ResponseT:
     with channel(settings, endpoint) as grpc_channel:
@@ -125,7 +135,7 @@ def _call_at(
             method.path, request_serializer=method.serialize, response_deserializer=method.parse
         )
         deadline = time.monotonic() + settings.timeout_s
-        while True:  # repeated only after a pause that the node asks for
+        while True:  # retry only if the node is overloaded and its retry-after delay fits within the deadline
             try:
                 response: ResponseT = stub(request, timeout=deadline - time.monotonic(), metadata=metadata)
             except grpc.RpcError as cause:
@@ -138,16 +148,15 @@ def _call_at(
 
 
 def sdk_error(error: grpc.RpcError, endpoint: str) -> RaftkvError:
-    """The SDK's error for an error that gRPC has raised."""
-    # The SDK reads a gRPC status as a `fault`, and makes its errors from that.
-    call: Any = error  # this object is also a grpc.Call, which its type does not say
+    """Convert a gRPC error into the corresponding SDK exception."""
+    call: Any = error  # at run time the error is also a grpc.Call, but its static type lacks those methods
     return error_of(
         fault_from_status(call.code(), call.details() or "", call.trailing_metadata()), endpoint=endpoint, attempts=1
     )
 
 
-def ask_each(endpoints: Sequence[str], ask: Callable[[str], T]) -> list[tuple[str, T | RaftkvError]]:
-    """Call `ask` for all endpoints at once. Returns each endpoint with its answer or error."""
+def query_endpoints(endpoints: Sequence[str], ask: Callable[[str], T]) -> list[tuple[str, T | RaftkvError]]:
+    """Call `ask(endpoint)` concurrently for all endpoints. Return (endpoint, result or error) pairs."""
 
     def answer_or_error(endpoint: str) -> T | RaftkvError:
         try:

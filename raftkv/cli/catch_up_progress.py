@@ -1,4 +1,4 @@
-"""Shows on a terminal how far restarted or resumed nodes have caught up with the leader."""
+"""Shows on a terminal how far nodes have caught up with the leader after a restart or a pause."""
 
 from __future__ import annotations
 
@@ -14,43 +14,49 @@ from raftkv.local.status import NodeRow
 
 POLL_S = 0.2
 LEADER_TIMEOUT_S = 10.0
-"""If the cluster has no leader for this long, the progress is not shown, because it is measured by the leader's log."""
+"""How long to wait for a leader. Progress is measured against the leader's commit index."""
 
-# After this time, the user is told that Ctrl-C ends the waiting. If a node cannot catch up, nothing else ends it.
+# A node might never catch up. After this many seconds, a hint tells the user that Ctrl-C stops the wait.
 HINT_AFTER_S = 10.0
 
 
 def show_until_done(directory: Path, names: Sequence[str]) -> None:
-    """Show progress until these nodes have applied all entries that were committed when this was called.
+    """Show a progress bar until the named nodes have applied every entry that has been committed so far.
 
-    If stderr is no terminal, return at once.
+    `directory` is the local cluster's directory. Return immediately if stderr is not a terminal.
     """
     if not on_terminal():
         return
-    began = time.monotonic()
-    goal: int | None = None  # the leader's commit index at the beginning
-    start: int | None = None  # the lowest applied index of the nodes at the beginning
+    started_at = time.monotonic()
+    target_index: int | None = None  # the leader's commit index at the beginning
+    start_index: int | None = None  # the lowest applied index of the nodes at the beginning
     hint_shown = False
-    with progress(f"{', '.join(names)} catching up, log entries", format_amount=str) as show:
+    with progress(f"{', '.join(names)} catching up, log entries", format_amount=str) as show_progress:
         while True:
             rows = fetch_status(directory)
-            if goal is None:
-                goal = next((row.commit for row in rows if row.role == "leader" and row.commit is not None), None)
-                if goal is None and time.monotonic() - began > LEADER_TIMEOUT_S:
+            if target_index is None:
+                target_index = next(
+                    (row.commit for row in rows if row.role == "leader" and row.commit is not None), None
+                )
+                if target_index is None and time.monotonic() - started_at > LEADER_TIMEOUT_S:
                     return
-            behind = [row for row in rows if row.name in names and row.process == "running" and _is_behind(row, goal)]
-            if not behind:
+            lagging_nodes = [
+                row for row in rows if row.name in names and row.process == "running" and _is_behind(row, target_index)
+            ]
+            if not lagging_nodes:
                 return
-            applied = [row.applied for row in behind if row.applied is not None]  # a busy node may not answer
-            if goal is not None and applied:
-                start = min(applied) if start is None else start
-                show(min(applied) - start, goal - start)
-            if not hint_shown and time.monotonic() - began > HINT_AFTER_S:
-                click.echo(f"{CLEAR}Ctrl-C ends only the waiting; the nodes run on", err=True, color=True)
+            # `row.applied` is None if the node did not respond, for example because it is busy.
+            applied_indexes = [row.applied for row in lagging_nodes if row.applied is not None]
+            if target_index is not None and applied_indexes:
+                start_index = min(applied_indexes) if start_index is None else start_index
+                show_progress(min(applied_indexes) - start_index, target_index - start_index)
+            if not hint_shown and time.monotonic() - started_at > HINT_AFTER_S:
+                # CLEAR is the escape sequence that erases the progress line.
+                click.echo(f"{CLEAR}Press Ctrl-C to stop waiting; the nodes keep running", err=True, color=True)
                 hint_shown = True
             time.sleep(POLL_S)
 
 
-def _is_behind(row: NodeRow, goal: int | None) -> bool:
-    """Whether a node has entries to apply up to `goal`. True if that is not known yet."""
-    return goal is None or row.applied is None or row.applied < goal
+def _is_behind(row: NodeRow, target_index: int | None) -> bool:
+    """Return True if the node has not yet applied `target_index`, or if either index is still unknown."""
+    return target_index is None or row.applied is None or row.applied < target_index

@@ -1,4 +1,8 @@
-"""`raftkv chaos`: play a scenario of faults while clients work, or check a history, and show the verdict."""
+"""`raftkv chaos`: run a fault scenario under client load or check a saved history, and show the verdict.
+
+`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
+A *driver* injects and heals faults. A *supervisor* is the process that controls the nodes of a local cluster.
+"""
 
 from __future__ import annotations
 
@@ -27,21 +31,21 @@ from raftkv.durations import seconds_text
 from raftkv.local.errors import ClusterNotRunning, LocalClusterError
 
 if TYPE_CHECKING:
-    from raftkv.chaos.report import Report
+    from raftkv.chaos.report import ChaosReport
     from raftkv.chaos.run import ClusterAccess
     from raftkv.client import AsyncClient
     from raftkv.testing.checkers import Verdict
 
-_MISTAKES = ("unguarded-lock", "stale-reads", "blind-retry", "late-watch")
-_NO_VERDICT = 2  # the exit code; 1 is for a violation alone
-_COLUMNS = 60
+_MISTAKES = ("unguarded-lock", "stale-reads", "blind-retry", "late-watch")  # deliberate client bugs
+_NO_VERDICT = 2  # the exit code for errors, because 1 is reserved for violations
+_COLUMNS = 60  # the width of the charts in the terminal
 _BARS = " ▁▂▃▄▅▆▇█"
 _FILE = click.Path(path_type=Path, dir_okay=False, writable=True)
 
 
 @click.group(cls=ClientGroup)
 def chaos() -> None:
-    """Play faults while clients work, and check what the clients saw."""
+    """Inject faults while clients are running, and check what the clients saw."""
 
 
 @chaos.command("list")
@@ -49,10 +53,10 @@ def list_scenarios() -> None:
     """Show the scenarios that come with raftkv."""
     rows = [(name, scenarios.load(name).description) for name in scenarios.names()]
     click.echo("\n".join(output.plain_table(("NAME", "WHAT HAPPENS"), rows)))
-    click.echo(f"\nFor one of your own, copy a file from {scenarios.FOLDER}")
+    click.echo(f"\nTo write your own, copy a file from {scenarios.FOLDER}")
 
 
-def _program(ctx: click.Context, param: click.Parameter, text: str | None) -> list[str]:
+def _parse_command(ctx: click.Context, param: click.Parameter, text: str | None) -> list[str]:
     try:
         words = shlex.split(text or "")
     except ValueError as error:
@@ -64,10 +68,10 @@ def _program(ctx: click.Context, param: click.Parameter, text: str | None) -> li
 
 @chaos.command()
 @click.argument("name", shell_complete=lambda _, __, start: [n for n in scenarios.names() if n.startswith(start)])
-@click.option("--duration", "duration_s", type=Duration(), help="Instead of the scenario's; at most 1h.")
-@click.option("-n", "--nodes", type=click.IntRange(1, MEMBERS_MAX), help="Instead of the scenario's.")
-@click.option("--clients", type=click.IntRange(1, scenarios.CLIENTS_MAX), help="Instead of the scenario's.")
-@click.option("--seed", type=int, help="Draw the faults of an earlier run again.")
+@click.option("--duration", "duration_s", type=Duration(), help="Override the scenario's duration; at most 1h.")
+@click.option("-n", "--nodes", type=click.IntRange(1, MEMBERS_MAX), help="Override the scenario's node count.")
+@click.option("--clients", type=click.IntRange(1, scenarios.CLIENTS_MAX), help="Override the scenario's client count.")
+@click.option("--seed", type=int, help="Random seed, to repeat the faults of an earlier run.")
 @click.option("--report", "report_file", type=_FILE, help="The HTML report.  [default: chaos-NAME.html]")
 @click.option("--history", "history_file", type=_FILE, help="Save the history, for `raftkv chaos check`.")
 @click.option(
@@ -75,12 +79,16 @@ def _program(ctx: click.Context, param: click.Parameter, text: str | None) -> li
     "mistakes",
     multiple=True,
     type=click.Choice(_MISTAKES),
-    help="Let the clients do this wrong, to see it found.",
+    help="Give the clients this deliberate bug, to see the checkers detect it.",
 )
-@click.option("--command", metavar="WORDS", callback=_program, help="Run this instead of `python -m raftkv node`.")
-@click.option("--local", is_flag=True, help="Use the cluster of `raftkv cluster up`.")
-@click.option("--dir", "directory", type=click.Path(path_type=Path), help="As --local, for the cluster there.")
-@click.option("--hook", metavar="WORDS", callback=_program, help="With --endpoints: your program that causes faults.")
+@click.option(
+    "--command", metavar="WORDS", callback=_parse_command, help="Run this instead of `python -m raftkv node`."
+)
+@click.option("--local", is_flag=True, help="Use the cluster started by `raftkv cluster up`.")
+@click.option("--dir", "directory", type=click.Path(path_type=Path), help="Use the local cluster in this directory.")
+@click.option(
+    "--hook", metavar="WORDS", callback=_parse_command, help="With --endpoints: your program that causes faults."
+)
 @client_command
 def run(
     settings: Settings,
@@ -93,11 +101,11 @@ def run(
     local: bool,
     directory: Path | None,
     hook: list[str],
-    **overrides: Any,
+    **overrides: Any,  # --duration, --nodes and --clients
 ) -> int:
-    """Play the scenario NAME, or a TOML file, and give a verdict.
+    """Run a scenario and show the verdict. NAME is a built-in scenario or a TOML file.
 
-    It starts a cluster of its own, unless you give --local, --dir or --endpoints. RAFTKV_ENDPOINTS is not enough.
+    Starts a temporary cluster unless you pass --local, --dir or --endpoints, even if RAFTKV_ENDPOINTS is set.
     The exit code is 1 after a violation, and 2 if there is no verdict.
     """
     from raftkv.chaos.run import Run
@@ -114,32 +122,32 @@ def run(
     seed = random.randrange(1_000_000) if seed is None else seed
     is_json = settings.output == "json"
 
-    def tell(time: float, text: str) -> None:
+    def print_event(time: float, text: str) -> None:
         click.echo(f"{output.style(f'{time:7.2f} s', dim=True)}  {text}", err=is_json)
 
-    async def play(scenario: scenarios.Scenario, page: Path) -> Report:
-        async with contextlib.AsyncExitStack() as exits:
+    async def play(scenario: scenarios.Scenario, report_path: Path) -> ChaosReport:
+        async with contextlib.AsyncExitStack() as exit_stack:
             logs: dict[str, Path] = {}
             if is_remote:
                 cluster = _remote_cluster(settings, hook)
             elif directory:
                 cluster = _running_cluster(settings, directory.expanduser().absolute())
             else:
-                cluster, logs = await exits.enter_async_context(_new_cluster(scenario.nodes, command))
+                cluster, logs = await exit_stack.enter_async_context(_new_cluster(scenario.nodes, command))
             facts = f"{len(cluster.endpoints)} nodes, {scenario.clients} clients, {seconds_text(scenario.duration_s)}"
             click.echo(f"{facts}, seed {seed}\n", err=is_json)
-            report = await Run(scenario, cluster, seed, mistakes, tell).play()
+            report = await Run(scenario, cluster, seed, mistakes, print_event).play()
             output.print_json(report.as_dict()) if is_json else _show(report)
-            click.echo(_save(report, page, history_file, logs), err=is_json)
+            click.echo(_save(report, report_path, history_file, logs), err=is_json)
             return report
 
     try:
         scenario = dataclasses.replace(scenarios.load(name), **{key: each for key, each in overrides.items() if each})
-        scenarios.PERIOD.read("--duration", scenario.duration_s)
+        scenarios.PERIOD.read("--duration", scenario.duration_s)  # raises if the duration is out of range
         report_file = report_file or Path(f"chaos-{scenario.name}.html")
         for option, file in (("--report", report_file), ("--history", history_file)):
             if file is not None and not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
-                raise ChaosError(f"{option}: {file.absolute().parent} is no directory that can be written to")
+                raise ChaosError(f"{option}: {file.absolute().parent} is not a writable directory")
         click.echo(f"{output.style(scenario.name, bold=True)}  {scenario.description}", err=is_json)
         return 0 if run_until_signal(play(scenario, report_file)).verdict.ok else 1
     except (ChaosError, LocalClusterError, RaftkvError, OSError) as error:
@@ -151,7 +159,7 @@ def run(
 @click.argument("files", nargs=-1, required=True, type=click.Path(path_type=Path))
 @output_option
 def check_files(files: Sequence[Path], **options: str | None) -> int:
-    """Check a history, which may lie in several FILES.
+    """Check a history, which may be split across several FILES.
 
     The exit code is 1 after a violation, and 2 if there is no verdict.
     """
@@ -174,21 +182,21 @@ def check_files(files: Sequence[Path], **options: str | None) -> int:
 
 @contextlib.asynccontextmanager
 async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[tuple[ClusterAccess, dict[str, Path]]]:
-    """A temporary cluster, and the log of each node."""
-    from raftkv.chaos.drivers import by_supervisor
+    """Start a temporary cluster. Yield its `ClusterAccess`, and the path of each node's log by node name."""
+    from raftkv.chaos.drivers import supervisor_driver
     from raftkv.chaos.run import ClusterAccess
     from raftkv.client import AsyncClient
     from raftkv.local.control import operate
     from raftkv.local.supervisor import NODE_COMMAND, AsyncLocalCluster
 
     async with AsyncLocalCluster(nodes, command=command or NODE_COMMAND) as cluster:
-        driver = by_supervisor(lambda operation, **arguments: operate(cluster, {"op": operation, **arguments}))
+        driver = supervisor_driver(lambda operation, **arguments: operate(cluster, {"op": operation, **arguments}))
         logs = {name: cluster.log(name) for name in cluster.names}
         yield ClusterAccess(cluster.endpoints, AsyncClient, driver, is_local=True), logs
 
 
 def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
-    from raftkv.chaos.drivers import by_supervisor
+    from raftkv.chaos.drivers import supervisor_driver
     from raftkv.cli.tls import TLSSettings
     from raftkv.local.control import ask
     from raftkv.local.layout import read_state_file
@@ -196,40 +204,38 @@ def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
     layout, _ = read_state_file(directory)
     if layout is None:
         raise ClusterNotRunning(directory)
-    ask(directory, "faults")  # raises unless a supervisor runs that knows faults
+    # Fail early unless a supervisor is running and supports faults.
+    ask(directory, "faults")
     tls = layout.client_tls()
-    endpoints = tuple(map(layout.client, layout.nodes))
+    endpoints = tuple(map(layout.client, layout.nodes))  # each node's client address
     settings = dataclasses.replace(settings, endpoints=endpoints, tls_settings=TLSSettings(tls, {}) if tls else None)
-    driver = by_supervisor(lambda operation, **arguments: asyncio.to_thread(ask, directory, operation, **arguments))
+    driver = supervisor_driver(lambda operation, **arguments: asyncio.to_thread(ask, directory, operation, **arguments))
     return dataclasses.replace(_remote_cluster(settings, ()), driver=driver, is_local=True)
 
 
 def _remote_cluster(settings: Settings, hook: Sequence[str]) -> ClusterAccess:
-    from raftkv.chaos.drivers import by_hook
+    from raftkv.chaos.drivers import hook_driver
     from raftkv.chaos.run import ClusterAccess
     from raftkv.cli.calls import client_of, endpoints_of
 
     endpoints = endpoints_of(settings)
 
     def connect(addresses: Sequence[str]) -> AsyncClient:
-        secured = settings.tls_settings
-        if secured is not None and addresses[0] not in endpoints:  # no certificate names the address of a proxy
-            name = endpoints[0].rpartition(":")[0].strip("[]")
-            secured = dataclasses.replace(secured, tls=dataclasses.replace(secured.tls, server_name=name))
-        return client_of(dataclasses.replace(settings, endpoints=tuple(addresses), tls_settings=secured))
+        return client_of(dataclasses.replace(settings, endpoints=tuple(addresses)))
 
-    return ClusterAccess(endpoints, connect, by_hook(hook) if hook else None)
+    return ClusterAccess(endpoints, connect, hook_driver(hook) if hook else None)
 
 
 # ---- the report ----
 
 
-def _show(report: Report) -> None:
+def _show(report: ChaosReport) -> None:
     width_s = report.scenario.duration_s / _COLUMNS
-    faulty = {
+    # An episode lasts from the injection of a fault until it is healed.
+    fault_columns = {
         column for each in report.episodes for column in range(int(each.start / width_s), int(each.end / width_s) + 1)
     }
-    faults = "".join("━" if column in faulty else " " for column in range(_COLUMNS))
+    faults = "".join("━" if column in fault_columns else " " for column in range(_COLUMNS))
     click.echo(f"\nfaults  {output.style(faults, fg='yellow')}")
     colours = {"writes": "blue", "reads": "cyan", "errors": "red"}
     for group, colour in colours.items():
@@ -240,9 +246,9 @@ def _show(report: Report) -> None:
     for group in colours:
         click.echo(f"{group:<7} {report.summary(group)}")
     if report.calls["errors"]:
-        click.echo("        (every second client knows one node only)")
+        click.echo("        (half of the clients are pinned to a single node)")
     click.echo("\nlongest gaps without a write")
-    for gap in report.gaps:
+    for gap in report.gaps:  # `gap.before` is the start of the gap
         click.echo(f"{gap.length_ms:6,.0f} ms  at {gap.before:5.2f} s  {report.faults_during(gap)}")
     click.echo()
     _show_verdict(report.verdict)
@@ -255,18 +261,18 @@ def _show_verdict(verdict: Verdict) -> None:
     click.echo("\n" + output.style(verdict.headline, fg="green" if verdict.ok else "red", bold=True))
 
 
-def _save(report: Report, page: Path, history_file: Path | None, logs: dict[str, Path]) -> str:
-    """Write the files, and return where they are. After a violation, history and logs are kept in any case."""
+def _save(report: ChaosReport, report_path: Path, history_file: Path | None, logs: dict[str, Path]) -> str:
+    """Save the report, plus the history and logs after a violation. Return a message with the paths."""
     from raftkv.chaos.html_report import render
 
-    page.write_text(render(report), "utf-8", "backslashreplace")
+    report_path.write_text(render(report), "utf-8", "backslashreplace")
     if history_file is not None:
         report.history.save(history_file)
     if report.verdict.ok:
-        return f"report: {page}"
-    folder = page.with_name(f"{page.stem}-{report.seed}")
+        return f"report: {report_path}"
+    folder = report_path.with_name(f"{report_path.stem}-{report.seed}")
     folder.mkdir(exist_ok=True)
     report.history.save(folder / "history.jsonl")
     for name, log in logs.items():
         shutil.copy(log, folder / f"{name}.log")
-    return f"report: {page}\nevidence: {folder}"
+    return f"report: {report_path}\nevidence: {folder}"

@@ -1,10 +1,13 @@
-"""The user's command that `lock` runs while it holds the lock, and `watch` for each event.
+"""Runs the user's command as a child process, for `raftkv lock` and `raftkv watch`.
 
-If raftkv runs in the foreground of a terminal, the command stays in raftkv's process group and can use the terminal.
-Then Ctrl-C reaches the command directly, and raftkv passes only SIGTERM on. Otherwise the command gets its own process
-group, and raftkv sends every signal to the whole group: if the command is a shell, its children end with it.
+If raftkv runs in the foreground of a terminal, the child stays in raftkv's process group so that it can use the
+terminal. Ctrl-C then reaches the child directly, and raftkv forwards only SIGTERM.
 
-On Linux the kernel sends the command SIGTERM when raftkv dies, because then nothing keeps the lock alive.
+If raftkv is not in the foreground, the child gets its own process group. raftkv then forwards signals to the whole
+group, so that they also reach the child's subprocesses.
+
+On Linux, the kernel sends SIGTERM to the child if raftkv dies. Without that signal, the child of `raftkv lock` would
+keep running after the lock has expired.
 """
 
 from __future__ import annotations
@@ -22,13 +25,13 @@ from typing import Self
 import click
 
 POLL_S = 0.02  # how often `Child.end` checks whether the process group still exists
-# The exit codes that shells and timeout(1) use too.
+# Conventional exit codes, as used by shells and timeout(1).
 NOT_FOUND = 127
 NOT_EXECUTABLE = 126
 
-# This runs in the new process, and then executes the command. It first resets the signal handlers that Python has
-# changed, so that the command starts as from a shell. If raftkv has died by then, the command is not started.
-# (`preexec_fn` is not safe, because gRPC has threads.)
+# This script restores the signal handlers that Python changed, requests SIGTERM on raftkv's death, and execs the
+# command. If raftkv is already dead, the script exits with 125.
+# Popen's `preexec_fn` would be unsafe, because gRPC threads are running.
 _LAUNCHER = """
 import os, signal, sys
 parent, command = int(sys.argv[1]), sys.argv[2:]
@@ -51,10 +54,9 @@ except OSError as error:
 
 
 def check_command(command: str) -> int:
-    """Check that `command` exists, before raftkv takes a lock or begins a watch for it.
+    """Return 0 if `command` is executable. Otherwise print an error and return an exit code.
 
-    Returns:
-        0 if the command exists. Otherwise the reason is printed, and this is raftkv's exit code.
+    This check lets raftkv fail before it acquires a lock or starts a watch.
     """
     if shutil.which(command) is not None:
         return 0
@@ -72,7 +74,7 @@ class Child:
 
     @classmethod
     async def start(cls, command: Sequence[str], environment: Mapping[str, str], *, inherit_stdin: bool = True) -> Self:
-        """Start the command, with `environment` added to ours. It gets our stdin, or an empty one."""
+        """Start the command with `environment` added to os.environ. If `inherit_stdin` is false, stdin is empty."""
         has_own_group = not _is_in_foreground()
         process = await asyncio.create_subprocess_exec(
             sys.executable,
@@ -84,43 +86,43 @@ class Child:
         )
         return cls(process, has_own_group)
 
-    def pass_on(self, number: int) -> None:
-        """Pass on a signal that this process received, unless the terminal has sent it to the command too."""
-        if self._has_own_group or number == signal.SIGTERM:
-            self.send(number)
+    def pass_on(self, signal_number: int) -> None:
+        """Forward a signal to the child, unless the child already received it directly from the terminal."""
+        if self._has_own_group or signal_number == signal.SIGTERM:
+            self.send(signal_number)
 
-    def send(self, number: int) -> None:
-        """Send a signal to the command, or to its whole process group if it has its own."""
+    def send(self, signal_number: int) -> None:
+        """Send a signal to the child. If the child leads its own process group, signal the whole group."""
         with contextlib.suppress(ProcessLookupError, PermissionError):
             if self._has_own_group:
-                os.killpg(self._process.pid, number)
+                os.killpg(self._process.pid, signal_number)
             elif self._process.returncode is None:
-                self._process.send_signal(number)
+                self._process.send_signal(signal_number)
 
     async def wait(self) -> int:
-        """Wait for the command to end. Returns its exit code, or 128+N if signal N ended it."""
+        """Wait for the child to exit. Return its exit code, or 128+N if it was killed by signal N."""
         code = await self._process.wait()
         return 128 - code if code < 0 else code
 
     async def end(self, grace_s: float) -> None:
-        """Send SIGTERM. After `grace_s` seconds, send SIGKILL to the processes that still run."""
+        """Send SIGTERM to the child or its group. Send SIGKILL to any process still running after `grace_s`."""
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # a stopped process handles SIGTERM only when it continues
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 await self._process.wait()
-                while self._group_exists():  # noqa: ASYNC110 - no event tells when a group has ended
+                while self._group_exists():  # noqa: ASYNC110 - a process group can only be polled
                     await asyncio.sleep(POLL_S)
         self.send(signal.SIGKILL)
         await self._process.wait()
 
     def kill(self) -> None:
-        """Send SIGKILL, unless the command has ended."""
+        """Send SIGKILL, unless the child has already exited."""
         if self._process.returncode is None:
             self.send(signal.SIGKILL)
 
     def _group_exists(self) -> bool:
-        """Whether the command has its own process group, and a process of it still runs."""
+        """Return whether the child has its own process group and any process in that group is still alive."""
         if not self._has_own_group:
             return False
         try:
@@ -133,7 +135,7 @@ class Child:
 
 
 def _is_in_foreground() -> bool:
-    """Whether our process group is in the foreground of a terminal."""
+    """Return whether our process group is in the foreground of a terminal."""
     try:
         with Path("/dev/tty").open("rb", buffering=0) as terminal:
             return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()

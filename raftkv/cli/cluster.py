@@ -1,4 +1,10 @@
-"""`raftkv cluster`: run a cluster of node processes on this machine, and control it from any terminal."""
+"""`raftkv cluster`: run a cluster of node processes on this machine, and control it from any terminal.
+
+`cluster up` runs the supervisor, the parent process of all nodes. Most other commands send a request to the
+supervisor's control socket with `raftkv.local.control.ask`.
+
+The *state file* in --dir stores the `Layout` (the nodes' names and addresses) and the supervisor's pid and socket.
+"""
 
 from __future__ import annotations
 
@@ -29,9 +35,9 @@ if TYPE_CHECKING:
     from raftkv.local.status import NodeRow
     from raftkv.local.supervisor import AsyncLocalCluster
 
-REFRESH_S = 0.5  # between two states of the live table
+REFRESH_S = 0.5  # refresh interval of the live status table
 COLUMN_NAMES = ("NODE", "ROLE", "PID", "CLIENTS", "TERM", "COMMIT", "APPLIED", "LAG", "MEMORY")
-NUMBER_COLUMNS = (2, 4, 5, 6, 7, 8)  # aligned to the right
+NUMBER_COLUMNS = (2, 4, 5, 6, 7, 8)  # indexes of the numeric columns, which are right-aligned
 
 _directory_option = click.option(
     "--dir",
@@ -45,10 +51,10 @@ _directory_option = click.option(
 _python_option = click.option(
     "--python",
     metavar="PATH",
-    help="Run the nodes with the raftkv that another interpreter has, such as /srv/new/bin/python.",
+    help="Run the nodes with the raftkv installed for this interpreter, such as /srv/new/bin/python.",
 )
 _command_option = click.option(
-    "--command", metavar="WORDS", help="Run the nodes with this instead of `python -m raftkv node`."
+    "--command", metavar="WORDS", help="Run the nodes with this command instead of `python -m raftkv node`."
 )
 
 
@@ -56,38 +62,41 @@ _command_option = click.option(
 def cluster() -> None:
     """Run a cluster on this machine.
 
-    `up` starts it; the other commands reach it from any terminal. A target is a node (n2), a list (n1,n3), `leader`,
-    `followers` or `all`.
+    `up` starts the cluster, and the other commands control it from any terminal. A TARGET is a node (n2), a list of
+    nodes (n1,n3), `leader`, `followers` or `all`.
     """
 
 
 @cluster.command()
 @click.option(
-    "-n", "--nodes", type=click.IntRange(1, MEMBERS_MAX), help="How many nodes.  [default: as before in --dir, else 5]"
+    "-n",
+    "--nodes",
+    type=click.IntRange(1, MEMBERS_MAX),
+    help="Number of nodes.  [default: the value saved in --dir, or 5]",
 )
 @_directory_option
 @click.option(
     "--base-port",
     type=click.IntRange(0, 65535),
-    help="First port; each node takes two, for clients and peers. 0 takes free ones.  "
-    "[default: as before in --dir, else 2379]",
+    help="First port, or 0 to pick free ports. Each node uses a client port and a peer port.  "
+    "[default: the value saved in --dir, or 2379]",
 )
 @click.option(
     "--config",
     type=click.Path(path_type=Path, exists=True, dir_okay=False),
-    help="Take nodes, base_port, host and the nodes' settings from a TOML file (see cluster/local.toml).",
+    help="Read nodes, base_port, host and the nodes' settings from a TOML file (see cluster/local.toml).",
 )
 @_python_option
 @_command_option
 @click.option(
     "--tls/--no-tls",
     default=None,
-    help="Mutual TLS on all ports, from a throw-away authority.  [default: as before in --dir, else none]",
+    help="Use mutual TLS on all ports, with a throwaway CA.  [default: the value saved in --dir, or off]",
 )
-@click.option("--open", "open_page", is_flag=True, help="Show it live in a browser, with faults at a click.")
-@click.option("--detach", is_flag=True, help="Leave it running and return; `raftkv cluster down` ends it.")
+@click.option("--open", "open_page", is_flag=True, help="Open a live web dashboard that can also inject faults.")
+@click.option("--detach", is_flag=True, help="Run in the background until `raftkv cluster down`.")
 @click.option(
-    "--supervise", "ready_fd", type=int, hidden=True, help="For the detached process: where to report the start."
+    "--supervise", "ready_fd", type=int, hidden=True, help="Internal: the pipe for reporting the startup result."
 )
 def up(
     nodes: int | None,
@@ -101,16 +110,17 @@ def up(
     detach: bool,
     ready_fd: int | None,
 ) -> None:
-    """Start the cluster, and go on with the data that --dir holds.
+    """Start the cluster, reusing any existing data in --dir.
 
     Shows a live table until Ctrl-C, which stops all nodes.
     """
     from raftkv.local import layout as layouts
 
     directory = _resolve_directory(directory)
+    # A topology holds the requested cluster settings, such as the node count and the base port.
     topology = layouts.read_topology(config) if config is not None else layouts.Topology()
     topology = topology.with_options(nodes, base_port, tls)
-    # A cluster that exists keeps its ports. A new one gets the default ports.
+    # Only a new cluster gets the default ports. An existing cluster keeps its saved ports.
     if topology.base_port is None and layouts.read_state_file(directory)[0] is None:
         topology = topology.with_options(None, layouts.DEFAULT_BASE_PORT)
     layouts.create_directory(directory)
@@ -123,34 +133,36 @@ def up(
 async def _supervise(
     directory: Path, topology: Topology, origin: CodeOrigin | None, ready_fd: int | None, open_page: bool
 ) -> None:
-    """Run the nodes until the cluster is ended.
+    """Start the nodes and supervise them until the cluster is shut down.
 
-    The detached process of `cluster up --detach` has `ready_fd`, and reports there that the cluster has started, or
-    why not. If `ready_fd` is None, the cluster runs in the user's terminal.
+    Args:
+        origin: the interpreter or command that runs the nodes. None if neither --python nor --command was given.
+        ready_fd: a pipe for reporting the startup result to `cluster up --detach`. None in the foreground.
+        open_page: whether to serve the web dashboard and open it in a browser.
     """
-    from raftkv.cli.dashboard import opened
+    from raftkv.cli.dashboard import open_dashboard
     from raftkv.local.control import ControlServer
     from raftkv.local.errors import LocalClusterError
     from raftkv.local.layout import command_text
     from raftkv.local.node_code import stored_origin
     from raftkv.local.supervisor import AsyncLocalCluster, remove_cluster
 
-    report_start = _StartReport(ready_fd)
+    report_start = _StartupReporter(ready_fd)
     try:
-        # `origin` says where the nodes' code comes from. Without --python and --command, use the last origin again. An
-        # upgrade may have chosen it.
+        # Default to the interpreter or command saved by the last `cluster up` or `cluster upgrade`.
         origin = stored_origin(directory) if origin is None else origin
-        code = origin.prepare(directory)
+        # Unless --command is used, the nodes run from a private copy of the raftkv package.
+        node_code = origin.prepare(directory)
         local_cluster = AsyncLocalCluster(
             topology.nodes,
             directory=directory,
             base_port=topology.base_port,
             host=topology.host,
             arguments=topology.arguments,
-            command=code.command,
+            command=node_code.command,
             tls=topology.tls,
         )
-        started = time.monotonic()
+        started_at = time.monotonic()
         if ready_fd is None:
             click.echo(f"starting the nodes in {directory} …", err=True)
         await local_cluster.start()
@@ -161,15 +173,15 @@ async def _supervise(
     control = ControlServer(local_cluster)
     remove_data = False
     try:
-        async with control, opened(local_cluster, wanted=open_page) as page_line:
-            code.make_current(directory, origin)
-            report_start(None, page_line)  # no error
+        async with control, open_dashboard(local_cluster, enabled=open_page) as dashboard_message:
+            node_code.make_current(directory, origin)
+            report_start(error=None, dashboard_message=dashboard_message)
             if ready_fd is None:
-                click.echo(page_line, nl=open_page)
-                await _show_live_table(local_cluster, control.down_requested, time.monotonic() - started)
-            remove_data = await control.down_requested
+                click.echo(dashboard_message, nl=open_page)
+                await _show_live_table(local_cluster, control.down_requested, time.monotonic() - started_at)
+            remove_data = await control.down_requested  # True for `cluster down --remove`
     finally:
-        # An upgrade starts another supervisor. `successor` is its pid, if it has taken the nodes over.
+        # `control.successor` is the pid of the new supervisor after an upgrade.
         if ready_fd is None and control.successor is None:
             with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
                 click.echo("stopping the nodes …", err=True)
@@ -179,30 +191,30 @@ async def _supervise(
         await control.confirm_down()
         with contextlib.suppress(OSError):
             if ready_fd is None and control.successor is not None:
-                down = command_text("down", directory)
-                click.echo(f"upgraded: the nodes run on under pid {control.successor}; `{down}` ends them")
+                down_command = command_text("down", directory)
+                click.echo(f"upgraded: the nodes now run under pid {control.successor}; `{down_command}` stops them")
             elif ready_fd is None:
-                data_stays = f"stopped; `{command_text('up', directory)}` goes on with the data in {directory}"
-                click.echo("stopped" if remove_data else data_stays, err=True)
+                restart_hint = f"stopped; `{command_text('up', directory)}` restarts with the data in {directory}"
+                click.echo("stopped" if remove_data else restart_hint, err=True)
 
 
-class _StartReport:
-    """Tells the waiting `cluster up --detach` that its detached process has started the cluster, or why it failed."""
+class _StartupReporter:
+    """Sends the startup result from the background supervisor to the waiting `cluster up --detach` command."""
 
     def __init__(self, descriptor: int | None) -> None:
         self._descriptor = descriptor
 
-    def __call__(self, error: str | None, page_line: str = "") -> None:
-        """Report the error, or None if the cluster has started. Only the first call reports anything."""
+    def __call__(self, error: str | None, dashboard_message: str = "") -> None:
+        """Send the result. `error` is None on success. Calls after the first are ignored."""
         if self._descriptor is not None:
-            # If `cluster up --detach` was killed, the pipe is broken. The cluster runs on all the same.
+            # The pipe is broken if `cluster up --detach` was killed. The cluster should keep running in that case.
             with contextlib.suppress(OSError):
-                os.write(self._descriptor, json.dumps({"error": error, "page": page_line}).encode())
+                os.write(self._descriptor, json.dumps({"error": error, "page": dashboard_message}).encode())
             os.close(self._descriptor)
             self._descriptor = None
 
 
-def _detach(directory: Path, topology: Topology, config: Path | None, more_options: Sequence[str]) -> None:
+def _detach(directory: Path, topology: Topology, config: Path | None, extra_options: Sequence[str]) -> None:
     """Start the cluster in a detached process, wait until it has started, and show its nodes."""
     from raftkv.cli.detached import start_supervisor
     from raftkv.local import layout as layouts
@@ -212,7 +224,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, more_optio
     options += [] if topology.base_port is None else ["--base-port", str(topology.base_port)]
     options += [] if topology.tls is None else ["--tls" if topology.tls else "--no-tls"]
     options += [] if config is None else ["--config", str(config)]
-    supervisor, pipe = start_supervisor(directory, "up", [*options, *more_options])
+    supervisor, pipe = start_supervisor(directory, "up", [*options, *extra_options])
     try:
         with pipe:
             report = pipe.read()
@@ -221,7 +233,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, more_optio
         supervisor.wait()
         raise
     log = directory / layouts.SUPERVISOR_LOG_FILE
-    error = json.loads(report)["error"] if report else f"the supervisor ended at once; see {log}"
+    error = json.loads(report)["error"] if report else f"the supervisor exited during startup; see {log}"
     if error is not None:
         supervisor.wait()
         raise click.ClickException(error)
@@ -230,16 +242,16 @@ def _detach(directory: Path, topology: Topology, config: Path | None, more_optio
     for line in table_lines(fetch_status(directory)):
         click.echo(line)
     click.echo()
-    down = layouts.command_text("down", directory)
-    if page_line := json.loads(report)["page"]:
-        click.echo(page_line)
-    click.echo(f"running in {directory} (supervisor pid {supervisor.pid}); `{down}` ends it")
+    down_command = layouts.command_text("down", directory)
+    if dashboard_message := json.loads(report)["page"]:
+        click.echo(dashboard_message)
+    click.echo(f"running in {directory} (supervisor pid {supervisor.pid}); `{down_command}` stops it")
     click.echo("\n".join(_export_lines(layout)))
-    supervisor.returncode = 0  # otherwise Popen would warn that the supervisor still runs, which is intended
+    supervisor.returncode = 0  # suppress Popen's "still running" warning; the supervisor is meant to outlive us
 
 
 def _export_lines(layout: Layout) -> list[str]:
-    """The lines for a shell with which clients reach the cluster."""
+    """Return the shell `export` statements that point clients at this cluster."""
     return [f"export {name}={shlex.quote(value)}" for name, value in layout.client_environment().items()]
 
 
@@ -248,20 +260,24 @@ def _export_lines(layout: Layout) -> list[str]:
 
 @cluster.command("status")
 @_directory_option
-@click.option("-o", "-w", "--output", "form", type=click.Choice(FORMATS), default="simple", help="Form of the answer.")
-@click.option("--watch", is_flag=True, help="Show it again and again until Ctrl-C.")
-def status(directory: Path | None, form: str, watch: bool) -> None:
+@click.option(
+    "-o", "-w", "--output", "output_format", type=click.Choice(FORMATS), default="simple", help="Output format."
+)
+@click.option(
+    "--watch", is_flag=True, help="Keep refreshing the table until Ctrl-C. Only with the default output format."
+)
+def status(directory: Path | None, output_format: str, watch: bool) -> None:
     """Show the nodes: role, term, commit and applied index, lag, memory."""
     from raftkv.local.control import fetch_status
 
     directory = _resolve_directory(directory)
-    if watch and form == "simple":
+    if watch and output_format == "simple":
         screen = Screen()
         while True:
             screen.show(table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
             time.sleep(REFRESH_S)
     rows = fetch_status(directory)
-    match form:
+    match output_format:
         case "json":
             output.print_json([row.as_dict() for row in rows])
         case "table":
@@ -275,10 +291,10 @@ def status(directory: Path | None, form: str, watch: bool) -> None:
 @click.argument("node", shell_complete=completers.nodes)
 @_directory_option
 @click.option(
-    "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="Show this many old lines."
+    "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="Number of recent lines to show."
 )
-@click.option("-f", "--follow", is_flag=True, help="Go on with new lines until Ctrl-C.")
-@click.option("--raw", is_flag=True, help="The JSON lines as they are.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
+@click.option("--raw", is_flag=True, help="Print the JSON lines unformatted.")
 def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool) -> None:
     """Show what a node has logged. Works on a stopped cluster too."""
     from raftkv.local import layout as layouts
@@ -295,11 +311,11 @@ def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool)
 
 
 def _tail(path: Path, count: int, follow: bool) -> Iterator[str]:
-    """The last `count` lines of a file. With `follow`, also each line that is added later, without end."""
+    """Yield the last `count` lines of a file. With `follow`, keep yielding new lines, like `tail -f`."""
     try:
         with path.open(encoding="utf-8", errors="replace") as log:
             old_lines = log.readlines()
-            # The node may be writing the last line just now.
+            # Hold back an incomplete last line until the node has finished writing it.
             line = old_lines.pop() if follow and old_lines and not old_lines[-1].endswith("\n") else ""
             yield from (line.rstrip("\n") for line in (old_lines[-count:] if count else []))
             while follow:
@@ -314,24 +330,26 @@ def _tail(path: Path, count: int, follow: bool) -> Iterator[str]:
 
 
 def readable(line: str) -> str:
-    """A JSON log line as text: time, level, event, then the other fields. A line that is not JSON is not changed."""
+    """Format a JSON log line as "time level event fields". Return any other line unchanged."""
     try:
         fields = json.loads(line)
-        shown_time = str(fields.pop("ts", fields.pop("timestamp", "")))
+        timestamp = str(fields.pop("ts", fields.pop("timestamp", "")))
         level = str(fields.pop("level", "info"))
         event = str(fields.pop("event"))
     except (ValueError, KeyError, TypeError, AttributeError):
         return line
-    rest = " ".join(f"{name}={value}" for name, value in fields.items())
+    extra_fields = " ".join(f"{name}={value}" for name, value in fields.items())
     colour = {"warning": "yellow", "error": "red", "critical": "red"}.get(level)
-    return f"{shown_time} {output.style(f'{level:<7}', fg=colour)} {output.style(event, bold=True)} {rest}".rstrip()
+    return (
+        f"{timestamp} {output.style(f'{level:<7}', fg=colour)} {output.style(event, bold=True)} {extra_fields}".rstrip()
+    )
 
 
 # ---- kill, stop, pause, resume, restart, upgrade, down ----
 
 
 def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable[..., Any]:
-    """Add a command that asks the supervisor to do `name` to the processes of a target."""
+    """Register the subcommand `name`, such as "kill". The supervisor executes the operation."""
 
     @cluster.command(name, help=help_text)
     @click.argument("target", shell_complete=completers.targets)
@@ -354,12 +372,12 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
     return command
 
 
-_add_process_command("kill", "killed", "SIGKILL: the process is gone at once.")
-_add_process_command("stop", "stopped", "SIGTERM: the node hands over what it leads, and ends.")
-_add_process_command("pause", "paused", "SIGSTOP: the process is frozen and keeps its connections.")
-_add_process_command("resume", "resumed", "SIGCONT: a paused process goes on.")
-_add_process_command("restart", "restarted", "Start nodes again on their data; stop them first if they run.")
-_add_process_command("power-cut", "cut the power of", "SIGKILL, and the last second's writes without a sync are lost.")
+_add_process_command("kill", "killed", "Kill nodes immediately with SIGKILL.")
+_add_process_command("stop", "stopped", "Stop nodes with SIGTERM. A leader transfers its leadership first.")
+_add_process_command("pause", "paused", "Freeze nodes with SIGSTOP. Their connections stay open.")
+_add_process_command("resume", "resumed", "Resume paused nodes with SIGCONT.")
+_add_process_command("restart", "restarted", "Restart nodes with their existing data. Running nodes are stopped first.")
+_add_process_command("power-cut", "cut the power to", "Kill nodes and discard the last second's unsynced writes.")
 
 
 @cluster.command()
@@ -371,44 +389,51 @@ _add_process_command("power-cut", "cut the power of", "SIGKILL, and the last sec
     type=Duration(),
     default="30s",
     show_default=True,
-    help="How long a node may take until it serves and has caught up.",
+    help="Timeout for each restarted node to serve requests and catch up.",
 )
 @click.option(
-    "-o", "-w", "--output", "form", type=click.Choice(["simple", "json"]), default="simple", help="Form of the answer."
+    "-o",
+    "-w",
+    "--output",
+    "output_format",
+    type=click.Choice(["simple", "json"]),
+    default="simple",
+    help="Output format.",
 )
 @click.option(
-    "--supervise", "report_fd", type=int, hidden=True, help="For the detached process: where to report each step."
+    "--supervise", "report_fd", type=int, hidden=True, help="Internal: the pipe for reporting upgrade progress."
 )
 def upgrade(
     directory: Path | None,
     python: str | None,
     command: str | None,
     gate_timeout: float,
-    form: str,
+    output_format: str,
     report_fd: int | None,
 ) -> int:
-    """Restart all nodes with the raftkv that is installed now, one by one.
+    """Upgrade the nodes, one by one, to the installed raftkv version.
 
-    The leader comes last, after it has handed leadership over. After each restart the cluster must serve again, with
-    the restarted node. Otherwise all nodes return to what they ran before. Callers of the SDK do not notice. Afterwards
-    the cluster runs detached.
+    The leader is restarted last, after transferring its leadership. If a restarted node does not rejoin and serve
+    requests in time, all nodes are rolled back to the previous version. SDK clients keep working throughout. After the
+    upgrade, the cluster runs in the background.
     """
     from raftkv.cli import cluster_upgrade
 
     directory = _resolve_directory(directory)
+    # `cluster_upgrade.run` starts this command again as a background process. Only that process has a `report_fd`.
     if report_fd is not None:
         origin = code_origin(python, command)
         return run_until_signal(cluster_upgrade.supervise(directory, origin, gate_timeout, report_fd))
     options = [*code_arguments(python, command), "--gate-timeout", str(gate_timeout)]
-    return cluster_upgrade.run(directory, options, form)
+    return cluster_upgrade.run(directory, options, output_format)
 
 
 def code_origin(python: str | None, command: str | None) -> CodeOrigin | None:
-    """The origin of the nodes' code that --python or --command asks for. None if neither is given."""
+    """Validate --python and --command and convert them to a `CodeOrigin`. Return None if neither was given."""
     from raftkv.local.node_code import CodeOrigin
 
     if python is not None and command is not None:
-        raise click.UsageError("--python and --command exclude each other")
+        raise click.UsageError("--python and --command are mutually exclusive")
     if python is not None:
         return CodeOrigin(python=_absolute_program(python))
     if command is None:
@@ -423,17 +448,17 @@ def code_origin(python: str | None, command: str | None) -> CodeOrigin | None:
 
 
 def _absolute_program(program: str) -> str:
-    """The absolute path of a program, if it exists.
+    """Return the absolute path of `program`, or `program` unchanged if it cannot be found.
 
-    A later `cluster up` runs the same program, perhaps from another working directory or with another PATH.
+    The path is saved for later `cluster up` runs, which may have a different working directory or PATH.
     """
-    found = shutil.which(program)
-    return program if found is None else str(Path(found).absolute())
+    program_path = shutil.which(program)
+    return program if program_path is None else str(Path(program_path).absolute())
 
 
 def code_arguments(python: str | None, command: str | None) -> list[str]:
-    """The options --python and --command as arguments for the detached process. Raises UsageError if they are wrong."""
-    code_origin(python, command)
+    """Return --python or --command as arguments for the detached process. Raise UsageError if they are invalid."""
+    code_origin(python, command)  # called only for validation
     if python is not None:
         return ["--python", python]
     return [] if command is None else ["--command", command]
@@ -443,7 +468,7 @@ def code_arguments(python: str | None, command: str | None) -> list[str]:
 @_directory_option
 @click.option("--remove", is_flag=True, help="Delete logs and data too.")
 def down(directory: Path | None, remove: bool) -> None:
-    """Stop all nodes. The data stays, unless --remove."""
+    """Stop all nodes. Their data is kept unless --remove is given."""
     from raftkv.local import layout as layouts
     from raftkv.local.control import ask
     from raftkv.local.errors import ClusterNotRunning
@@ -461,7 +486,7 @@ def down(directory: Path | None, remove: bool) -> None:
 
 
 def _resolve_directory(directory: Path | None) -> Path:
-    """The absolute path of --dir, or of the default directory if --dir is not given."""
+    """Return the absolute path of --dir, or of the default directory if --dir is not given."""
     from raftkv.local.layout import default_directory
 
     return (directory or default_directory()).expanduser().absolute()
@@ -471,7 +496,7 @@ def _resolve_directory(directory: Path | None) -> Path:
 
 
 def _add_fault_command(name: str) -> None:
-    """Add the command that begins a fault of this kind."""
+    """Register the subcommand that injects the kind of fault called `name`, such as "delay"."""
     kind = KINDS[name]
 
     def command(target: str, directory: Path | None, amount: str | None = None) -> None:
@@ -480,18 +505,18 @@ def _add_fault_command(name: str) -> None:
 
         directory = _resolve_directory(directory)
         fault = ask(directory, "inject", kind=name, target=target, amount=amount)
-        click.echo(f"{_fault_lines([fault])[0]}; `{command_text('heal', directory)}` ends it")
+        click.echo(f"{_fault_lines([fault])[0]}; `{command_text('heal', directory)}` removes it")
 
     help_text = f"{kind.help}\n\n"
     if name == "cut":
         help_text += "TARGET is FROM:TO, such as n1:n2, leader:all or all:n3."
     elif kind.is_network:
-        help_text += "TARGET is n1,n2/n3,n4,n5 (between groups), n1 (between it and the others) or n1:n2 (one way)."
+        help_text += "TARGET is n1,n2/n3,n4,n5 (between groups), n1 (between n1 and all others) or n1:n2 (one way)."
     if kind.unit is not None:
         help_text += f" AMOUNT is {kind.unit.expected}.  [default: {kind.default}]"
         click.argument("amount", required=False)(command)
     click.argument("target", shell_complete=completers.targets)(command)
-    # For a clock, -1h is an amount and no option.
+    # In `cluster clock n1 -1h`, click must parse "-1h" as the amount rather than as options.
     settings = {"ignore_unknown_options": True, "help_option_names": ["--help"]} if name == "clock" else {}
     cluster.command(name, help=help_text, short_help=kind.help, context_settings=settings)(_directory_option(command))
 
@@ -504,34 +529,40 @@ for _name in KINDS:
 @click.argument("number", type=int, required=False)
 @_directory_option
 def heal(number: int | None, directory: Path | None) -> None:
-    """End all faults, or the one with this number.
+    """Remove all injected faults, or only fault NUMBER.
 
-    Killed and paused nodes stay as they are: see `restart` and `resume`.
+    Killed and paused nodes are not affected. Use `restart` and `resume` for them.
     """
     from raftkv.local.control import ask
 
-    ended = ask(_resolve_directory(directory), "heal", id=number)
-    click.echo("\n".join(f"healed fault {fault['id']}: {fault['text']}" for fault in ended) or "no faults")
+    healed_faults = ask(_resolve_directory(directory), "heal", id=number)
+    click.echo("\n".join(f"healed fault {fault['id']}: {fault['text']}" for fault in healed_faults) or "no faults")
 
 
 @cluster.command("faults")
 @_directory_option
 @click.option(
-    "-o", "-w", "--output", "form", type=click.Choice(["simple", "json"]), default="simple", help="Form of the answer."
+    "-o",
+    "-w",
+    "--output",
+    "output_format",
+    type=click.Choice(["simple", "json"]),
+    default="simple",
+    help="Output format.",
 )
-def list_faults(directory: Path | None, form: str) -> None:
+def list_faults(directory: Path | None, output_format: str) -> None:
     """Show the faults that are active."""
     from raftkv.local.control import ask
 
     faults = ask(_resolve_directory(directory), "faults")
-    if form == "json":
+    if output_format == "json":
         output.print_json(faults)
     else:
         click.echo("\n".join(_fault_lines(faults)) or "no faults")
 
 
 def _fetch_faults(directory: Path) -> list[dict[str, Any]]:
-    """The active faults. A supervisor of an older version refuses the question, and has none."""
+    """Return the active faults, or [] on failure, for example if the supervisor predates fault injection."""
     from raftkv.local.control import ask
     from raftkv.local.errors import LocalClusterError
 
@@ -548,13 +579,13 @@ def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
 
 
 def table_lines(rows: Sequence[NodeRow]) -> list[str]:
-    """The table of nodes as lines of text."""
+    """Format the node status table as lines of text."""
     names = [output.style(name, bold=True) for name in COLUMN_NAMES]
     return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMBER_COLUMNS)
 
 
 def _cells(row: NodeRow) -> list[str]:
-    def number(value: int | None) -> str:
+    def format_number(value: int | None) -> str:
         return "-" if value is None else str(value)
 
     role = row.role
@@ -567,27 +598,34 @@ def _cells(row: NodeRow) -> list[str]:
     return [
         row.name,
         output.style(role, fg=colour, bold=role == "leader"),
-        number(row.pid),
-        row.client,
-        number(row.term),
-        number(row.commit),
-        number(row.applied),
-        number(row.lag),
+        format_number(row.pid),
+        row.client,  # the address for clients
+        format_number(row.term),
+        format_number(row.commit),
+        format_number(row.applied),
+        format_number(row.lag),
         output.bytes_text(row.rss_bytes),
     ]
 
 
 class Screen:
-    """Shows lines that change. A terminal is redrawn in place; elsewhere, lines are printed again once they changed."""
+    """A block of text that is updated repeatedly.
+
+    On a terminal, the block is redrawn in place. In a file or pipe, the block is printed again whenever it changes.
+    """
 
     def __init__(self) -> None:
-        self._redraws = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
-        self._height = 0  # how many lines were shown last; the next ones are drawn over them
-        self._last_key: list[str] = []  # `key` of the lines that were printed last
+        self._can_redraw = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+        self._height = 0  # number of lines that the next redraw must overwrite
+        self._last_key: list[str] = []
 
     def show(self, lines: Sequence[str], *, key: Sequence[str] | None = None) -> None:
-        """Show these lines. If the output is no terminal, print them only if `key` (by default the lines) changed."""
-        if self._redraws:
+        """Display `lines`.
+
+        If stdout is not a terminal, `lines` are printed only if `key` has changed since the previous call. `key`
+        defaults to `lines`. To ignore changes in some columns, pass a `key` that omits those columns.
+        """
+        if self._can_redraw:
             move_up = f"\x1b[{self._height}F" if self._height else ""
             click.echo(move_up + "".join(f"{line}\x1b[K\n" for line in lines) + "\x1b[J", nl=False)
             self._height = len(lines)
@@ -597,22 +635,24 @@ class Screen:
 
 
 async def _show_live_table(
-    local_cluster: AsyncLocalCluster, down_requested: asyncio.Future[bool], took_s: float
+    local_cluster: AsyncLocalCluster, down_requested: asyncio.Future[bool], startup_s: float
 ) -> None:
-    """Show the nodes in the terminal until a command such as `cluster down` ends the cluster."""
+    """Show a live status table until shutdown is requested, for example by `cluster down`."""
     from raftkv.local.layout import command_text
 
     click.echo(
-        f"{len(local_cluster.names)} nodes up in {took_s:.1f} s. Ctrl-C stops them all. From another terminal:\n"
+        f"{len(local_cluster.names)} nodes up in {startup_s:.1f} s. Ctrl-C stops them all. From another terminal:\n"
     )
     click.echo("\n".join(f"  {line}" for line in _export_lines(local_cluster.layout)))
     click.echo("  raftkv put greeting hello; raftkv get greeting")
-    kill, restart = (command_text(words, local_cluster.directory) for words in ("kill leader", "restart n1"))
-    click.echo(f"  {kill}; {restart}\n")
+    kill_command, restart_command = (
+        command_text(subcommand, local_cluster.directory) for subcommand in ("kill leader", "restart n1")
+    )
+    click.echo(f"  {kill_command}; {restart_command}\n")
     screen = Screen()
     while not down_requested.done():
         rows = await local_cluster.status()
         faults = _fault_lines([fault.as_dict() for fault in local_cluster.faults])
-        key = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
-        screen.show(table_lines(rows) + faults, key=key + faults)
+        node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
+        screen.show(table_lines(rows) + faults, key=node_states + faults)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

@@ -1,7 +1,8 @@
-"""`raftkv cluster upgrade`. A detached process does the upgrade, and supervises the cluster afterwards.
+"""Implements `raftkv cluster upgrade`, which involves two processes.
 
-The command itself only shows the steps. The detached process reports each step to it as a line of JSON. The last line
-has the event "done" or "error".
+A *supervisor* is the parent process of a cluster's nodes. A detached process (`supervise`) performs the upgrade and
+becomes the new supervisor. It writes each step to a pipe as a JSON line, ending with a "done" or "error" event. The
+foreground command (`run`) only displays those steps.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ if TYPE_CHECKING:
     from raftkv.local.takeover import SuccessorSupervisor
 
 
-def run(directory: Path, options: Sequence[str], output_form: str) -> int:
+def run(directory: Path, options: Sequence[str], output_format: str) -> int:
     """Start the detached process, show its steps, and return the exit code.
 
-    At the first Ctrl-C, the detached process returns all nodes to the old version. The second one ends only this
-    command.
+    The first Ctrl-C asks the detached process to roll all nodes back to the old version. A second Ctrl-C exits this
+    command, while the rollback continues in the background.
 
     Args:
         directory: the cluster's directory.
-        options: the options of `raftkv cluster upgrade` other than --dir and --output, for the detached process.
-        output_form: "json" or "simple".
+        options: the command-line options to pass to the detached process, excluding --dir and --output.
+        output_format: "json" or "simple".
     """
     from raftkv.cli.detached import start_supervisor
     from raftkv.local.control import ask
@@ -41,82 +42,84 @@ def run(directory: Path, options: Sequence[str], output_form: str) -> int:
 
     if not directory.is_dir():
         raise ClusterNotRunning(directory)
-    supervisor, lines = start_supervisor(directory, "upgrade", options, _supervisor_environment(directory))
-    step: dict[str, Any] = {}  # the last one that was reported
+    supervisor, report_pipe = start_supervisor(directory, "upgrade", options, _supervisor_environment(directory))
+    step: dict[str, Any] = {}  # the most recently reported step
     cancelled = False
-    with lines:
+    with report_pipe:
         while True:
             try:
-                for step in map(json.loads, lines):
-                    _show(step, output_form, directory)
+                for step in map(json.loads, report_pipe):
+                    _show_step(step, output_format, directory)
                 break
             except KeyboardInterrupt:
                 if cancelled:
                     raise
                 cancelled = True
-                click.echo("going back; Ctrl-C again leaves that to the supervisor …", err=True)
+                click.echo("rolling back; press Ctrl-C again to let it finish in the background …", err=True)
                 with contextlib.suppress(LocalClusterError):
                     ask(directory, "cancel-upgrade")
-    # The supervisor may run on: after an upgrade, and after an error if some nodes could not be rolled back. Without a
-    # return code, Popen would warn about that.
+    # Suppress Popen's "still running" warning. After a successful upgrade or an incomplete rollback, the detached
+    # process is the parent of running nodes, so it must outlive this command.
     supervisor.returncode = 0
     if step.get("event") == "done":
         return 0
     if cancelled:
         raise KeyboardInterrupt
     log = directory / SUPERVISOR_LOG_FILE
-    raise click.ClickException(step["detail"] if step.get("event") == "error" else f"the supervisor ended; see {log}")
+    raise click.ClickException(step["detail"] if step.get("event") == "error" else f"the supervisor exited; see {log}")
 
 
 def _supervisor_environment(directory: Path) -> dict[str, str]:
-    """The environment for the detached process.
+    """Return the environment for the detached process.
 
-    It is our own environment, except for the variables RAFTKV_*. Those come from the supervisor that runs now, because
-    they may hold settings of the nodes.
+    The RAFTKV_* variables are copied from the old supervisor, because they may contain node settings. All other
+    variables come from this process.
     """
     import psutil
 
     from raftkv.local import lifeline
     from raftkv.local.control import supervisors
 
-    running: dict[str, str] = {}  # the environment of the supervisor that runs now
+    supervisor_environment: dict[str, str] = {}
     for supervisor in supervisors(directory):
         with contextlib.suppress(psutil.Error):
-            running = psutil.Process(supervisor["pid"]).environ()
+            supervisor_environment = psutil.Process(supervisor["pid"]).environ()
             break
+    # Do not copy the lifeline variable. It makes a process die with its parent, and the detached process must outlive
+    # this command.
     return {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")} | {
         name: value
-        for name, value in running.items()
+        for name, value in supervisor_environment.items()
         if name.startswith("RAFTKV_") and name not in (lifeline.ENVIRONMENT_VARIABLE, "RAFTKV_CLUSTER_DIR")
     }
 
 
-def _show(step: dict[str, Any], output_form: str, directory: Path) -> None:
+def _show_step(step: dict[str, Any], output_format: str, directory: Path) -> None:
     """Show one step of the upgrade of the cluster in `directory`."""
     from raftkv.local.layout import command_text
 
-    if output_form == "json":
+    if output_format == "json":
         output.print_json(step)
         return
-    event, node, took = step["event"], step.get("node", ""), f"{step.get('took_s', 0):.1f} s"
+    event, node, duration = step["event"], step.get("node", ""), f"{step.get('took_s', 0):.1f} s"
     match event:
         case "begun":
             click.echo(f"upgrading {step['nodes']} nodes to {step['to']}, one by one")
         case "upgraded":
-            click.echo(f"{output.style(node, bold=True)}  upgraded; it serves after {took}")
+            click.echo(f"{output.style(node, bold=True)}  upgraded; it serves after {duration}")
         case "handed_over":
             click.echo(f"{output.style(node, bold=True)}  has handed leadership over to {step['detail']}")
         case "failed":
             click.echo(f"{output.style(node, bold=True)}  {output.style('failed', fg='red')}: {step['detail']}")
         case "returned":
-            click.echo(f"{output.style(node, bold=True)}  runs the old version again; it serves after {took}")
+            click.echo(f"{output.style(node, bold=True)}  rolled back to the old version; serving after {duration}")
         case "done":
-            down = command_text("down", directory)
-            click.echo(f"all nodes run {step['to']} (supervisor pid {step['pid']}); `{down}` ends them")
+            down_command = command_text("down", directory)
+            click.echo(f"all nodes run {step['to']} (supervisor pid {step['pid']}); `{down_command}` stops them")
 
 
-class _Reporter:
-    """Reports steps to the command through a pipe. If the command has ended, the steps are dropped."""
+class _StepReporter:
+    """Sends upgrade steps to the foreground command over a pipe. Steps are dropped if that command has exited."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor: int | None = descriptor
@@ -126,81 +129,90 @@ class _Reporter:
             with contextlib.suppress(OSError):
                 os.write(self._descriptor, json.dumps({"event": event, **fields}).encode() + b"\n")
 
-    def end(self) -> None:
+    def close(self) -> None:
         if self._descriptor is not None:
             os.close(self._descriptor)
             self._descriptor = None
 
 
 async def supervise(directory: Path, origin: CodeOrigin | None, node_timeout_s: float, report_fd: int) -> int:
-    """Do the work of the detached process: upgrade the nodes, then supervise them until the cluster is ended.
+    """Run the detached process: upgrade the nodes, supervise them until shutdown, and return the exit code.
 
     Args:
         directory: the cluster's directory.
-        origin: where the new code comes from. None means the raftkv that runs now.
-        node_timeout_s: how long a node may take until it serves and has caught up.
-        report_fd: the pipe to the command.
+        origin: where the new code comes from. None means the raftkv installation that this process uses.
+        node_timeout_s: the timeout for each restarted node to serve requests and catch up.
+        report_fd: the pipe to the foreground command.
     """
     from raftkv.local.errors import LocalClusterError
     from raftkv.local.node_code import CodeOrigin
     from raftkv.local.takeover import SuccessorSupervisor
 
-    report = _Reporter(report_fd)
-    successor = SuccessorSupervisor(directory)  # this process, as the one that takes the nodes over
+    report = _StepReporter(report_fd)
+    successor = SuccessorSupervisor(directory)  # takes the nodes over from the old supervisor
     try:
         await successor.start()
         origin = origin or CodeOrigin()
-        code = origin.prepare(directory)
-        return await _upgrade_and_supervise(successor, origin, code, node_timeout_s, report)
+        node_code = origin.prepare(directory)
+        return await _upgrade_and_supervise(successor, origin, node_code, node_timeout_s, report)
     except (LocalClusterError, OSError) as error:
         report("error", detail=str(error))
         return 1
     finally:
         await successor.close()
-        report.end()
+        report.close()
 
 
 async def _upgrade_and_supervise(
-    successor: SuccessorSupervisor, origin: CodeOrigin, code: NodeCode, node_timeout_s: float, report: _Reporter
+    successor: SuccessorSupervisor,
+    origin: CodeOrigin,
+    node_code: NodeCode,
+    node_timeout_s: float,
+    report: _StepReporter,
 ) -> int:
-    """Upgrade the nodes, supervise them until the cluster is ended, and return the exit code."""
+    """Upgrade the nodes, supervise them until shutdown, and return the exit code."""
     from raftkv.local.control import ControlServer
     from raftkv.local.errors import LocalClusterError
     from raftkv.local.supervisor import remove_cluster
 
     layout = successor.layout
-    # The running supervisor has its own socket in the same directory.
+    # Include the pid in the socket name to avoid a clash with the old supervisor's socket.
     control = ControlServer(successor, f"cluster-{os.getpid()}.sock")
     remove_data = False
     try:
         async with control:
-            report("begun", nodes=len(layout.nodes), to=code.description)
+            report("begun", nodes=len(layout.nodes), to=node_code.description)
             upgrade = asyncio.create_task(
-                successor.upgrade(code.command, gate_s=node_timeout_s, report=lambda step: report(**step.as_dict()))
+                successor.upgrade(
+                    node_code.command, gate_s=node_timeout_s, report=lambda step: report(**step.as_dict())
+                )
             )
-            await asyncio.wait([upgrade])  # if only the upgrade is cancelled, this does not raise CancelledError
+            await asyncio.wait([upgrade])  # unlike `await upgrade`, this does not raise if the task is cancelled
             try:
                 upgrade.result()
             except (LocalClusterError, asyncio.CancelledError) as error:
                 detail = str(error) or "the upgrade was cancelled"
-                if not successor.has_nodes:
+                if not successor.has_nodes:  # this process has no nodes to supervise
                     report("error", detail=detail)
                     return 1
-                # Some nodes could not be rolled back. They would end with this process, so it continues to supervise
-                # them. The former supervisor keeps the other nodes.
+                # Some nodes could not be rolled back. They are children of this process and would exit with it, so keep
+                # supervising them. The old supervisor still runs the other nodes.
                 successor.release_upgrade_lock()
                 report("error", detail=detail)
             else:
                 await successor.take_over()
-                successor.announce(control.path)
-                code.make_current(layout.directory, origin)
-                report("done", to=code.description, pid=os.getpid())
-            report.end()
-            remove_data = await control.down_requested
-            await successor.end_former()  # if the upgrade failed, the former supervisor still has nodes
+                successor.announce(control.path)  # records the new control socket in the cluster's state file
+                # Save the origin for the next `cluster up`, and delete the copy of the old code.
+                node_code.make_current(layout.directory, origin)
+                report("done", to=node_code.description, pid=os.getpid())
+            report.close()
+            remove_data = await control.down_requested  # waits for `cluster down`
+            # After a failed upgrade, the old supervisor must stop its nodes too.
+            await successor.shut_down_former()
     finally:
         await successor.close()
         if remove_data:
             remove_cluster(layout)
+        # Respond to any `cluster down` command that is waiting for the shutdown.
         await control.confirm_down()
     return 0

@@ -13,20 +13,24 @@ import click
 if TYPE_CHECKING:
     from raftkv.cli.options import Settings
 
-CALL_TIMEOUT_S = 0.3  # the user waits at the prompt meanwhile
+CALL_TIMEOUT_S = 0.3  # short, because the user's prompt is blocked during the call
 KEYS_MAX = 1000
-"""If more keys match, none is offered: the shell would complete a prefix that the other keys may not have."""
+"""If more keys than this match, offer no completions.
+
+A truncated list would mislead the shell. Suppose the keys are "a1", "a2" and "b1". If the shell received only the first
+two, it would wrongly insert their common prefix "a".
+"""
 
 Completer = Callable[[click.Context, click.Parameter, str], list[str]]
 
 
-def _completer(find: Callable[[click.Context, str], Iterable[str]]) -> Completer:
-    """Turn a function that finds candidates into one that click calls for `shell_complete`."""
+def _completer(list_candidates: Callable[[click.Context, str], Iterable[str]]) -> Completer:
+    """Adapt a function that lists candidates to click's `shell_complete` callback interface."""
 
-    @wraps(find)
+    @wraps(list_candidates)
     def complete(ctx: click.Context, param: click.Parameter, incomplete: str) -> list[str]:
-        with contextlib.suppress(Exception):  # no error may appear at the prompt
-            return [each for each in find(ctx, incomplete) if each.startswith(incomplete)]
+        with contextlib.suppress(Exception):  # never print an error into the user's prompt
+            return [candidate for candidate in list_candidates(ctx, incomplete) if candidate.startswith(incomplete)]
         return []
 
     return complete
@@ -34,7 +38,7 @@ def _completer(find: Callable[[click.Context, str], Iterable[str]]) -> Completer
 
 @_completer
 def keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
-    """Keys of the cluster that the other options name."""
+    """Return the keys that start with `incomplete`, from the cluster selected on the command line."""
     from raftkv._pb import kv_pb2
     from raftkv.cli.calls import call
     from raftkv.cli.ranges import range_of
@@ -46,25 +50,25 @@ def keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
     response = call(_settings(ctx), RANGE, request, Purpose.STALE_READ)
     if response.more:
         return []
-    return [os.fsdecode(kv.key) for kv in response.kvs if b"\0" not in kv.key]  # no argument can have a zero byte
+    return [os.fsdecode(kv.key) for kv in response.kvs if b"\0" not in kv.key]  # shell arguments cannot contain NUL
 
 
 @_completer
 def members(ctx: click.Context, incomplete: str) -> Iterable[str]:
-    """Members by name, or by id if they have no name."""
+    """Return the name of each member, or its hexadecimal id if it has no name."""
     from raftkv._pb import cluster_pb2
     from raftkv.cli.calls import call
     from raftkv.client.methods import MEMBER_LIST
 
     return [
-        each.name or f"{each.ID:x}"
-        for each in call(_settings(ctx), MEMBER_LIST, cluster_pb2.MemberListRequest()).members
+        member.name or f"{member.ID:x}"
+        for member in call(_settings(ctx), MEMBER_LIST, cluster_pb2.MemberListRequest()).members
     ]
 
 
 @_completer
 def nodes(ctx: click.Context, incomplete: str) -> Iterable[str]:
-    """Nodes of the cluster on this machine, running or not."""
+    """Return the node names of the local cluster, including stopped nodes."""
     from raftkv.local import layout as layouts
 
     directory = ctx.params.get("directory") or layouts.default_directory()
@@ -74,25 +78,31 @@ def nodes(ctx: click.Context, incomplete: str) -> Iterable[str]:
 
 @_completer
 def targets(ctx: click.Context, incomplete: str) -> Iterable[str]:
-    """Nodes, and the words `leader`, `followers` and `all`."""
+    """Return the possible targets of a `raftkv cluster` command: the node names, `leader`, `followers` and `all`."""
     names = nodes(ctx, ctx.command.params[0], "")
     return [*names, "leader", "followers", "all"] if names else []
 
 
 def _settings(ctx: click.Context) -> Settings:
-    """The settings of a client command. No command has run yet, so they are made from the options in `ctx`."""
+    """Build the client settings from the options typed so far.
+
+    A command normally builds the settings, but click runs no command during completion.
+    """
     from raftkv.cli import passwords
     from raftkv.cli.options import Settings, connection_from
     from raftkv.cli.tls import PARAMETERS
 
-    root = ctx.find_root().params  # options before the command's name
-    given = {name: ctx.params.get(name) or root.get(name) for name in ("endpoints", *PARAMETERS, *passwords.PARAMETERS)}
-    endpoints, tls_settings = connection_from(given)
+    global_options = ctx.find_root().params  # options before the command's name
+    option_values = {
+        name: ctx.params.get(name) or global_options.get(name)
+        for name in ("endpoints", *PARAMETERS, *passwords.PARAMETERS)
+    }
+    endpoints, tls_settings = connection_from(option_values)
     return Settings(
         endpoints=endpoints,
         output="simple",
         timeout_s=CALL_TIMEOUT_S,
         hex=False,
         tls_settings=tls_settings,
-        credentials=passwords.credentials_from(given, may_ask=False),
+        credentials=passwords.credentials_from(option_values, may_ask=False),  # never prompt for a password
     )

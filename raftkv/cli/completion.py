@@ -1,8 +1,9 @@
-"""Shell completion. click does it for zsh and fish. For bash, this module splits and quotes the words as bash does.
+"""Shell completion for bash, zsh and fish.
 
-    TAB --> the shell runs `raftkv` with _RAFTKV_COMPLETE=bash_complete --> it prints one completion on each line
+When the user presses TAB, the shell runs `raftkv` with _RAFTKV_COMPLETE set, and raftkv prints one completion per line.
+zsh and fish use click's implementation. For bash, this module adds word splitting and quoting.
 
-Nothing may disturb the prompt: stderr is discarded, and a completion that takes longer than `LIMIT_S` offers nothing.
+To keep the prompt clean and responsive, stderr is discarded and the process exits after at most `LIMIT_S` seconds.
 """
 
 from __future__ import annotations
@@ -29,9 +30,9 @@ from click.shell_completion import (
     shell_complete,
 )
 
-VARIABLE = "_RAFTKV_COMPLETE"
+VARIABLE = "_RAFTKV_COMPLETE"  # the environment variable that requests completion
 LIMIT_S = 1.0
-"""The time limit of the whole completion. Its call to the cluster has a shorter one, `completers.CALL_TIMEOUT_S`."""
+"""The timeout for the whole completion, including requests to the cluster."""
 
 _BASH_SCRIPT = """\
 %(complete_func)s() {
@@ -53,7 +54,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 @click.command()
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def command(shell: str) -> None:
-    """Print the lines that make SHELL complete commands, options, keys and nodes.
+    """Print a script that makes SHELL complete commands, options, keys and nodes.
 
     \b
     bash: eval "$(raftkv completion bash)" in ~/.bashrc
@@ -68,16 +69,16 @@ def command(shell: str) -> None:
 
 def print_completions(root: click.Command) -> NoReturn:
     """Print the completions, and exit at once, without closing the connections to the cluster."""
-    null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, 2)
-    os.close(null)
+    devnull_fd = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull_fd, 2)
+    os.close(devnull_fd)
     signal.signal(signal.SIGALRM, lambda *_: os._exit(1))
     signal.setitimer(signal.ITIMER_REAL, LIMIT_S)
-    code = 1
+    exit_code = 1
     with contextlib.suppress(Exception):
-        code = shell_complete(root, {}, "raftkv", VARIABLE, os.environ[VARIABLE])
+        exit_code = shell_complete(root, {}, "raftkv", VARIABLE, os.environ[VARIABLE])
         sys.stdout.flush()
-    os._exit(code)
+    os._exit(exit_code)
 
 
 # ---- bash ----
@@ -85,35 +86,35 @@ def print_completions(root: click.Command) -> NoReturn:
 
 @dataclass(frozen=True, slots=True)
 class Word:
-    """A word of the command line, as far as the user has typed it."""
+    """A word on the command line, possibly only partly typed."""
 
     text: str
-    """The word without quotes and escapes, as a command gets it."""
+    """The word after quote and escape removal, as a command would receive it."""
     quote: str = ""
-    """The quote that is still open at the end of the word: ', ", $' or none."""
+    """The opening quote that has not been closed yet: `'`, `"` or `$'`. Empty if no quote is open."""
     kept: str = ""
-    """The beginning of `text` that bash keeps as it was typed. A completion replaces only the rest."""
+    """The prefix of `text` that bash leaves in place when it inserts a completion, such as "a:" in "a:b"."""
 
 
-# What may follow a backslash within $'…'.
+# Matches the text after a backslash inside $'…'. The groups are: hex digits, octal digits, any other character.
 _ESCAPE = re.compile(r"x([0-9a-fA-F]{1,2})|([0-7]{1,3})|(.)", re.DOTALL)
 _LETTER_ESCAPES = {"n": "\n", "t": "\t", "r": "\r", "a": "\a", "b": "\b", "f": "\f", "v": "\v", "e": "\x1b"}
-_NEED_NO_QUOTES = frozenset(string.ascii_letters + string.digits + "_-./:=@%+,")
+_SAFE_CHARACTERS = frozenset(string.ascii_letters + string.digits + "_-./:=@%+,")
 
 
 def words_of(line: str, breaks: str) -> list[Word]:
     """Split a line into words as bash does. The last word is the one to complete, and may be empty.
 
     Args:
-        breaks: bash's COMP_WORDBREAKS. A completion replaces only what follows the last of these characters.
+        breaks: the characters in bash's COMP_WORDBREAKS. A completion replaces only the text after the last break
+            character. For example, if ":" is a break character, only the "b" of "a:b" is replaced.
     """
     words: list[Word] = []
-    # `at` is the position in the line. `text`, `kept` and `quote` describe the word so far, as in `Word`. `text` and
-    # `kept` are bytes, because an escape in $'…' may stand for a part of a character.
-    at, text, kept, quote, in_word = 0, b"", b"", "", False
-    while at < len(line):
-        character = line[at]
-        at += 1
+    # Collect the text as bytes, because an escape inside $'…' may encode only part of a multi-byte character.
+    position, text, kept_prefix, quote, in_word = 0, b"", b"", "", False
+    while position < len(line):
+        character = line[position]
+        position += 1
         if quote == "'" or (quote and character != "\\"):
             if character == quote[-1]:
                 quote = ""
@@ -121,72 +122,75 @@ def words_of(line: str, breaks: str) -> list[Word]:
                 text += os.fsencode(character)
         elif character == "\\":
             if quote == "$'":
-                match = _ESCAPE.match(line, at)
+                match = _ESCAPE.match(line, position)
                 if match is None:  # the line ends with the backslash
                     break
-                at = match.end()
-                number = int(match[1], 16) if match[1] else int(match[2], 8) if match[2] else None
+                position = match.end()
+                byte_value = int(match[1], 16) if match[1] else int(match[2], 8) if match[2] else None
                 text += (
-                    os.fsencode(_LETTER_ESCAPES.get(match[3], match[3])) if number is None else bytes([number & 255])
+                    os.fsencode(_LETTER_ESCAPES.get(match[3], match[3]))
+                    if byte_value is None
+                    else bytes([byte_value & 255])
                 )
             else:
-                escaped = line[at : at + 1]
-                at += 1
+                escaped = line[position : position + 1]
+                position += 1
                 text += os.fsencode(escaped if not quote or escaped in '"\\$`' else f"\\{escaped}")
             in_word = True
         elif character in " \t\n":
             if in_word:
                 words.append(Word(os.fsdecode(text)))
-            text, kept, in_word = b"", b"", False
+            text, kept_prefix, in_word = b"", b"", False
             continue
         elif character in "'\"":
-            quote, kept = character, text
-        elif character == "$" and line[at : at + 1] == "'":
-            quote, kept = "$'", text
-            at += 1
+            quote, kept_prefix = character, text
+        elif character == "$" and line[position : position + 1] == "'":
+            quote, kept_prefix = "$'", text
+            position += 1
         else:
             text += os.fsencode(character)
             if character in breaks:
-                kept = text
+                kept_prefix = text
         in_word = True
-    return [*words, Word(os.fsdecode(text), quote, os.fsdecode(kept))]
+    return [*words, Word(os.fsdecode(text), quote, os.fsdecode(kept_prefix))]
 
 
 def quoted(text: str, quote: str = "") -> str | None:
-    """`text` as the user would type it in bash.
+    """Escape `text` for insertion into a bash command line.
 
     Args:
-        quote: the quote that is open where the text begins, as in `Word.quote`.
+        quote: the unclosed quote before `text`, or "" if there is none.
     Returns:
-        None if the text has a character that cannot be typed within this quote.
+        The escaped text, or None if `text` contains a character that cannot be represented inside `quote`.
     """
     if quote == "'":
         return text if text.isprintable() and "'" not in text else None
     if quote == '"':
         return re.sub(r'(["\\$`])', r"\\\1", text) if text.isprintable() and "!" not in text else None
     if quote:
-        return "".join(_escaped(each) for each in text)
+        return "".join(_escaped(character) for character in text)
     return "".join(_quoted_part(part) for part in re.findall(r"[^\W\d_]+|.", text, re.DOTALL))
 
 
 def _quoted_part(part: str) -> str:
-    """Some letters, or one other character, as it is written outside quotes."""
-    if all(each in _NEED_NO_QUOTES or each.isalpha() for each in part):
+    """Escape `part` for use outside quotes. `part` is either a run of letters or a single other character."""
+    if all(character in _SAFE_CHARACTERS or character.isalpha() for character in part):
         return part
     return f"\\{part}" if part.isprintable() else f"$'{_escaped(part)}'"
 
 
 def _escaped(character: str) -> str:
-    """A character as it is written within $'…'."""
+    """Escape a character for use inside $'…'."""
     if character in "'\\":
         return f"\\{character}"
     if character.isprintable():
         return character
-    return "".join(f"\\{byte:03o}" for byte in os.fsencode(character))  # \x could include the next character
+    # Use octal, because a \x escape could absorb a following hex digit.
+    return "".join(f"\\{byte:03o}" for byte in os.fsencode(character))
 
 
 class _Bash(BashComplete):
-    """Quotes completions that contain blanks, and knows that bash also breaks words at colons. click does neither."""
+    """Extends click's bash completion to quote special characters and to handle word breaks such as colons."""
 
     source_template: ClassVar[str] = _BASH_SCRIPT
 
@@ -196,11 +200,11 @@ class _Bash(BashComplete):
         return [word.text for word in words[1:-1]], self._word.text
 
     def get_completions(self, args: list[str], incomplete: str) -> list[CompletionItem[Any]]:
-        return list(self._quoted(super().get_completions(args, incomplete)))
+        return list(self._quote_items(super().get_completions(args, incomplete)))
 
-    def _quoted(self, items: list[CompletionItem[Any]]) -> Iterator[CompletionItem[Any]]:
+    def _quote_items(self, items: list[CompletionItem[Any]]) -> Iterator[CompletionItem[Any]]:
         word = self._word
-        option, equals, _ = word.text.partition("=")  # --output=js: click completes only the value
+        option, equals, _ = word.text.partition("=")  # for a word like "--output=js", click completes only "js"
         for item in items:
             if item.type != "plain":
                 yield item
@@ -213,23 +217,26 @@ class _Bash(BashComplete):
                 yield CompletionItem(completion)
 
 
-# ---- zsh and fish: they quote completions themselves, but take each line as one completion ----
+# ---- zsh and fish ----
 
 
-class _Printable(ShellComplete):
-    """Leaves out completions with a line break or another character that cannot be printed."""
+class _PrintableOnlyComplete(ShellComplete):
+    """Omits completions that contain an unprintable character.
+
+    zsh and fish quote completions themselves, but a line break would split a completion in two.
+    """
 
     def get_completions(self, args: list[str], incomplete: str) -> list[CompletionItem[Any]]:
-        return [each for each in super().get_completions(args, incomplete) if str(each.value).isprintable()]
+        return [item for item in super().get_completions(args, incomplete) if str(item.value).isprintable()]
 
 
-class _Zsh(_Printable, ZshComplete):
+class _Zsh(_PrintableOnlyComplete, ZshComplete):
     pass
 
 
-class _Fish(_Printable, FishComplete):
+class _Fish(_PrintableOnlyComplete, FishComplete):
     pass
 
 
-for _kind in (_Bash, _Zsh, _Fish):
-    add_completion_class(_kind)
+for _completion_class in (_Bash, _Zsh, _Fish):
+    add_completion_class(_completion_class)

@@ -1,4 +1,7 @@
-"""The command `raftkv dashboard`, and the same page for the option `--open` of local clusters."""
+"""The command `raftkv dashboard`, which serves a web page.
+
+Commands that start a local cluster serve the same page when given `--open`. A `LiveCluster` supplies the page's data.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +31,20 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
-LISTEN = "127.0.0.1:0"
+DEFAULT_LISTEN_ADDRESS = "127.0.0.1:0"
 
 
 def page_options(function: Callable[..., R]) -> Callable[..., R]:
     """Add the options of a command that serves the page."""
     listen = click.option(
         "--listen",
-        default=LISTEN,
+        default=DEFAULT_LISTEN_ADDRESS,
         metavar="HOST:PORT",
         help="Where to serve the page.  [default: a free port on loopback]",
     )
-    return listen(click.option("--no-open", is_flag=True, help="Only print the address; start no browser.")(function))
+    return listen(
+        click.option("--no-open", is_flag=True, help="Only print the address; do not open a browser.")(function)
+    )
 
 
 @click.command(cls=ClientCommand)
@@ -54,19 +59,19 @@ def page_options(function: Callable[..., R]) -> Callable[..., R]:
 def command(settings: Settings, listen: str, no_open: bool, directory: Path | None) -> None:
     """Show the cluster live in a browser, until Ctrl-C.
 
-    The page has the nodes and their messages, the story of each failover, keys, locks and leases. For a cluster of
+    The page shows the nodes and their messages, failover timelines, keys, locks and leases. For a cluster started by
     `raftkv cluster up`, it also has buttons that kill nodes and cut the network.
     """
     with explain_missing_package("the dashboard"):
-        import raftkv.dashboard.routes  # noqa: F401 - a missing library shows before anything is started
+        import raftkv.dashboard.routes  # noqa: F401 - report a missing library before anything is started
     from raftkv.client import AsyncClient
     from raftkv.dashboard.live import LiveCluster
     from raftkv.local.errors import ClusterNotRunning
     from raftkv.local.layout import default_directory, read_state_file
 
-    endpoints, access = settings.endpoints, settings.access
+    endpoints, access = settings.endpoints, settings.access  # `access` has the client's TLS and login arguments
     if directory is not None:
-        layout, supervisor = read_state_file(directory)
+        layout, supervisor = read_state_file(directory)  # `supervisor` is None if the cluster was stopped
         if layout is None or not supervisor:
             raise ClusterNotRunning(directory)
         endpoints, access["tls"] = tuple(map(layout.client, layout.nodes)), layout.client_tls()
@@ -76,40 +81,41 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
 
     async def show() -> None:
         async with connect(endpoints) as client:
-            await client.cluster.members(linearizable=False)  # a wrong address or certificate ends the command
+            await client.cluster.members(linearizable=False)  # fail early on a wrong address or certificate
         live = LiveCluster(connect, endpoints, directory or default_directory())
-        await show_until_ended(_served(live, listen), no_open)
+        await serve_until_cancelled(_serve_live(live, listen), no_open)
 
     run_until_signal(show())
 
 
-async def show_until_ended(served: AbstractAsyncContextManager[Page], no_open: bool) -> None:
-    """Serve a page, print its address, and open it."""
-    async with served as page:
-        click.echo(f"{_page_line(page.url)}\nCtrl-C ends it.")
+async def serve_until_cancelled(page_server: AbstractAsyncContextManager[Page], no_open: bool) -> None:
+    """Serve a page until cancelled. Print its address, and open it in a browser unless `no_open` is set."""
+    async with page_server as page:
+        click.echo(f"{_page_line(page.url)}\nPress Ctrl-C to stop.")
         if not no_open:
             _open_browser(page)
         await asyncio.Event().wait()
 
 
 @contextlib.asynccontextmanager
-async def opened(
-    cluster: AsyncLocalCluster, *, wanted: bool, allows_faults: Callable[[], bool] = lambda: True
+async def open_dashboard(
+    cluster: AsyncLocalCluster, *, enabled: bool, allows_faults: Callable[[], bool] = lambda: True
 ) -> AsyncIterator[str]:
-    """Serve and open the page of a local cluster, with a light test load. Gives the line to print, if `wanted`.
+    """Serve and open the page of a local cluster, with a light test load. Yield a line that shows the URL.
 
-    Faults need a `ControlServer` for the cluster.
+    If `enabled` is false, do nothing and yield "". The fault buttons work only while `allows_faults()` is true and
+    the cluster accepts commands on its control socket (see `ControlServer`).
     """
-    if not wanted:
+    if not enabled:
         yield ""
         return
     from raftkv.client import AsyncClient
     from raftkv.dashboard.live import LiveCluster
-    from raftkv.dashboard.load import RATES
+    from raftkv.dashboard.load import RATES  # the write rates that the page offers; the first is 0
 
     live = LiveCluster(partial(AsyncClient, tls=cluster.tls), cluster.endpoints, cluster.directory, RATES[1])
     live.faults.is_allowed = allows_faults
-    async with _served(live, LISTEN) as page:
+    async with _serve_live(live, DEFAULT_LISTEN_ADDRESS) as page:
         _open_browser(page)
         yield _page_line(page.url)
 
@@ -119,24 +125,25 @@ def _page_line(url: str) -> str:
 
 
 @contextlib.asynccontextmanager
-async def _served(live: LiveCluster, listen: str) -> AsyncIterator[Page]:
+async def _serve_live(live: LiveCluster, listen: str) -> AsyncIterator[Page]:
     from raftkv.dashboard.routes import live_routes
     from raftkv.dashboard.server import serve
 
     listener = listen_on(listen)
-    following = asyncio.create_task(live.run())  # in no task group: if it fails, the nodes of `cluster up` run on
+    # Avoid a task group: a failure of `live.run()` must not cancel the caller, which may be running the nodes.
+    live_task = asyncio.create_task(live.run())
     try:
         async with serve(live_routes(live), {"endpoints": live.client.endpoints}, listener) as page:
             yield page
     finally:
-        following.cancel()
-        await asyncio.wait([following])
-        if not following.cancelled():
-            following.result()
+        live_task.cancel()
+        await asyncio.wait([live_task])
+        if not live_task.cancelled():
+            live_task.result()
 
 
 def listen_on(address: str) -> socket.socket:
-    """A socket that listens at the value of --listen."""
+    """Return a socket that listens on `address`, the value of --listen."""
     host, _, port = address.rpartition(":")
     if not host or not port.isdecimal() or int(port) > 65535:
         raise click.BadParameter(f"{address!r} is not HOST:PORT with a port from 0 to 65535", param_hint="--listen")
@@ -150,4 +157,5 @@ def listen_on(address: str) -> socket.socket:
 def _open_browser(page: Page) -> None:
     # Without a desktop, `webbrowser` would start a text browser, which takes over the terminal.
     if sys.platform != "linux" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
-        threading.Thread(target=webbrowser.open, args=(page.ticket_url,), daemon=True).start()  # it may wait
+        # `ticket_url` works only once, so it is safe to expose in the browser's process arguments.
+        threading.Thread(target=webbrowser.open, args=(page.ticket_url,), daemon=True).start()  # `open` may block

@@ -1,4 +1,7 @@
-"""Starts the detached supervisor of a cluster, for `raftkv cluster up --detach` and `raftkv cluster upgrade`."""
+"""Starts the detached supervisor of a cluster, for `raftkv cluster up --detach` and `raftkv cluster upgrade`.
+
+The supervisor is the parent process of a local cluster's nodes.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,20 @@ from raftkv.private_files import opener
 def start_supervisor(
     directory: Path, command: str, options: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> tuple[subprocess.Popen[bytes], BinaryIO]:
-    """Run `raftkv cluster COMMAND` in a session of its own, so that it outlives this process and its terminal.
+    """Run `raftkv cluster COMMAND` in a new POSIX session, so that it outlives this process and its terminal.
 
     Args:
         directory: the cluster's directory. The supervisor's output goes to a log file there.
         command: "up" or "upgrade".
         options: the command's options, other than --dir and --supervise.
-        environment: all variables of the process. None means those of this process.
+        environment: the supervisor's complete environment. None inherits the current environment.
 
     Returns:
-        The process, and the pipe on which it reports to this one.
+        The supervisor process, and the pipe on which it reports its progress.
     """
     read_end, write_end = os.pipe()
     try:
+        # `opener` makes the log accessible only to its owner.
         with open(directory / SUPERVISOR_LOG_FILE, "ab", opener=opener) as log:
             process = subprocess.Popen(
                 [

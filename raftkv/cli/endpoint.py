@@ -1,4 +1,7 @@
-"""The commands `status`, `health` and `hash`. They ask each endpoint by itself, like `etcdctl endpoint …`."""
+"""The `status`, `health` and `hash` commands, which query each endpoint directly, like `etcdctl endpoint …`.
+
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _STATUS_COLUMNS = (
     *("RAFT TERM", "RAFT INDEX", "RAFT APPLIED INDEX", "ERRORS"),
 )
 _cluster_option = click.option(
-    "--cluster", "all_members", is_flag=True, help="Ask every member, not only the given endpoints."
+    "--cluster", "all_members", is_flag=True, help="Query every member, not only the given endpoints."
 )
 
 
@@ -31,76 +34,80 @@ def status(settings: Settings, all_members: bool) -> int:
     from raftkv.cli import output
     from raftkv.client.methods import STATUS
 
-    answers, code = _ask_all(settings, all_members, STATUS, maintenance_pb2.StatusRequest())
-    for address, answer in answers:
-        if answer.exposure:
-            click.echo(f"Warning: {address}: {answer.exposure}", err=True)
+    responses, exit_code = _call_each_endpoint(settings, all_members, STATUS, maintenance_pb2.StatusRequest())
+    for address, response in responses:
+        if response.exposure:  # a warning that the node is reachable from the network without protection
+            click.echo(f"Warning: {address}: {response.exposure}", err=True)
     if settings.output == "json":
-        output.print_json([{"Endpoint": endpoint, "Status": output.as_json(answer)} for endpoint, answer in answers])
-        return code
+        output.print_json(
+            [{"Endpoint": endpoint, "Status": output.as_json(response)} for endpoint, response in responses]
+        )
+        return exit_code
     if settings.output == "fields":
-        fields.show(line for endpoint, answer in answers for line in fields.status(endpoint, answer))
-        return code
+        fields.show(line for endpoint, response in responses for line in fields.status(endpoint, response))
+        return exit_code
     rows = [
         (
             endpoint,
-            f"{answer.header.member_id:x}",
-            answer.version,
-            output.bytes_text(answer.dbSize),
-            str(answer.leader == answer.header.member_id != 0).lower(),
-            str(answer.isLearner).lower(),
-            str(answer.raftTerm),
-            str(answer.raftIndex),
-            str(answer.raftAppliedIndex),
-            ", ".join(answer.errors),
+            f"{response.header.member_id:x}",
+            response.version,
+            output.bytes_text(response.dbSize),
+            str(response.leader == response.header.member_id != 0).lower(),
+            str(response.isLearner).lower(),
+            str(response.raftTerm),
+            str(response.raftIndex),
+            str(response.raftAppliedIndex),
+            ", ".join(response.errors),
         )
-        for endpoint, answer in answers
+        for endpoint, response in responses
     ]
     if settings.output == "table":
         output.print_table(_STATUS_COLUMNS, rows)
     else:
         for row in rows:
             click.echo(", ".join(row))
-    return code
+    return exit_code
 
 
 @click.command("health", cls=ClientCommand)
 @_cluster_option
 @client_command
 def health(settings: Settings, all_members: bool) -> int:
-    """Check that each endpoint can serve: one linearizable read through each."""
+    """Check the health of each endpoint with a linearizable read."""
     from raftkv._pb import cluster_pb2, kv_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import ask_each, call_endpoint
+    from raftkv.cli.calls import call_endpoint, query_endpoints
     from raftkv.client.errors import AuthError, RaftkvError
     from raftkv.client.methods import MEMBER_LIST, RANGE
 
-    def read_time_s(endpoint: str) -> float:
-        started = time.perf_counter()
+    def measure_read_latency_s(endpoint: str) -> float:
+        started_at = time.perf_counter()
         try:
             call_endpoint(settings, endpoint, RANGE, kv_pb2.RangeRequest(key=b"health"))
         except AuthError as error:
             if error.code == "AUTH_FAILED":
                 raise
-            # A refusal does not prove that there is a quorum. This read does, and needs no permission.
-            started = time.perf_counter()
+            # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
+            # linearizable MemberList call, which needs a quorum but no permissions.
+            started_at = time.perf_counter()
             call_endpoint(settings, endpoint, MEMBER_LIST, cluster_pb2.MemberListRequest(linearizable=True))
-        return time.perf_counter() - started
+        return time.perf_counter() - started_at
 
-    answers = ask_each(_endpoints(settings, all_members), read_time_s)
+    results = query_endpoints(_target_endpoints(settings, all_members), measure_read_latency_s)
     entries = []
-    for endpoint, answer in answers:
+    for endpoint, latency_or_error in results:
         entry: dict[str, Any] = {"endpoint": endpoint}
-        if isinstance(answer, RaftkvError):
-            entry |= {"health": False, "took": "", "error": answer.message}
+        if isinstance(latency_or_error, RaftkvError):
+            entry |= {"health": False, "took": "", "error": latency_or_error.message}
         else:
-            entry |= {"health": True, "took": f"{answer * 1000:.6f}ms"}
+            entry |= {"health": True, "took": f"{latency_or_error * 1000:.6f}ms"}
         entries.append(entry)
     if settings.output == "json":
         output.print_json(entries)
     elif settings.output == "table":
         rows = [
-            (each["endpoint"], str(each["health"]).lower(), each["took"], each.get("error", "")) for each in entries
+            (entry["endpoint"], str(entry["health"]).lower(), entry["took"], entry.get("error", ""))
+            for entry in entries
         ]
         output.print_table(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
     elif settings.output == "fields":
@@ -114,37 +121,41 @@ def health(settings: Settings, all_members: bool) -> int:
     return 0 if all(entry["health"] for entry in entries) else 1
 
 
-@click.command("hashkv", cls=ClientCommand)
+@click.command("hashkv", cls=ClientCommand)  # both `raftkv hash` and `raftkv endpoint hashkv`
 @click.option(
     "--rev",
     type=click.IntRange(min=0),
     default=0,
-    help="Compare the content of this revision; 0 is each endpoint's newest.",
+    help="The revision to hash, or 0 for each endpoint's latest revision.",
 )
 @_cluster_option
 @client_command
 def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
-    """Compare the content hash of each endpoint. Endpoints with equal hashes of one revision have equal content."""
+    """Show the content hash of each endpoint. Equal hashes at the same revision mean equal content."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli import output
     from raftkv.client.methods import HASH_KV
 
-    answers, code = _ask_all(settings, all_members, HASH_KV, maintenance_pb2.HashKVRequest(revision=rev))
+    responses, exit_code = _call_each_endpoint(
+        settings, all_members, HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
+    )
     if settings.output == "json":
-        output.print_json([{"Endpoint": endpoint, "HashKV": output.as_json(answer)} for endpoint, answer in answers])
+        output.print_json(
+            [{"Endpoint": endpoint, "HashKV": output.as_json(response)} for endpoint, response in responses]
+        )
     elif settings.output == "table":
-        output.print_table(("ENDPOINT", "HASH"), [(endpoint, str(answer.hash)) for endpoint, answer in answers])
+        output.print_table(("ENDPOINT", "HASH"), [(endpoint, str(response.hash)) for endpoint, response in responses])
     elif settings.output == "fields":
-        fields.show(line for endpoint, answer in answers for line in fields.hash_kv(endpoint, answer))
+        fields.show(line for endpoint, response in responses for line in fields.hash_kv(endpoint, response))
     else:
-        for endpoint, answer in answers:
-            click.echo(f"{endpoint}, {answer.hash}")
-    return code
+        for endpoint, response in responses:
+            click.echo(f"{endpoint}, {response.hash}")
+    return exit_code
 
 
 @click.group()
 def endpoint() -> None:
-    """Ask each endpoint by itself (etcdctl's spelling)."""
+    """Query each endpoint directly, using etcdctl's command names."""
 
 
 endpoint.add_command(status, "status")
@@ -152,8 +163,8 @@ endpoint.add_command(health, "health")
 endpoint.add_command(hashkv, "hashkv")
 
 
-def _endpoints(settings: Settings, all_members: bool) -> list[str]:
-    """The endpoints to ask: one of each member, or only those that the settings name."""
+def _target_endpoints(settings: Settings, all_members: bool) -> list[str]:
+    """Return one endpoint per cluster member if `all_members` is set, otherwise the configured endpoints."""
     from raftkv._pb import cluster_pb2
     from raftkv.cli.calls import call, endpoints_of
     from raftkv.client.connections.addresses import parse_endpoint
@@ -162,25 +173,28 @@ def _endpoints(settings: Settings, all_members: bool) -> list[str]:
     if not all_members:
         return list(endpoints_of(settings))
     members = call(settings, MEMBER_LIST, cluster_pb2.MemberListRequest()).members
-    # Without the scheme: while a cluster moves to TLS, its members speak both, and name only one.
+    # Drop the advertised scheme, so that this client's own TLS settings apply. During a migration to TLS, a member
+    # accepts both http and https.
     return [parse_endpoint(url.rpartition("://")[2]) for member in members for url in member.clientURLs[:1]]
 
 
-def _ask_all(settings: Settings, all_members: bool, method: Any, request: Any) -> tuple[list[tuple[str, Any]], int]:
-    """Make a call to each endpoint, and print the errors. Returns (endpoint, answer) pairs, and the exit code."""
-    from raftkv.cli.calls import ask_each, call_endpoint
+def _call_each_endpoint(
+    settings: Settings, all_members: bool, method: Any, request: Any
+) -> tuple[list[tuple[str, Any]], int]:
+    """Call every endpoint and print any errors. Return the (endpoint, response) pairs and the exit code."""
+    from raftkv.cli.calls import call_endpoint, query_endpoints
     from raftkv.client.errors import RaftkvError
 
-    def ask(endpoint: str) -> Any:
+    def send_request(endpoint: str) -> Any:
         return call_endpoint(settings, endpoint, method, request)
 
-    answers: list[tuple[str, Any]] = []
+    responses: list[tuple[str, Any]] = []
     errors: list[tuple[str, RaftkvError]] = []
-    for endpoint, answer in ask_each(_endpoints(settings, all_members), ask):
-        if isinstance(answer, RaftkvError):
-            errors.append((endpoint, answer))
+    for endpoint, response in query_endpoints(_target_endpoints(settings, all_members), send_request):
+        if isinstance(response, RaftkvError):
+            errors.append((endpoint, response))
         else:
-            answers.append((endpoint, answer))
+            responses.append((endpoint, response))
     for endpoint, error in errors:
         click.echo(f"Error: {endpoint}: {error.message}", err=True)
-    return answers, 1 if errors else 0
+    return responses, 1 if errors else 0

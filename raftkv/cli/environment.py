@@ -1,16 +1,15 @@
-"""The names of raftkv's environment variables, and checks that find misspelt ones.
+"""Lists raftkv's environment variables and detects misspelled variable names.
 
-If a variable is misspelt, its setting is missing, and a node without --initial-cluster forms a cluster of its own.
-Therefore `raftkv node` checks every variable whose name begins with RAFTKV:
+A typo can be dangerous. For example, a node that does not see RAFTKV_INITIAL_CLUSTER forms a new single-node cluster.
+`raftkv node` therefore warns about unknown RAFTKV variables, unless Kubernetes or Docker generated them.
 
-the variable is                                          result
-known, or set by Kubernetes or Docker                    nothing
-similar to a setting that is not given                   the first start is refused; a node with data only warns
-a list of members with this node in it, while            the first start is refused; a node with data only warns
---initial-cluster and --join are missing
-any other                                                a warning
+On a node's first start, an unknown variable is an error in two cases:
 
-A node that has data starts in any case: it knows its cluster, and an upgrade must not stop it.
+- Its name resembles a setting that the user has not set. An example is RAFTKV_INITAL_CLUSTER.
+- Its value looks like a member list that includes this node, but neither --initial-cluster nor --join is set.
+
+A node with existing data only warns, because it already knows its cluster. The check therefore cannot prevent a restart
+after an upgrade.
 """
 
 from __future__ import annotations
@@ -24,16 +23,17 @@ from dataclasses import dataclass
 from raftkv.user_text import split_list, unquoted
 
 PREFIX = "RAFTKV_"
-# Names without RAFTKV_. The settings of a node are not among them.
+# The variables that are not node settings. Each is listed by its *bare name*, which omits the RAFTKV_ prefix.
 _CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "USER", "PASSWORD")
-# LIFELINE is set for a node by its supervisor; LOCK_KEY, FENCE and GUARD are set by `lock` for the command it runs.
+# A local cluster sets LIFELINE so that its nodes exit with their parent process.
+# `raftkv lock` sets LOCK_KEY, FENCE and GUARD for its child command.
 _COMMAND_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", "LOCK_KEY", "FENCE", "GUARD")
-# They hold users' keys or passwords, which may have quotes.
-_NOT_UNQUOTED = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD"))
-# Kubernetes sets these for each service of a pod's namespace, and Docker for each linked container.
+# These variables hold lock keys or passwords, in which quotes may be part of the value.
+_VERBATIM_VARIABLES = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD"))
+# Kubernetes services and Docker links generate variables such as RAFTKV_SERVICE_HOST. This matches their bare names.
 _SERVICE_NAME = re.compile(r"(\w+_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?|ENV_\w+)")
 _SERVICE_URL = re.compile(r"(tcp|udp|sctp)://.*")  # the value of RAFTKV_PORT if Kubernetes or Docker sets it
-_SIMILARITY = 0.8  # from 0 to 1, as difflib measures it; less similar names are not suggested
+_MIN_SIMILARITY = 0.8  # minimum difflib ratio (0 to 1) for a "did you mean" suggestion
 _ETCD_PREFIX = "ETCD_"
 
 
@@ -43,85 +43,97 @@ class SuspectVariable:
 
     name: str
     text: str
-    """What is wrong with it, for the user."""
-    harms: bool
-    """Whether the user meant a setting that is now missing. If so, the node's first start is refused."""
+    """A description of the problem, for the user."""
+    blocks_first_start: bool
+    """Whether the variable was probably meant to supply a missing setting. If so, a new node refuses to start."""
 
 
 def unquote_values() -> None:
-    """Remove quotes and blanks that an env file left around the values of raftkv's and etcdctl's variables."""
+    """Strip quotes and whitespace from raftkv's and etcdctl's variables. A .env file can leave both behind."""
     for name, value in list(os.environ.items()):
-        if name.startswith((PREFIX, "ETCDCTL_")) and name not in _NOT_UNQUOTED and unquoted(value) != value:
+        if name.startswith((PREFIX, "ETCDCTL_")) and name not in _VERBATIM_VARIABLES and unquoted(value) != value:
             os.environ[name] = unquoted(value)
 
 
 def find_suspects(
     settings: Collection[str], given: Collection[str], node: str, environment: Mapping[str, str]
 ) -> list[SuspectVariable]:
-    """The variables that may have been meant as settings of a node.
+    """Return the variables that were probably meant as node settings but have no effect.
 
     Args:
         settings: the names of all settings that a node has, such as `initial_cluster`.
-        given: the names of those that have a value.
+        given: the names of the settings that the user has set.
         node: the node's name.
         environment: the variables to check.
     """
-    known = {name.upper(): name for name in settings}
+    setting_by_bare_name = {name.upper(): name for name in settings}
     forms_own_cluster = not {"initial_cluster", "join"} & set(given)
     suspects = []
     for variable, value in sorted(environment.items()):
-        upper = variable.strip("\ufeff \t").upper()  # an env file may leave a byte-order mark or blanks
-        if upper.startswith(_ETCD_PREFIX) and forms_own_cluster and _names_members(value, node):
-            text = f"{variable} is etcd's, and is not read; raftkv's is {PREFIX}INITIAL_CLUSTER"
-            suspects.append(SuspectVariable(variable, text, harms=True))
+        normalized_name = variable.strip("\ufeff \t").upper()  # a .env file may leave a byte-order mark or whitespace
+        if normalized_name.startswith(_ETCD_PREFIX) and forms_own_cluster and _is_member_list_with_node(value, node):
+            text = f"{variable} is an etcd variable and is ignored; use {PREFIX}INITIAL_CLUSTER"
+            suspects.append(SuspectVariable(variable, text, blocks_first_start=True))
             continue
-        if not upper.startswith(PREFIX.rstrip("_")):
+        if not normalized_name.startswith(PREFIX.rstrip("_")):
             continue
-        word = upper.removeprefix(PREFIX.rstrip("_")).removeprefix("_")  # the name without RAFTKV_
-        is_service = _SERVICE_NAME.fullmatch(word) or (word.endswith("PORT") and _SERVICE_URL.fullmatch(value))
-        if variable == PREFIX + word and (word in known or word in _COMMAND_VARIABLES or is_service):
-            if not value and forms_own_cluster and word in ("INITIAL_CLUSTER", "JOIN"):
-                suspects.append(SuspectVariable(variable, f"{variable} is empty, as if it were not set", harms=False))
+        bare_name = normalized_name.removeprefix(PREFIX.rstrip("_")).removeprefix("_")
+        is_service = _SERVICE_NAME.fullmatch(bare_name) or (
+            bare_name.endswith("PORT") and _SERVICE_URL.fullmatch(value)
+        )
+        if variable == PREFIX + bare_name and (
+            bare_name in setting_by_bare_name or bare_name in _COMMAND_VARIABLES or is_service
+        ):
+            if not value and forms_own_cluster and bare_name in ("INITIAL_CLUSTER", "JOIN"):
+                suspects.append(
+                    SuspectVariable(variable, f"{variable} is empty and is treated as unset", blocks_first_start=False)
+                )
             continue
-        nearest = _nearest(word, known)
-        if forms_own_cluster and _names_members(value, node):
-            nearest = "INITIAL_CLUSTER"
-        harms = nearest is not None and known[nearest] not in given
-        hint = f"; did you mean {PREFIX}{nearest}?" if nearest else "; `raftkv node --help` has the settings"
-        suspects.append(SuspectVariable(variable, f"{variable!r} is no variable of raftkv's{hint}", harms))
+        suggestion = _closest_name(bare_name, setting_by_bare_name)
+        if forms_own_cluster and _is_member_list_with_node(value, node):
+            suggestion = "INITIAL_CLUSTER"
+        blocks_first_start = suggestion is not None and setting_by_bare_name[suggestion] not in given
+        hint = f"; did you mean {PREFIX}{suggestion}?" if suggestion else "; `raftkv node --help` lists the settings"
+        suspects.append(SuspectVariable(variable, f"{variable!r} is not a raftkv variable{hint}", blocks_first_start))
     return suspects
 
 
 def misspelling_warnings(given: Collection[str], environment: Mapping[str, str]) -> list[str]:
-    """Warnings about variables that may have been meant as options of a client command.
+    """Return a warning for each variable that looks like a misspelled option of a client command.
 
     Args:
-        given: options that have a value already, such as `endpoints`. None of the warnings suggests their variables.
+        given: the options that already have a value, such as `endpoints`. These are never suggested.
         environment: the variables to check.
     """
-    missing = [name for name in _CLIENT_VARIABLES if name.lower() not in given and not environment.get(PREFIX + name)]
+    unset_names = [
+        name for name in _CLIENT_VARIABLES if name.lower() not in given and not environment.get(PREFIX + name)
+    ]
     warnings = []
     for variable in sorted(environment):
-        word = variable.removeprefix(PREFIX)
-        if word != variable and word not in _COMMAND_VARIABLES and (nearest := _nearest(word, missing, 0.85)):
-            warnings.append(f"{variable} is no variable of raftkv's; did you mean {PREFIX}{nearest}?")
+        bare_name = variable.removeprefix(PREFIX)
+        if (
+            bare_name != variable
+            and bare_name not in _COMMAND_VARIABLES
+            and (suggestion := _closest_name(bare_name, unset_names, 0.85))
+        ):
+            warnings.append(f"{variable} is not a raftkv variable; did you mean {PREFIX}{suggestion}?")
     return warnings
 
 
 def etcd_hint(setting: str, environment: Mapping[str, str]) -> str:
-    """A hint for a missing setting if etcd's variable for it is set. Otherwise empty."""
+    """Return a hint if the user set ETCD_<SETTING> instead of RAFTKV_<SETTING>, otherwise an empty string."""
     name = _ETCD_PREFIX + setting.upper()
-    return f"{name} is etcd's, and is not read; raftkv's is {PREFIX}{setting.upper()}" if environment.get(name) else ""
+    return f"{name} is an etcd variable and is ignored; use {PREFIX}{setting.upper()}" if environment.get(name) else ""
 
 
-def _nearest(word: str, known: Collection[str], cutoff: float = _SIMILARITY) -> str | None:
-    """The one of the `known` names that is most similar to `word`, ignoring underscores. None if none is similar."""
-    names = {name.replace("_", ""): name for name in known}
-    matches = difflib.get_close_matches(word.replace("_", ""), names, 1, cutoff)
+def _closest_name(bare_name: str, candidates: Collection[str], cutoff: float = _MIN_SIMILARITY) -> str | None:
+    """Return the candidate most similar to `bare_name`, ignoring underscores, or None if there is no close match."""
+    names = {name.replace("_", ""): name for name in candidates}
+    matches = difflib.get_close_matches(bare_name.replace("_", ""), names, 1, cutoff)
     return names[matches[0]] if matches else None
 
 
-def _names_members(value: str, node: str) -> bool:
-    """Whether a value is a list of members that includes this node. Such a value can only be for --initial-cluster."""
+def _is_member_list_with_node(value: str, node: str) -> bool:
+    """Return whether `value` has the --initial-cluster format, "name=host:port,...", and includes `node`."""
     parts = [part.partition("=") for part in split_list(value)]
     return any(name == node for name, _, _ in parts) and all(":" in address for _, _, address in parts)

@@ -1,4 +1,4 @@
-"""Error messages of commands."""
+"""Helpers for reporting errors from CLI commands."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ def print_error(reason: str) -> None:
 
 @contextlib.contextmanager
 def explain_missing_package(task: str) -> Iterator[None]:
-    """If an import in the block fails because a package is missing, say that `task` needs it and how to install it.
+    """If a third-party package is missing, raise an error that explains how to install raftkv's `server` extra.
 
-    It is for code that runs a node or reads its data. A client does not need those packages.
+    Use this around imports of server code, because client-only installations lack its dependencies. `task` is a phrase
+    such as "running a node".
     """
     try:
         yield
-    except ModuleNotFoundError as fault:
-        if fault.name and fault.name.split(".")[0] == "raftkv":
+    except ModuleNotFoundError as error:
+        if error.name and error.name.split(".")[0] == "raftkv":
             raise
-        raise click.ClickException(f"{task} needs the package {fault.name}: pip install 'raftkv[server]'") from fault
+        raise click.ClickException(f"{task} needs the package {error.name}: pip install 'raftkv[server]'") from error

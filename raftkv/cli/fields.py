@@ -1,6 +1,6 @@
-"""The output format `fields`: a line `"Name" : value` for each field of an answer, as etcdctl prints it.
+"""Implements etcdctl's `fields` output format, which prints one `"Name" : value` line per response field.
 
-Most functions here make the lines for the answer to one command. `show` prints them.
+The formatting functions yield lines, and `show` prints the lines.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ import click
 if TYPE_CHECKING:
     from raftkv._pb import cluster_pb2, common_pb2, kv_pb2, lease_pb2, maintenance_pb2
 
-# Characters, by code, that have an escape of one letter or sign.
+# Code point -> single-character backslash escape.
 _SHORT_ESCAPES = {7: r"\a", 8: r"\b", 9: r"\t", 10: r"\n", 11: r"\v", 12: r"\f", 13: r"\r", 34: r"\"", 92: r"\\"}
 
 
 def quoted(value: bytes | str) -> str:
-    """The value in quotes, like Go's %q: printable UTF-8 is not changed, everything else is escaped."""
+    """Quote a value like Go's %q: keep printable UTF-8 and escape everything else."""
     text = value if isinstance(value, str) else value.decode("utf-8", "surrogateescape")
     return '"' + "".join(map(_escaped, text)) + '"'
 
 
 def _escaped(character: str) -> str:
-    """A character as it is written between the quotes."""
+    """Escape one character for use inside double quotes."""
     code = ord(character)
     if code in _SHORT_ESCAPES:
         return _SHORT_ESCAPES[code]
     if character.isprintable():
         return character
     if 0xDC80 <= code <= 0xDCFF:
-        return f"\\x{code - 0xDC00:02x}"  # a byte that is not UTF-8
+        return f"\\x{code - 0xDC00:02x}"  # "surrogateescape" decodes an invalid byte as 0xDC00 + byte
     if code < 0x20 or code == 0x7F:
         return f"\\x{code:02x}"
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
 def show(lines: Iterable[str]) -> None:
-    """Print all lines of one answer with one write."""
+    """Print the lines with a single write."""
     click.echo("".join(line + "\n" for line in lines).encode(), nl=False)
 
 
@@ -47,7 +47,7 @@ def _line(name: str, value: object) -> str:
 
 
 def header(response_header: common_pb2.ResponseHeader) -> Iterator[str]:
-    """The header of an answer."""
+    """Format a response header."""
     yield _line("ClusterID", response_header.cluster_id)
     yield _line("MemberID", response_header.member_id)
     yield _line("Revision", response_header.revision)
@@ -58,7 +58,7 @@ def header(response_header: common_pb2.ResponseHeader) -> Iterator[str]:
 
 
 def key_value(kv: common_pb2.KeyValue, prefix: str = "") -> Iterator[str]:
-    """One key with its value. `prefix` is put before the name of each field."""
+    """Format a key-value pair, prepending `prefix` to each field name."""
     yield _line(f"{prefix}Key", quoted(kv.key))
     yield _line(f"{prefix}CreateRevision", kv.create_revision)
     yield _line(f"{prefix}ModRevision", kv.mod_revision)
@@ -68,14 +68,14 @@ def key_value(kv: common_pb2.KeyValue, prefix: str = "") -> Iterator[str]:
 
 
 def put(response: kv_pb2.PutResponse) -> Iterator[str]:
-    """Answer to `put`."""
+    """Format the response to `put`."""
     yield from header(response.header)
     if response.HasField("prev_kv"):
         yield from key_value(response.prev_kv, "Prev")
 
 
 def get(response: kv_pb2.RangeResponse) -> Iterator[str]:
-    """Answer to `get`."""
+    """Format the response to `get`."""
     yield from header(response.header)
     for kv in response.kvs:
         yield from key_value(kv)
@@ -84,7 +84,7 @@ def get(response: kv_pb2.RangeResponse) -> Iterator[str]:
 
 
 def deleted(response: kv_pb2.DeleteRangeResponse) -> Iterator[str]:
-    """Answer to `del`."""
+    """Format the response to `del`."""
     yield from header(response.header)
     yield _line("Deleted", response.deleted)
     for kv in response.prev_kvs:
@@ -92,23 +92,23 @@ def deleted(response: kv_pb2.DeleteRangeResponse) -> Iterator[str]:
 
 
 def txn(response: kv_pb2.TxnResponse) -> Iterator[str]:
-    """Answer to `txn`."""
+    """Format the response to `txn`."""
     yield from header(response.header)
     yield _line("Succeeded", response.succeeded)
-    for each in response.responses:
-        match each.WhichOneof("response"):
+    for op_response in response.responses:
+        match op_response.WhichOneof("response"):
             case "response_put":
-                yield from put(each.response_put)
+                yield from put(op_response.response_put)
             case "response_range":
-                yield from get(each.response_range)
+                yield from get(op_response.response_range)
             case "response_delete_range":
-                yield from deleted(each.response_delete_range)
+                yield from deleted(op_response.response_delete_range)
             case "response_txn":
-                yield from txn(each.response_txn)
+                yield from txn(op_response.response_txn)
 
 
 def watch(response_header: common_pb2.ResponseHeader, events: Iterable[common_pb2.Event]) -> Iterator[str]:
-    """One of the answers to `watch`, with its events."""
+    """Format one `watch` response and its events."""
     yield from header(response_header)
     for event in events:
         yield _line("Type", "DELETE" if event.type else "PUT")
@@ -123,14 +123,14 @@ def watch(response_header: common_pb2.ResponseHeader, events: Iterable[common_pb
 def lease(
     response: lease_pb2.LeaseGrantResponse | lease_pb2.LeaseKeepAliveResponse | lease_pb2.LeaseTimeToLiveResponse,
 ) -> Iterator[str]:
-    """Answer to `lease grant` and `lease keep-alive`. The answer to `lease timetolive` begins with the same lines."""
+    """Format the fields common to the `lease grant`, `lease keep-alive` and `lease timetolive` responses."""
     yield from header(response.header)
     yield _line("ID", response.ID)
     yield _line("TTL", response.TTL)
 
 
 def time_to_live(response: lease_pb2.LeaseTimeToLiveResponse) -> Iterator[str]:
-    """Answer to `lease timetolive`."""
+    """Format the response to `lease timetolive`."""
     yield from lease(response)
     yield _line("GrantedTTL", response.grantedTTL)
     for key in response.keys:
@@ -138,31 +138,31 @@ def time_to_live(response: lease_pb2.LeaseTimeToLiveResponse) -> Iterator[str]:
 
 
 def leases(response: lease_pb2.LeaseLeasesResponse) -> Iterator[str]:
-    """Answer to `lease list`."""
+    """Format the response to `lease list`."""
     yield from header(response.header)
-    for each in response.leases:
-        yield _line("ID", each.ID)
+    for lease_status in response.leases:
+        yield _line("ID", lease_status.ID)
 
 
 # ---- the cluster ----
 
 
 def members(response: cluster_pb2.MemberListResponse) -> Iterator[str]:
-    """Answer to `member list`."""
+    """Format the response to `member list`."""
     yield from header(response.header)
-    for each in response.members:
-        yield _line("ID", each.ID)
-        yield _line("Name", quoted(each.name))
-        for url in each.peerURLs:
+    for member in response.members:
+        yield _line("ID", member.ID)
+        yield _line("Name", quoted(member.name))
+        for url in member.peerURLs:
             yield _line("PeerURL", quoted(url))
-        for url in each.clientURLs:
+        for url in member.clientURLs:
             yield _line("ClientURL", quoted(url))
-        yield _line("IsLearner", each.isLearner)
+        yield _line("IsLearner", member.isLearner)
         yield ""
 
 
 def status(endpoint: str, response: maintenance_pb2.StatusResponse) -> Iterator[str]:
-    """Answer of one endpoint to `status`."""
+    """Format one endpoint's response to `status`."""
     yield from header(response.header)
     yield _line("Version", quoted(response.version))
     yield _line("DBSize", response.dbSize)
@@ -177,7 +177,7 @@ def status(endpoint: str, response: maintenance_pb2.StatusResponse) -> Iterator[
 
 
 def hash_kv(endpoint: str, response: maintenance_pb2.HashKVResponse) -> Iterator[str]:
-    """Answer of one endpoint to `hash`."""
+    """Format one endpoint's response to `hash`."""
     yield from header(response.header)
     yield _line("Endpoint", quoted(endpoint))
     yield _line("Hash", response.hash)
@@ -185,7 +185,7 @@ def hash_kv(endpoint: str, response: maintenance_pb2.HashKVResponse) -> Iterator
 
 
 def health(entry: Mapping[str, Any]) -> Iterator[str]:
-    """Answer of one endpoint to `health`, given as the JSON object that the format `json` prints."""
+    """Format one endpoint's health result. `entry` is the dict that `health -o json` prints."""
     yield _line("Endpoint", quoted(entry["endpoint"]))
     yield _line("Health", entry["health"])
     yield _line("Took", entry["took"])
@@ -194,7 +194,7 @@ def health(entry: Mapping[str, Any]) -> Iterator[str]:
 
 
 def alarms(response_header: common_pb2.ResponseHeader, member_alarms: Iterable[tuple[int, str]]) -> Iterator[str]:
-    """Answer to `alarm list` and `alarm disarm`. Each alarm is given as a member's id and the alarm's name."""
+    """Format the response to `alarm list` or `alarm disarm`, given (member id, alarm name) pairs."""
     yield from header(response_header)
     for member_id, name in member_alarms:
         yield _line("MemberID", member_id)
@@ -203,7 +203,7 @@ def alarms(response_header: common_pb2.ResponseHeader, member_alarms: Iterable[t
 
 
 def backup(hash_: int, revision: int, keys: int, size: int) -> Iterator[str]:
-    """Answer to `snapshot status`."""
+    """Format the result of `snapshot status`. `keys` is the number of keys, and `size` is in bytes."""
     yield _line("Hash", hash_)
     yield _line("Revision", revision)
     yield _line("Keys", keys)

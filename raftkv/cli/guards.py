@@ -1,7 +1,7 @@
-"""The option `--guard KEY:TOKEN`: a write is refused if the lock KEY is no longer held with this fencing token.
+"""Implements `--guard KEY:TOKEN`, which allows a write only while the lock KEY is held with fencing token TOKEN.
 
-The guard is sent as a comparison of a transaction. raftkv's requests also have a field for guards, but etcd would
-ignore that field and write.
+Each guard is sent as a comparison in a transaction, so that it works with etcd too. etcd would ignore raftkv's own
+`guards` request field and apply the write unconditionally.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 class GuardType(click.ParamType["Guard"]):
-    """KEY:TOKEN, as `raftkv lock` puts it into RAFTKV_GUARD. The key may contain colons."""
+    """Parses KEY:TOKEN, the format of the RAFTKV_GUARD variable set by `raftkv lock`. KEY may contain colons."""
 
     name = "guard"
 
@@ -34,9 +34,9 @@ class GuardType(click.ParamType["Guard"]):
             return value
         key, colon, token = str(value).rpartition(":")
         if not colon or not key or not token.isascii() or not token.isdigit():
-            self.fail(f"{value!r} is not KEY:TOKEN, such as \"$RAFTKV_GUARD\" of 'raftkv lock'", param, ctx)
+            self.fail(f"{value!r} is not KEY:TOKEN, such as \"$RAFTKV_GUARD\" from 'raftkv lock'", param, ctx)
         if not 1 <= int(token) <= INT64_MAX:
-            self.fail(f"{value!r}: a token is a revision, from 1 to {INT64_MAX}", param, ctx)
+            self.fail(f"{value!r}: the token must be a revision from 1 to {INT64_MAX}", param, ctx)
         return Guard(argument_bytes(key), int(token))
 
 
@@ -48,7 +48,7 @@ def guard_option(command: F) -> F:
         type=GuardType(),
         multiple=True,
         metavar="KEY:TOKEN",
-        help="Do nothing unless this lock is still held ($RAFTKV_GUARD under 'raftkv lock'); may be given again.",
+        help="Do nothing unless this lock is still held ($RAFTKV_GUARD under 'raftkv lock'); can be repeated.",
     )
     return option(command)
 
@@ -64,8 +64,9 @@ def commit_guarded(settings: Settings, request: kv_pb2.TxnRequest, guards: Seque
     from raftkv.client.methods import TXN
     from raftkv.client.txn import unwrap_guarded, wrap_in_guards
 
+    # Nest `request` in a transaction that checks the guards.
     response = call(settings, TXN, wrap_in_guards(request, guards), Purpose.WRITE)
     if not response.succeeded:
         keys = ", ".join(guard.key.decode("utf-8", "backslashreplace") for guard in guards)
-        raise click.ClickException(f"lock lost: {keys} is not held with this token any more; nothing was written")
+        raise click.ClickException(f"lock lost: {keys} is no longer held with this token; nothing was written")
     return unwrap_guarded(request, response)

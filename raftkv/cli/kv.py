@@ -1,4 +1,11 @@
-"""The commands `put`, `get`, `del` and `compact`, with etcdctl's options and output."""
+"""The commands `put`, `get`, `del` and `compact`, with etcdctl's options and output.
+
+`@client_command` adds the shared options, such as --output and --hex, and passes their values as `settings`.
+
+`call` sends one request to the cluster. Its `Purpose` argument determines how the request is routed and retried.
+
+A `Guard` (--guard) names a lock. A guarded write succeeds only while the lock is held.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.cli import fields
-from raftkv.cli.completers import keys
+from raftkv.cli import fields  # etcdctl's `fields` output format
+from raftkv.cli.completers import keys  # shell completion of key names
 from raftkv.cli.guards import guard_option
 from raftkv.cli.options import ClientCommand, LeaseId, Settings, client_command
 from raftkv.cli.ranges import argument_bytes, range_of
@@ -18,7 +25,7 @@ if TYPE_CHECKING:
     from raftkv._pb import kv_pb2
     from raftkv.client import Guard
 
-# etcdctl's names for --sort-by, and the names of the same targets in a RangeRequest.
+# Maps etcdctl's --sort-by values to RangeRequest.SortTarget names.
 SORT_TARGETS = {"KEY": "KEY", "VERSION": "VERSION", "CREATE": "CREATE", "MODIFY": "MOD", "VALUE": "VALUE"}
 SORT_ORDERS = ("ASCEND", "DESCEND")
 
@@ -27,7 +34,7 @@ SORT_ORDERS = ("ASCEND", "DESCEND")
 
 
 def put_request(key: str, value: bytes, options: dict[str, Any]) -> kv_pb2.PutRequest:
-    """The request for `put` with these arguments and options."""
+    """Build a PutRequest from the arguments and options of `put`."""
     from raftkv._pb import kv_pb2
 
     return kv_pb2.PutRequest(
@@ -43,8 +50,8 @@ def put_request(key: str, value: bytes, options: dict[str, Any]) -> kv_pb2.PutRe
 @click.command(cls=ClientCommand)
 @click.argument("key", shell_complete=keys)
 @click.argument("value", required=False)
-@click.option("--lease", type=LeaseId(), default=0, metavar="ID", help="Bind the key to this lease (hexadecimal).")
-@click.option("--prev-kv", is_flag=True, help="Show what was there before.")
+@click.option("--lease", type=LeaseId(), default=0, metavar="ID", help="Attach the key to this lease (hexadecimal).")
+@click.option("--prev-kv", is_flag=True, help="Show the previous key and value.")
 @click.option("--ignore-value", is_flag=True, help="Keep the key's value.")
 @click.option("--ignore-lease", is_flag=True, help="Keep the key's lease.")
 @guard_option
@@ -52,9 +59,8 @@ def put_request(key: str, value: bytes, options: dict[str, Any]) -> kv_pb2.PutRe
 def put(settings: Settings, key: str, value: str | None, **options: Any) -> None:
     """Write a key.
 
-    If VALUE is missing or "-", the value is read from stdin. If VALUE is missing and stdin is empty, nothing is
-    written: an empty value is written as '', or as "-" with an empty stdin. A value that begins with "-" goes after
-    "--".
+    If VALUE is omitted or "-", the value is read from stdin. Omitting VALUE while stdin is empty is an error. To write
+    an empty value, pass '' as VALUE, or pass "-" with an empty stdin. If VALUE starts with "-", put "--" before it.
     """
     from raftkv.cli import output
     from raftkv.cli.calls import call
@@ -78,7 +84,7 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
 
 
 def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
-    """The value to write: from the argument, or from stdin."""
+    """Return the value to write: from the argument, or from stdin."""
     if options["ignore_value"]:
         if value is not None:
             raise click.UsageError("--ignore-value keeps the key's value; leave VALUE out")
@@ -91,7 +97,7 @@ def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
     if value is None and source.isatty():
         raise click.UsageError("VALUE is missing (a value can also come from stdin: raftkv put KEY < FILE)")
     content = source.read()
-    if value is None and not content:  # for instance an unset shell variable, in a job whose stdin is /dev/null
+    if value is None and not content:  # a script probably ran `put KEY $UNSET` with /dev/null as stdin
         raise click.UsageError(
             "VALUE is missing, and stdin is empty: nothing was written. To write an empty value: raftkv put KEY ''"
         )
@@ -99,26 +105,26 @@ def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
 
 
 def _guarded_put(settings: Settings, request: kv_pb2.PutRequest, guards: Sequence[Guard]) -> kv_pb2.PutResponse:
-    """Put in a transaction that checks the guards. The answer gets its header from the transaction."""
+    """Run the put in a transaction that succeeds only if the locks given with --guard are still held."""
     from raftkv._pb import kv_pb2
     from raftkv.cli.guards import commit_guarded
 
-    response = commit_guarded(settings, kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_put=request)]), guards)
-    answer = response.responses[0].response_put
-    answer.header.CopyFrom(response.header)
-    return answer
+    txn_response = commit_guarded(settings, kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_put=request)]), guards)
+    put_response = txn_response.responses[0].response_put
+    put_response.header.CopyFrom(txn_response.header)
+    return put_response
 
 
 # ---- get ----
 
 
 def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> kv_pb2.RangeRequest:
-    """The request for `get` with these arguments and options."""
+    """Build a RangeRequest from the arguments and options of `get`."""
     from raftkv._pb import kv_pb2
 
     start, end = range_of(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
     if options["print_value_only"] and options["keys_only"]:
-        raise click.UsageError("--keys-only and --print-value-only exclude each other; choose one")
+        raise click.UsageError("--keys-only and --print-value-only are mutually exclusive; choose one")
     order, target = options["order"], options["sort_by"]
     return kv_pb2.RangeRequest(
         key=start,
@@ -137,13 +143,13 @@ def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> k
 @click.argument("key", shell_complete=keys)
 @click.argument("range_end", required=False, shell_complete=keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-@click.option("--from-key", is_flag=True, help="All keys from KEY on, in byte order.")
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="Read at most this many keys; 0 is all.")
-@click.option("--rev", type=int, default=0, help="Read the keys as of this revision; 0 is the newest.")
-@click.option("--order", type=click.Choice(SORT_ORDERS, case_sensitive=False), help="Order of the answer.")
-@click.option("--sort-by", type=click.Choice(list(SORT_TARGETS), case_sensitive=False), help="What to order by.")
-@click.option("--keys-only", is_flag=True, help="Leave the values out.")
-@click.option("--count-only", is_flag=True, help="Only count.")
+@click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
+@click.option("--limit", type=click.IntRange(min=0), default=0, help="Read at most this many keys; 0 means no limit.")
+@click.option("--rev", type=int, default=0, help="Read the keys as of this revision; 0 means the latest.")
+@click.option("--order", type=click.Choice(SORT_ORDERS, case_sensitive=False), help="Sort direction.")
+@click.option("--sort-by", type=click.Choice(list(SORT_TARGETS), case_sensitive=False), help="Field to sort by.")
+@click.option("--keys-only", is_flag=True, help="Show keys without values.")
+@click.option("--count-only", is_flag=True, help="Show only the number of matching keys.")
 @click.option("--print-value-only", is_flag=True, help="Show values without keys.")
 @click.option("--raw", is_flag=True, help="Print the bytes of KEY's value and nothing else, not even a newline.")
 @click.option(
@@ -151,7 +157,7 @@ def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> k
     type=click.Choice(["l", "s"]),
     default="l",
     show_default=True,
-    help="l: linearizable. s: serializable: one node answers from what it has applied, even without a quorum.",
+    help="Linearizable (l) or serializable (s). A serializable read needs no quorum, but may be stale.",
 )
 @client_command
 def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
@@ -167,7 +173,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     if options["raw"]:
         _check_raw(settings, range_end, options)
     if options["print_value_only"] and settings.output != "simple":
-        raise click.UsageError("--print-value-only goes with the output format 'simple' only")
+        raise click.UsageError("--print-value-only requires the output format 'simple'")
     request = range_request(key, range_end, options)
     response = call(settings, RANGE, request, Purpose.STALE_READ if request.serializable else Purpose.READ)
     if options["raw"]:
@@ -191,23 +197,23 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
 
 
 def _check_raw(settings: Settings, range_end: str | None, options: dict[str, Any]) -> None:
-    """Refuse options that select several keys or another output, because --raw prints exactly one value."""
+    """Reject options that conflict with --raw, which prints exactly one unformatted value."""
     names = ("prefix", "from_key", "count_only", "keys_only", "print_value_only")
-    excluded = [f"--{name.replace('_', '-')}" for name in names if options[name]]
+    conflicting_flags = [f"--{name.replace('_', '-')}" for name in names if options[name]]
     if settings.hex:
-        excluded.append("--hex")
-    if range_end is not None or excluded:
-        superfluous = excluded[0] if excluded else f"the range end {range_end!r}"
-        raise click.UsageError(f"--raw prints the value of one key; leave out {superfluous}")
+        conflicting_flags.append("--hex")
+    if range_end is not None or conflicting_flags:
+        conflict = conflicting_flags[0] if conflicting_flags else f"the range end {range_end!r}"
+        raise click.UsageError(f"--raw prints the value of one key; leave out {conflict}")
     if settings.output != "simple":
-        raise click.UsageError("--raw goes with the output format 'simple' only")
+        raise click.UsageError("--raw requires the output format 'simple'")
 
 
 # ---- del ----
 
 
 def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> kv_pb2.DeleteRangeRequest:
-    """The request for `del` with these arguments and options."""
+    """Build a DeleteRangeRequest from the arguments and options of `del`."""
     from raftkv._pb import kv_pb2
 
     start, end = range_of(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
@@ -218,7 +224,7 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
 @click.argument("key", shell_complete=keys)
 @click.argument("range_end", required=False, shell_complete=keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-@click.option("--from-key", is_flag=True, help="All keys from KEY on, in byte order.")
+@click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
 @click.option("--prev-kv", is_flag=True, help="Show what was deleted.")
 @guard_option
 @client_command
@@ -230,7 +236,7 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     from raftkv.client.methods import DELETE_RANGE
 
     request = delete_request(key, range_end, options)
-    if (request.key, request.range_end) == (b"\0", b"\0"):  # every key of the cluster
+    if (request.key, request.range_end) == (b"\0", b"\0"):  # this range covers all keys
         confirm_delete_all(settings)
     if options["guards"]:
         response = _guarded_delete(settings, request, options["guards"])
@@ -252,16 +258,16 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
 def _guarded_delete(
     settings: Settings, request: kv_pb2.DeleteRangeRequest, guards: Sequence[Guard]
 ) -> kv_pb2.DeleteRangeResponse:
-    """Delete in a transaction that checks the guards. The answer gets its header from the transaction."""
+    """Run the delete in a transaction that succeeds only if the locks given with --guard are still held."""
     from raftkv._pb import kv_pb2
     from raftkv.cli.guards import commit_guarded
 
-    response = commit_guarded(
+    txn_response = commit_guarded(
         settings, kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_delete_range=request)]), guards
     )
-    answer = response.responses[0].response_delete_range
-    answer.header.CopyFrom(response.header)
-    return answer
+    delete_response = txn_response.responses[0].response_delete_range
+    delete_response.header.CopyFrom(txn_response.header)
+    return delete_response
 
 
 # ---- compact ----
@@ -269,10 +275,10 @@ def _guarded_delete(
 
 @click.command(cls=ClientCommand)
 @click.argument("revision", type=click.IntRange(min=1))
-@click.option("--physical", is_flag=True, help="Wait until the space is really freed.")
+@click.option("--physical", is_flag=True, help="Wait until the space is actually freed.")
 @client_command
 def compact(settings: Settings, revision: int, physical: bool) -> None:
-    """Forget the history before REVISION; the newest value of every key stays."""
+    """Discard the history before REVISION. The latest value of every key is kept."""
     from raftkv._pb import kv_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call

@@ -1,4 +1,8 @@
-"""The commands `lease grant`, `revoke`, `keep-alive`, `timetolive` and `list`, with etcdctl's options and output."""
+"""The commands `lease grant`, `revoke`, `keep-alive`, `timetolive` and `list`, with etcdctl's options and output.
+
+`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
+`call` sends one request to the cluster. `Purpose` selects the routing and retry rules.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.cli import fields
+from raftkv.cli import fields  # etcdctl's output format "fields"
 from raftkv.cli.options import ClientCommand, LeaseId, Settings, SuggestingGroup, TimeToLive, client_command
 
 if TYPE_CHECKING:
@@ -19,13 +23,13 @@ class LeaseCommand(ClientCommand):
     """Accepts negative lease ids, such as -ff, which look like options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Move negative ids behind `--`, and parse the arguments as click does."""
+        """Move negative ids to the end and put `--` before them, so that click parses them as arguments."""
         ids = [] if "--" in args else [word for word in args if re.fullmatch("-[0-9a-fA-F]+", word)]
         return super().parse_args(ctx, [*(word for word in args if word not in ids), "--", *ids] if ids else args)
 
 
 class LeaseGroup(SuggestingGroup):
-    """The lease commands. Some have shorter names too."""
+    """The `lease` command group and its aliases."""
 
     command_class = LeaseCommand
     aliases = {"ttl": "timetolive", "keepalive": "keep-alive", "ls": "list"}  # noqa: RUF012
@@ -33,9 +37,9 @@ class LeaseGroup(SuggestingGroup):
 
 @click.group(cls=LeaseGroup)
 def lease() -> None:
-    """Leases. If a lease is not kept alive, the keys that are bound to it are deleted, all in one revision.
+    """Manage leases. When a lease expires, all keys attached to it are deleted in a single revision.
 
-    Bind a key with `raftkv put KEY VALUE --lease ID`. Ids are hexadecimal.
+    Attach a key with `raftkv put KEY VALUE --lease ID`. Lease ids are hexadecimal.
     """
 
 
@@ -43,14 +47,14 @@ def lease() -> None:
 @click.argument("ttl", type=TimeToLive())
 @client_command
 def grant(settings: Settings, ttl: float) -> None:
-    """Grant a lease of TTL seconds (or 500ms, 2m, 1h). The cluster raises a TTL that is too short."""
+    """Grant a lease of TTL seconds (or 500ms, 2m, 1h). A TTL below the cluster's minimum is increased to it."""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import LEASE_GRANT
 
-    # etcd knows only whole seconds. raftkv's nodes prefer the milliseconds.
+    # Send the TTL in both units: etcd reads only `TTL` (whole seconds), while raftkv prefers `ttl_ms`.
     request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl), ttl_ms=math.ceil(ttl * 1000))
     response = call(settings, LEASE_GRANT, request, Purpose.WRITE)
     match settings.output:
@@ -70,7 +74,7 @@ def grant(settings: Settings, ttl: float) -> None:
 @click.argument("lease_id", metavar="LEASE", type=LeaseId())
 @client_command
 def revoke(settings: Settings, lease_id: int) -> None:
-    """End a lease and delete its keys."""
+    """Revoke a lease and delete its keys."""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call
@@ -91,23 +95,22 @@ def revoke(settings: Settings, lease_id: int) -> None:
 
 @lease.command("keep-alive")
 @click.argument("lease_id", metavar="LEASE", type=LeaseId())
-@click.option("--once", is_flag=True, help="Renew the lease once and end.")
+@click.option("--once", is_flag=True, help="Renew the lease once and exit.")
 @client_command
 def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
     """Keep a lease alive until Ctrl-C.
 
-    The lease is renewed after each third of its time to live, through any node that answers. When it is gone, the
-    command ends with exit code 1.
+    Renews the lease every TTL/3, through any available node. Exits with code 1 if the lease expires or is revoked.
     """
     from raftkv.cli import output
     from raftkv.cli.lease_renewal import renewals
 
     for response in renewals(settings, lease_id):
-        alive = response.TTL > 0 or response.ttl_ms > 0  # TTL is 0 for a lease of less than a second, too
-        if not alive and once:
+        is_alive = response.TTL > 0 or response.ttl_ms > 0  # `TTL` is 0 for a sub-second lease
+        if not is_alive and once:
             raise click.ClickException("etcdserver: requested lease not found")
-        if not alive:
-            # etcdctl prints the same text, but ends with exit code 0.
+        if not is_alive:
+            # etcdctl prints the same text, but exits with code 0.
             click.echo(f"lease {lease_id:016x} expired or revoked.", err=settings.output != "simple")
             return 1
         match settings.output:
@@ -121,15 +124,15 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
                 click.echo(f"lease {response.ID:016x} keepalived with TTL({response.TTL})")
         if once:
             return 0
-    raise AssertionError("unreachable: renewals end with an error or with the lease")
+    raise AssertionError("unreachable: `renewals` stops only after reporting that the lease no longer exists")
 
 
 @lease.command()
 @click.argument("lease_id", metavar="LEASE", type=LeaseId())
-@click.option("--keys", is_flag=True, help="Show the keys that are bound to it.")
+@click.option("--keys", is_flag=True, help="Show the keys attached to the lease.")
 @client_command
 def timetolive(settings: Settings, lease_id: int, keys: bool) -> None:
-    """Show how long a lease still lives. (Also: lease ttl.)"""
+    """Show the remaining time to live of a lease. (Alias: lease ttl.)"""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call
@@ -153,7 +156,7 @@ def timetolive(settings: Settings, lease_id: int, keys: bool) -> None:
 
 
 def _time_to_live_json(response: lease_pb2.LeaseTimeToLiveResponse) -> dict[str, Any]:
-    """The answer to `timetolive` in etcdctl's JSON. Here etcdctl's names differ from the names in the message."""
+    """Convert the response to etcdctl's JSON format, whose field names differ from the protobuf names."""
     from raftkv.cli import output
 
     return {
@@ -172,7 +175,7 @@ def _time_to_live_text(response: lease_pb2.LeaseTimeToLiveResponse, *, keys: boo
         return b"lease %016x already expired" % response.ID
     text = b"lease %016x granted with TTL(%ds), remaining(%ds)" % (response.ID, response.grantedTTL, response.TTL)
     if keys:
-        text += b", attached keys([%s])" % b" ".join(output.shown_bytes(key, hex_=hex_) for key in response.keys)
+        text += b", attached keys([%s])" % b" ".join(output.display_bytes(key, hex_=hex_) for key in response.keys)
     return text
 
 
@@ -188,13 +191,13 @@ def list_(settings: Settings) -> None:
     response = call(settings, LEASE_LEASES, lease_pb2.LeaseLeasesRequest())
     match settings.output:
         case "json":
-            leases = [{"id": each.ID} for each in response.leases]
+            leases = [{"id": lease_status.ID} for lease_status in response.leases]
             output.print_json({**output.header_of(response), "leases": leases})
         case "table":
-            output.print_table(("LEASE",), [(f"{each.ID:016x}",) for each in response.leases])
+            output.print_table(("LEASE",), [(f"{lease_status.ID:016x}",) for lease_status in response.leases])
         case "fields":
             fields.show(fields.leases(response))
         case _:
             click.echo(f"found {len(response.leases)} leases")
-            for each in response.leases:
-                click.echo(f"{each.ID:016x}")
+            for lease_status in response.leases:
+                click.echo(f"{lease_status.ID:016x}")

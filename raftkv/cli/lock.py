@@ -1,4 +1,7 @@
-"""The commands `lock` and `elect`. They have etcdctl's options and output, and some more options."""
+"""The `lock` and `elect` commands. They support etcdctl's options and output, plus a few extra options.
+
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
+"""
 
 from __future__ import annotations
 
@@ -12,16 +15,16 @@ from raftkv.cli.ranges import argument_bytes
 
 
 class LockCommand(ClientCommand):
-    """Explains two mistakes: options of COMMAND that are not after --, and a COMMAND that was taken for NAME."""
+    """Detects two common mistakes: a missing NAME, and a missing `--` before COMMAND."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments as click does, with better messages for the two mistakes."""
+        """Parse the arguments, adding a hint if `--` or NAME seems to be missing."""
         try:
             unparsed = super().parse_args(ctx, list(args))
-            # If the shell variable NAME is not set, `lock $NAME -- COMMAND` only holds a lock named COMMAND. This is a
-            # warning, not an error, because the user may have meant `lock -- NAME`.
+            # If $NAME is unset, `lock $NAME -- COMMAND` becomes `lock -- COMMAND`. COMMAND is then taken as the lock's
+            # name, and nothing is run. Warn instead of failing, because `lock -- NAME` is valid usage.
             if args[-2:-1] == ["--"] and not ctx.params["command"] and shutil.which(args[-1]):
-                text = f"Warning: {args[-1]!r} is taken for NAME and not run, for no NAME stands before --"
+                text = f"Warning: {args[-1]!r} is used as NAME and will not be run, because no NAME precedes --"
                 click.echo(text, err=True)
             return unparsed
         except click.NoSuchOption as error:
@@ -36,15 +39,15 @@ _ttl_option = click.option(
     type=TimeToLive(),
     default="10s",
     show_default=True,
-    help="A holder that is silent for this long has lost it. The cluster raises a time that is too short.",
+    help="The lock or leadership expires if it is not renewed for this long. The cluster enforces a minimum.",
 )
 
 
 def _check_name(ctx: click.Context, param: click.Parameter, value: str) -> bytes:
-    """The bytes of NAME. Refuses a name that has nothing but slashes."""
+    """Return NAME as bytes. Reject a name that is empty or consists only of slashes."""
     name = argument_bytes(value)
     if not name.strip(b"/"):
-        raise click.BadParameter("must not be empty, nor slashes alone", ctx, param)
+        raise click.BadParameter("must not be empty or consist only of slashes", ctx, param)
     return name
 
 
@@ -74,12 +77,12 @@ def lock(
 
     Without COMMAND, the lock's key is printed. SIGINT or SIGTERM releases the lock.
 
-    COMMAND finds RAFTKV_LOCK_KEY, RAFTKV_FENCE (a number, greater for each later holder) and RAFTKV_GUARD (for --guard
-    of put, del and txn) in its environment; also RAFTKV_ENDPOINTS, and ETCD_LOCK_KEY and ETCD_LOCK_REV as from etcdctl.
-    If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after --grace.
+    COMMAND runs with these environment variables: RAFTKV_LOCK_KEY, RAFTKV_FENCE (a fencing token that increases with
+    each holder), RAFTKV_GUARD (the value for --guard in put, del and txn), RAFTKV_ENDPOINTS, and etcdctl's
+    ETCD_LOCK_KEY and ETCD_LOCK_REV. If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after --grace.
 
-    The exit code is COMMAND's (128+N if signal N ended it); 124 if the lock was not free within --wait, 125 if it was
-    not obtained for another reason or was lost, 126 or 127 if COMMAND cannot be run.
+    Exits with COMMAND's exit code, or 128+N if signal N killed COMMAND. The exit code is 124 if --wait expired, 125 if
+    the lock was lost or could not be acquired for another reason, and 126 or 127 if COMMAND cannot be run.
     """
     if not command:
         from raftkv.cli.lock_runner import hold
@@ -87,9 +90,9 @@ def lock(
         return hold(settings, name, ttl_s=ttl, wait_s=wait_s)
     from raftkv.cli.child import check_command
 
-    code = check_command(command[0])
-    if code:
-        return code
+    exit_code = check_command(command[0])
+    if exit_code:
+        return exit_code
 
     from raftkv.cli.lock_runner import run_while_held
 
@@ -99,18 +102,18 @@ def lock(
 @click.command(cls=ClientCommand)
 @click.argument("name", callback=_check_name)
 @click.argument("value", required=False)
-@click.option("-l", "--listen", is_flag=True, help="Do not stand; show the leader, and every later one.")
+@click.option("-l", "--listen", is_flag=True, help="Show the leader and each leader change, without campaigning.")
 @_ttl_option
 @client_command
 def elect(settings: Settings, name: bytes, value: str | None, listen: bool, **options: Any) -> int:
-    """Stand in the election NAME, and lead until Ctrl-C. The others see VALUE while this command leads.
+    """Campaign in the election NAME, and lead until Ctrl-C. VALUE is published to observers while leading.
 
-    Prints the key and the value once it leads. Ends with exit code 1 if leadership is lost.
+    Prints the key and the value once elected. Exits with code 1 if leadership is lost.
     """
     if listen and value is not None:
-        raise click.UsageError(f"--listen only looks; leave VALUE out ({value!r})")
+        raise click.UsageError(f"--listen only observes the election; omit VALUE ({value!r})")
     if not listen and value is None:
-        raise click.UsageError("VALUE is missing: what the others see of the leader (or --listen, to look only)")
+        raise click.UsageError("VALUE is missing: give the value to publish as leader, or use --listen to observe")
 
     from raftkv.cli import lock_runner
 

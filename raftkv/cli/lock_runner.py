@@ -1,12 +1,13 @@
-"""Runs `lock` and `elect`: acquires a lock, holds it, and releases it at the end.
+"""Implements the `lock` and `elect` commands: acquire a lock, hold it, and release it on exit.
 
-The numbers in parentheses are exit codes.
+Without a child command, raftkv holds the lock until a signal arrives, and then exits with 0. It exits with 1 if the
+lock is lost or is not acquired in time.
 
-waiting --acquired--> held --signal--> released (0); with a command: still held, and the command gets the signal
-   |                   |-----the command ends--> released (the command's code)
-   |                   `-----the lock is lost--> (1); with a command: it gets SIGTERM, then SIGKILL (125)
-   |--signal--> withdrawn (128 + signal)
-   `--not acquired in time--> (1); with a command: (124)
+With a child command, the lock is held until the child exits, and signals are forwarded to the child. raftkv exits with
+the child's exit code, or with 124 if the lock is not acquired in time. If the lock is lost, the child gets SIGTERM and
+then SIGKILL, and the exit code is 125.
+
+In both modes, if signal N arrives before the lock is acquired, raftkv stops waiting and exits with 128 + N.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftkv.cli import fields, output
 from raftkv.cli.calls import client_of, run
 from raftkv.cli.child import Child
 from raftkv.cli.errors import print_error
-from raftkv.cli.options import Settings
+from raftkv.cli.options import Settings  # the options that all client commands share
 from raftkv.cli.signals import Interrupted, Signals
 from raftkv.client import (
     AsyncClient,
@@ -39,27 +40,28 @@ from raftkv.client.connections.routing import Purpose
 from raftkv.client.coordination.contender import oldest_key
 from raftkv.client.methods import RANGE
 
-# Exit codes of `lock` with a command. timeout(1) uses the same.
+# Exit codes of `lock` with a child command, following timeout(1).
 TIMED_OUT = 124
 FAILED = 125
-RELEASE_TIMEOUT_S = 5.0  # if the release takes longer, the command gives up, and the lock stays until its lease ends
+RELEASE_TIMEOUT_S = 5.0  # if the release times out, the lock remains held until its lease expires
 
 
 # ---- lock ----
 
 
 def hold(settings: Settings, name: bytes, *, ttl_s: float, wait_s: float | None) -> int:
-    """`lock NAME`: print the key and hold it until a signal."""
+    """Run `lock NAME`: acquire the lock, print its key, and hold it until a signal arrives."""
     return run(_hold(settings, lambda client: client.lock(name, ttl_s, timeout=wait_s)))
 
 
 def lead(settings: Settings, name: bytes, value: bytes, *, ttl_s: float) -> int:
-    """`elect NAME VALUE`: become the leader, print the key, and lead until a signal."""
+    """Run `elect NAME VALUE`: become the leader, print the key, and lead until a signal arrives."""
     return run(_hold(settings, lambda client: client.election(name, ttl_s).campaign(value)))
 
 
 async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) -> int:
-    """Acquire the lock or the leadership, print its key, and hold it until a signal. Returns the exit code."""
+    """Acquire the lock or leadership, print its key, and hold it until a signal arrives. Return the exit code."""
+    # Inside `signals.caught()`, the future `signals.received` resolves on SIGINT, SIGTERM or SIGHUP.
     signals = Signals()
     with signals.caught():
         async with client_of(settings) as client:
@@ -68,28 +70,28 @@ async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) ->
                 await _acquire(lock, signals)
             except Interrupted as interrupted:
                 return interrupted.code
-            lost = asyncio.ensure_future(lock.lost.wait())
+            lock_lost = asyncio.ensure_future(lock.lost.wait())
             try:
                 response = await client.call(RANGE, kv_pb2.RangeRequest(key=lock.key), Purpose.READ)
-                if response.kvs:  # otherwise the lock has just been lost, and `lost` is about to be set
-                    _show(response, settings)
-                await _wait_for_first(lost, signals.received)
+                if response.kvs:  # the key is missing if the lock was just lost
+                    _print_holder(response, settings)
+                await _wait_for_first(lock_lost, signals.received)
             finally:
-                lost.cancel()
+                lock_lost.cancel()
                 await _release(lock)  # raises LockLost if the lock was lost
     return 0
 
 
 async def _acquire(lock: Lock, signals: Signals) -> None:
-    """Acquire the lock. If a signal arrives first, withdraw and raise Interrupted."""
-    acquiring = asyncio.ensure_future(lock.acquire())
-    await _wait_for_first(acquiring, signals.received)
+    """Acquire the lock. If a signal arrives first, cancel the attempt and raise Interrupted."""
+    acquire_task = asyncio.ensure_future(lock.acquire())
+    await _wait_for_first(acquire_task, signals.received)
     if not signals.received.done():
-        await acquiring
+        await acquire_task
         return
-    acquiring.cancel()
+    acquire_task.cancel()
     with contextlib.suppress(asyncio.CancelledError, RaftkvError):
-        await acquiring
+        await acquire_task
         await lock.release()
     raise Interrupted(signals.received.result())
 
@@ -99,17 +101,17 @@ async def _wait_for_first(*futures: asyncio.Future[Any]) -> None:
 
 
 async def _release(lock: Lock) -> None:
-    """Release the lock. If the cluster cannot be reached, only warn. Raises LockLost if the lock was lost before."""
-    left_s = lock.remaining()
+    """Release the lock, or print a warning if the cluster is unreachable. Raise LockLost if it was already lost."""
+    lease_remaining_s = lock.remaining()
     try:
         async with asyncio.timeout(RELEASE_TIMEOUT_S):
             await lock.release()
     except (Unavailable, OutcomeUnknown, TimeoutError) as error:
         reason = f": {error}" if isinstance(error, RaftkvError) else ""
-        click.echo(f"Warning: not given back, it runs out by itself within {left_s:.0f} s{reason}", err=True)
+        click.echo(f"Warning: release failed; the lease expires within {lease_remaining_s:.0f} s{reason}", err=True)
 
 
-def _show(response: kv_pb2.RangeResponse, settings: Settings) -> None:
+def _print_holder(response: kv_pb2.RangeResponse, settings: Settings) -> None:
     match settings.output:
         case "json":
             output.print_json(output.as_json(response))
@@ -127,11 +129,11 @@ def _show(response: kv_pb2.RangeResponse, settings: Settings) -> None:
 def run_while_held(
     settings: Settings, name: bytes, command: Sequence[str], *, ttl_s: float, wait_s: float | None, grace_s: float
 ) -> int:
-    """`lock NAME -- COMMAND`: run the command while the lock is held. Returns the exit code.
+    """Run `lock NAME -- COMMAND`: run COMMAND while holding the lock, and return the exit code.
 
     Args:
-        wait_s: how long to wait for the lock. None means without a limit.
-        grace_s: if the lock is lost, how long the command may take to end after SIGTERM. Then it gets SIGKILL.
+        wait_s: the timeout for acquiring the lock, or None to wait indefinitely.
+        grace_s: if the lock is lost, the child gets SIGTERM, and then SIGKILL after this many seconds.
     """
 
     async def acquire_and_run() -> int:
@@ -140,6 +142,7 @@ def run_while_held(
             async with client_of(settings) as client:
                 try:
                     lock = client.lock(name, ttl_s, timeout=wait_s)
+                    # These variables let the child connect to the same cluster.
                     environment = settings.environment(client.endpoints)
                     return await _run_while_held(lock, command, grace_s, signals, environment)
                 except Interrupted as interrupted:
@@ -157,44 +160,44 @@ def run_while_held(
 async def _run_while_held(
     lock: Lock, command: Sequence[str], grace_s: float, signals: Signals, environment: Mapping[str, str]
 ) -> int:
-    """Acquire the lock, run the command, and release the lock. Returns the command's exit code."""
+    """Acquire the lock, run `command` as a child, and release the lock. Return the child's exit code."""
     await _acquire(lock, signals)
     try:
         child = await Child.start(command, {**environment, **environment_of(lock)})
-        code = await _wait_for_child(child, lock, grace_s, signals)
+        exit_code = await _wait_for_child(child, lock, grace_s, signals)
     finally:
-        # Raises LockLost if the lock was lost, even if the command has ended before that was noticed.
+        # `_release` raises LockLost even if the loss is detected only after the child has exited.
         await _release(lock)
-    return code
+    return exit_code
 
 
 async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Signals) -> int:
-    """Wait for the command and return its exit code. If the lock is lost first, end the command."""
-    lost = asyncio.ensure_future(lock.lost.wait())
-    ended = asyncio.ensure_future(child.wait())
+    """Wait for the child and return its exit code. If the lock is lost first, terminate the child."""
+    lock_lost = asyncio.ensure_future(lock.lost.wait())
+    child_exited = asyncio.ensure_future(child.wait())
     try:
-        signals.pass_on = child.pass_on
-        if signals.received.done():  # a signal arrived while the command was being started
+        signals.pass_on = child.pass_on  # from now on, forward signals to the child
+        if signals.received.done():  # a signal arrived while the child was being started
             child.pass_on(signals.received.result())
-        await _wait_for_first(ended, lost)
-        if not ended.done():
-            click.echo("Error: the lock is lost, the command gets SIGTERM", err=True)
+        await _wait_for_first(child_exited, lock_lost)
+        if not child_exited.done():
+            click.echo("Error: the lock was lost; sending SIGTERM to the command", err=True)
             await child.end(grace_s)
-        return await ended
+        return await child_exited
     finally:
-        lost.cancel()
+        lock_lost.cancel()
         child.kill()
 
 
 def environment_of(lock: Lock) -> dict[str, str]:
-    """The environment variables that tell the command about the lock."""
-    key, fence = os.fsdecode(lock.key), str(lock.fence)
+    """Return the environment variables that give the child command the lock's key and fencing token."""
+    key, fencing_token = os.fsdecode(lock.key), str(lock.fence)
     return {
         "RAFTKV_LOCK_KEY": key,
-        "RAFTKV_FENCE": fence,
-        "RAFTKV_GUARD": f"{key}:{fence}",
+        "RAFTKV_FENCE": fencing_token,
+        "RAFTKV_GUARD": f"{key}:{fencing_token}",  # the value to pass to `--guard`
         "ETCD_LOCK_KEY": key,
-        "ETCD_LOCK_REV": fence,
+        "ETCD_LOCK_REV": fencing_token,
     }
 
 
@@ -202,33 +205,33 @@ def environment_of(lock: Lock) -> dict[str, str]:
 
 
 def listen(settings: Settings, name: bytes) -> None:
-    """`elect NAME --listen`: show the leader and each later one until interrupted."""
+    """Run `elect NAME --listen`: print the current leader and every leader change until interrupted."""
     run(_listen(settings, name + b"/"))
 
 
 async def _listen(settings: Settings, prefix: bytes) -> None:
-    shown: tuple[bytes, int] | None = None  # key and mod revision of the leader that was shown last
+    last_leader: tuple[bytes, int] | None = None  # (key, mod revision) of the most recently printed leader
     async with client_of(settings) as client:
 
         async def show_leader(timeout_s: float | None) -> int:
-            """Show the leader if it is not the one shown last. Returns the revision at which it was read."""
-            nonlocal shown
+            """Print the leader if it has changed. Return the revision of the read."""
+            nonlocal last_leader
             # Each candidate has a key under `prefix`, and the oldest key belongs to the leader.
             response = await client.call(RANGE, oldest_key(prefix), Purpose.READ, timeout=timeout_s)
-            if response.kvs and (response.kvs[0].key, response.kvs[0].mod_revision) != shown:
-                shown = (response.kvs[0].key, response.kvs[0].mod_revision)
+            if response.kvs and (response.kvs[0].key, response.kvs[0].mod_revision) != last_leader:
+                last_leader = (response.kvs[0].key, response.kvs[0].mod_revision)
                 response.ClearField("count")  # the number of candidates, which etcdctl does not show
                 response.ClearField("more")
-                _show(response, settings)
+                _print_holder(response, settings)
             return response.header.revision
 
-        # If the cluster cannot be reached, this first call fails after the timeout. Later calls wait for the cluster.
+        # If the cluster cannot be reached, this first call fails after the timeout. Later calls have no timeout.
         revision = await show_leader(settings.timeout_s)
         while True:
             try:
                 async with client.watch(prefix, prefix=True, start_revision=revision + 1, timeout=None) as watch:
                     async for batch in watch.batches():
                         if batch.events:
-                            await show_leader(None)
+                            await show_leader(timeout_s=None)
             except Compacted:
-                revision = await show_leader(None)
+                revision = await show_leader(timeout_s=None)

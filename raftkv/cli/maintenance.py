@@ -1,4 +1,8 @@
-"""The commands `alarm`, `defrag` and `snapshot`."""
+"""The commands `alarm`, `defrag` and `snapshot`.
+
+`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
+A command may return its exit code.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ def alarm() -> None:
 @alarm.command("list")
 @client_command
 def alarm_list(settings: Settings) -> None:
-    """List the alarms that are on."""
+    """List the active alarms."""
     _show_alarms(settings, disarm=False)
 
 
@@ -35,7 +39,7 @@ def alarm_disarm(settings: Settings) -> None:
 
 
 def _show_alarms(settings: Settings, *, disarm: bool) -> None:
-    """Print the alarms that are on. With `disarm`, clear them, and print those that were cleared."""
+    """Print the active alarms. With `disarm`, clear them and print the cleared alarms."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call
@@ -49,11 +53,11 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     if settings.output == "json":
         output.print_json(output.as_json(response))
         return
-    if settings.output == "fields":
-        fields.show(fields.alarms(response.header, ((each.memberID, _alarm_name(each)) for each in response.alarms)))
+    if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
+        fields.show(fields.alarms(response.header, ((entry.memberID, _alarm_name(entry)) for entry in response.alarms)))
         return
-    for each in response.alarms:
-        click.echo(f"memberID:{each.memberID} alarm:{_alarm_name(each)} ")
+    for entry in response.alarms:
+        click.echo(f"memberID:{entry.memberID} alarm:{_alarm_name(entry)} ")
 
 
 def _alarm_name(alarm: maintenance_pb2.AlarmMember) -> str:
@@ -65,9 +69,9 @@ def _alarm_name(alarm: maintenance_pb2.AlarmMember) -> str:
 @click.command(cls=ClientCommand)
 @client_command
 def defrag(settings: Settings) -> int:
-    """Give unused disk space of each endpoint back to the file system."""
+    """Release each endpoint's unused disk space to the file system."""
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.calls import ask_each, call_endpoint, endpoints_of
+    from raftkv.cli.calls import call_endpoint, endpoints_of, query_endpoints
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import DEFRAGMENT
 
@@ -75,17 +79,17 @@ def defrag(settings: Settings) -> int:
         return call_endpoint(settings, endpoint, DEFRAGMENT, maintenance_pb2.DefragmentRequest())
 
     failed = False
-    for endpoint, answer in ask_each(endpoints_of(settings), defragment):
-        if isinstance(answer, RaftkvError):
+    for endpoint, result in query_endpoints(endpoints_of(settings), defragment):
+        if isinstance(result, RaftkvError):
             failed = True
-            click.echo(f"Error: {endpoint}: {answer.message}", err=True)
+            click.echo(f"Error: {endpoint}: {result.message}", err=True)
         else:
             click.echo(f"Finished defragmenting member[{endpoint}]")
     return 1 if failed else 0
 
 
 def _check_file_name(ctx: click.Context, param: click.Parameter, value: Path) -> Path:
-    """Refuse an empty FILE."""
+    """Reject an empty FILE."""
     if not value.name:  # click has turned an empty argument into Path("."), the current directory
         raise click.BadParameter("must name a file, or - for stdout", ctx, param)
     return value
@@ -93,7 +97,7 @@ def _check_file_name(ctx: click.Context, param: click.Parameter, value: Path) ->
 
 @click.group(cls=ClientGroup)
 def snapshot() -> None:
-    """Save the whole state to a file, look at it, and begin a new cluster with it."""
+    """Save, inspect and restore backups of the cluster's state."""
 
 
 snapshot.add_command(restore.status)
@@ -105,14 +109,15 @@ snapshot.add_command(restore.restore)
 @click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
 @client_command
 def snapshot_save(settings: Settings, file: Path, overwrite: bool) -> None:
-    """Save the state of the first endpoint to FILE, whole or not at all.
+    """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
 
-    With "-", /dev/stdout or a named pipe as FILE the backup goes there: raftkv snapshot save - | gzip > FILE. It is
-    whole if the exit code is 0.
+    If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
+    FILE`. A streamed backup is complete only if the exit code is 0.
     """
     from raftkv.cli.backup_output import destination, is_stream
     from raftkv.cli.signals import exit_on_signals
 
+    # Turn SIGTERM and SIGHUP into exceptions, so that `destination` can remove the partial file.
     with exit_on_signals(), destination(file, overwrite=overwrite) as write:
         _receive_snapshot(settings, write)
     if not is_stream(file):
@@ -120,28 +125,27 @@ def snapshot_save(settings: Settings, file: Path, overwrite: bool) -> None:
 
 
 def _receive_snapshot(settings: Settings, write: Callable[[bytes], None]) -> None:
-    """Receive the snapshot from the first endpoint, and call `write` with each part.
+    """Receive the snapshot from the first endpoint, and call `write` with each chunk.
 
     Raises:
-        RaftkvError: the node did not answer, or ended the stream.
+        RaftkvError: the node did not respond, or closed the stream.
         click.ClickException: the snapshot is incomplete or damaged.
     """
     from raftkv.cli.progress import progress
     from raftkv.client import Client, SnapshotDamaged
 
-    # `write` has to run in the main thread, so that a signal can interrupt it. `Client` allows that, because its event
-    # loop runs in another thread.
+    # With the blocking `Client`, `write` runs in the main thread and can be interrupted by a signal.
     with (
         Client(settings.endpoints[:1], **settings.access) as client,
-        progress("saving", shown=settings.output != "json") as show,
+        progress("saving", shown=settings.output != "json") as show_progress,
     ):
         (endpoint,) = client.endpoints
-        size = 0
+        received_bytes = 0
         try:
-            for part in client.maintenance._snapshot_parts(endpoint, timeout=None):
-                write(part.blob)
-                size += len(part.blob)
-                show(size, size + part.remaining_bytes)
+            for chunk in client.maintenance._snapshot_parts(endpoint, timeout=None):
+                write(chunk.blob)
+                received_bytes += len(chunk.blob)
+                show_progress(received_bytes, received_bytes + chunk.remaining_bytes)
         except SnapshotDamaged:
             raise click.ClickException(
                 f"the snapshot from {endpoint} is damaged or incomplete; nothing was saved"

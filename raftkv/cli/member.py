@@ -28,7 +28,7 @@ def member_list(settings: Settings) -> None:
     """Show the members."""
     from raftkv.cli import output
 
-    response = _members(settings)
+    response = _fetch_members(settings)
     if settings.output == "json":
         output.print_json(output.as_json(response))
         return
@@ -37,23 +37,24 @@ def member_list(settings: Settings) -> None:
         return
     rows = [
         (
-            f"{each.ID:x}",
-            "started" if each.name and each.clientURLs else "unstarted",
-            each.name,
-            ",".join(each.peerURLs),
-            ",".join(each.clientURLs),
-            str(each.isLearner).lower(),
+            f"{member_info.ID:x}",
+            "started" if member_info.name and member_info.clientURLs else "unstarted",
+            member_info.name,
+            ",".join(member_info.peerURLs),
+            ",".join(member_info.clientURLs),
+            str(member_info.isLearner).lower(),
         )
-        for each in response.members
+        for member_info in response.members
     ]
-    # The standing says why a member does not vote. etcd has no such column, so it is shown only if a member has one.
-    standings = [each.standing or ("joining" if each.joining else "") for each in response.members]
+    # A member's "standing" is the reason why it cannot vote yet, such as "joining". etcdctl has no such column, so
+    # omit the column if it is empty.
+    standings = [member_info.standing or ("joining" if member_info.joining else "") for member_info in response.members]
     if settings.output != "table":
         for row, standing in zip(rows, standings, strict=True):
             click.echo(", ".join((*row, standing) if standing else row))
     elif any(standings):
-        long_rows = [(*row, standing) for row, standing in zip(rows, standings, strict=True)]
-        output.print_table((*_COLUMNS, "STANDING"), long_rows)
+        rows_with_standing = [(*row, standing) for row, standing in zip(rows, standings, strict=True)]
+        output.print_table((*_COLUMNS, "STANDING"), rows_with_standing)
     else:
         output.print_table(_COLUMNS, rows)
 
@@ -64,27 +65,27 @@ _peer_option = click.option(
     "peer",
     required=True,
     metavar="HOST:PORT",
-    help="Where its node listens for the other nodes; several are separated by commas.",
+    help="The member's peer address, or several addresses separated by commas.",
 )
 
 
 @member.command("add")
 @click.argument("name", callback=not_empty)
 @_peer_option
-@click.option("--learner", is_flag=True, help="It stays a learner until `raftkv member promote`.")
+@click.option("--learner", is_flag=True, help="Keep the member a learner until `raftkv member promote`.")
 @client_command
 def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
-    """Add the member NAME. It votes by itself once its node runs and has caught up."""
+    """Add the member NAME. It automatically becomes a voter once its node is running and has caught up."""
     from raftkv._pb import cluster_pb2
     from raftkv.client.methods import MEMBER_ADD
 
-    request = cluster_pb2.MemberAddRequest(peerURLs=_urls(peer), isLearner=learner, name=name)
+    request = cluster_pb2.MemberAddRequest(peerURLs=_parse_peer_urls(peer), isLearner=learner, name=name)
     response = _call_and_print_json(settings, MEMBER_ADD, request)
     if settings.output == "json":
         return
     peer_address = response.member.peerURLs[0].removeprefix("http://")
     # The new node may join through any member that serves clients.
-    join_url = next((url for each in response.members for url in each.clientURLs), settings.endpoints[0])
+    join_url = next((url for member_info in response.members for url in member_info.clientURLs), settings.endpoints[0])
     click.echo(f"Member {response.member.ID:x} added to cluster {response.header.cluster_id:x}")
     click.echo(
         "Start its node, with a free address for clients:\n"
@@ -92,7 +93,7 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
         f"--join {join_url.removeprefix('http://')}"
     )
     if "https://" in peer_address + join_url:
-        click.echo("Add its certificates, as the other nodes have them: --cert-file, --peer-cert-file and so on.")
+        click.echo("Also pass its certificates, as for the other nodes: --cert-file, --peer-cert-file and so on.")
     if learner:
         click.echo(f"When it has caught up: raftkv member promote {name}")
 
@@ -105,11 +106,11 @@ def member_remove(settings: Settings, target: str) -> None:
     from raftkv._pb import cluster_pb2
     from raftkv.client.methods import MEMBER_REMOVE
 
-    request = cluster_pb2.MemberRemoveRequest(ID=_member_id(settings, target, "MEMBER"))
+    request = cluster_pb2.MemberRemoveRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
     response = _call_and_print_json(settings, MEMBER_REMOVE, request)
     if settings.output != "json":
         click.echo(f"Member {request.ID:x} removed from cluster {response.header.cluster_id:x}")
-        click.echo("Stop its node; its data directory is of no more use.")
+        click.echo("Stop its node; its data directory is no longer needed.")
 
 
 @member.command("update")
@@ -117,11 +118,13 @@ def member_remove(settings: Settings, target: str) -> None:
 @_peer_option
 @client_command
 def member_update(settings: Settings, target: str, peer: str) -> None:
-    """Tell the cluster where MEMBER listens for the other nodes from now on."""
+    """Change the peer address of MEMBER."""
     from raftkv._pb import cluster_pb2
     from raftkv.client.methods import MEMBER_UPDATE
 
-    request = cluster_pb2.MemberUpdateRequest(ID=_member_id(settings, target, "MEMBER"), peerURLs=_urls(peer))
+    request = cluster_pb2.MemberUpdateRequest(
+        ID=_resolve_member_id(settings, target, "MEMBER"), peerURLs=_parse_peer_urls(peer)
+    )
     response = _call_and_print_json(settings, MEMBER_UPDATE, request)
     if settings.output != "json":
         click.echo(f"Member {request.ID:x} updated in cluster {response.header.cluster_id:x}")
@@ -132,11 +135,11 @@ def member_update(settings: Settings, target: str, peer: str) -> None:
 @click.argument("target", metavar="MEMBER", callback=not_empty, shell_complete=completers.members)
 @client_command
 def member_promote(settings: Settings, target: str) -> None:
-    """Make a voter of MEMBER, a learner that has caught up."""
+    """Promote MEMBER from learner to voter. It must have caught up with the leader."""
     from raftkv._pb import cluster_pb2
     from raftkv.client.methods import MEMBER_PROMOTE
 
-    request = cluster_pb2.MemberPromoteRequest(ID=_member_id(settings, target, "MEMBER"))
+    request = cluster_pb2.MemberPromoteRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
     response = _call_and_print_json(settings, MEMBER_PROMOTE, request)
     if settings.output != "json":
         click.echo(f"Member {request.ID:x} promoted in cluster {response.header.cluster_id:x}")
@@ -146,29 +149,29 @@ def member_promote(settings: Settings, target: str) -> None:
 @click.argument("target", metavar="MEMBER", callback=not_empty, shell_complete=completers.members)
 @client_command
 def member_replace(settings: Settings, target: str) -> None:
-    """Take MEMBER in again after its disk was lost or replaced."""
+    """Let MEMBER rejoin after its disk was lost or replaced."""
     from raftkv._pb import cluster_pb2
     from raftkv.client.methods import MEMBER_REPLACE
 
-    request = cluster_pb2.MemberReplaceRequest(ID=_member_id(settings, target, "MEMBER"))
+    request = cluster_pb2.MemberReplaceRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
     response = _call_and_print_json(settings, MEMBER_REPLACE, request)
     if settings.output != "json":
         click.echo(f"Member {request.ID:x} is taken in again in cluster {response.header.cluster_id:x}")
-        click.echo("It votes again once its node runs and has caught up: see `raftkv member list`.")
+        click.echo("It will vote again once its node is running and has caught up; see `raftkv member list`.")
 
 
 @click.command(cls=ClientCommand)
 @click.argument("target", callback=not_empty, shell_complete=completers.members)
 @client_command
 def move_leader(settings: Settings, target: str) -> None:
-    """Hand leadership to TARGET: a member's name, or its id in hexadecimal."""
+    """Transfer leadership to TARGET: a member's name, or its id in hexadecimal."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import MOVE_LEADER
 
-    target_id = _member_id(settings, target, "TARGET")
+    target_id = _resolve_member_id(settings, target, "TARGET")
     response = call(settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), Purpose.LEADER)
     if settings.output == "json":
         output.print_json(output.as_json(response))
@@ -176,23 +179,25 @@ def move_leader(settings: Settings, target: str) -> None:
         click.echo(f"Leadership transferred to {target_id:x}")
 
 
-def _member_id(settings: Settings, target: str, argument: str) -> int:
-    """The id of a member that is given by name or id. `argument` is the argument's name, for error messages."""
-    members = _members(settings).members
-    ids = [each.ID for each in members if each.name == target]
+def _resolve_member_id(settings: Settings, target: str, argument_name: str) -> int:
+    """Return the member id for `target`, a name or a hexadecimal id. `argument_name` is used in error messages."""
+    members = _fetch_members(settings).members
+    matching_ids = [member_info.ID for member_info in members if member_info.name == target]
     try:
-        target_id = ids[0] if ids else int(target, 16)
+        target_id = matching_ids[0] if matching_ids else int(target, 16)
     except ValueError:
-        known = ", ".join(each.name or f"{each.ID:x}" for each in members)
-        raise click.BadParameter(f"{target!r} is no member; there are {known}", param_hint=argument) from None
+        member_names = ", ".join(member_info.name or f"{member_info.ID:x}" for member_info in members)
+        raise click.BadParameter(
+            f"{target!r} is not a member; the members are {member_names}", param_hint=argument_name
+        ) from None
     if not 0 <= target_id < 1 << 64:
-        raise click.BadParameter(f"{target!r} is beyond 64 bits", param_hint=argument)
+        raise click.BadParameter(f"{target!r} does not fit in 64 bits", param_hint=argument_name)
     return target_id
 
 
-def _urls(peer: str) -> list[str]:
-    """The value of --peer as URLs. An address without a scheme gets http://."""
-    urls = [each if "://" in each else f"http://{each}" for each in peer.split(",")]
+def _parse_peer_urls(peer: str) -> list[str]:
+    """Split the value of --peer into URLs. The scheme defaults to http://."""
+    urls = [address if "://" in address else f"http://{address}" for address in peer.split(",")]
     for url in urls:
         if not url.rpartition(":")[2].isdecimal():
             raise click.BadParameter(f"{url.partition('://')[2]!r} is not host:port", param_hint="--peer")
@@ -200,18 +205,18 @@ def _urls(peer: str) -> list[str]:
 
 
 def _call_and_print_json(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
-    """Send a write. If the output format is `json`, print the answer. Other formats are left to the caller."""
+    """Send a write request and return the response. Also print the response if the output format is `json`."""
     from raftkv.cli import output
     from raftkv.cli.calls import call
     from raftkv.client.connections.routing import Purpose
 
     response = call(settings, method, request, Purpose.WRITE)
     if settings.output == "json":
-        output.print_json(output.as_json(response))  # type: ignore[arg-type]  # every answer is a message
+        output.print_json(output.as_json(response))  # type: ignore[arg-type]  # always a protobuf message
     return response
 
 
-def _members(settings: Settings) -> cluster_pb2.MemberListResponse:
+def _fetch_members(settings: Settings) -> cluster_pb2.MemberListResponse:
     from raftkv._pb import cluster_pb2
     from raftkv.cli.calls import call
     from raftkv.client.methods import MEMBER_LIST

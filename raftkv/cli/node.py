@@ -1,7 +1,7 @@
 """The command `raftkv node`, which runs one node.
 
-Its flags are made from the fields of `NodeConfig`. A setting's value comes from its flag, else from its RAFTKV_*
-variable, else from the file of --config, else it is the default. Flags of etcd that mean the same are accepted too.
+The flags are generated from the fields of `NodeConfig`, and etcd's equivalent flag names are accepted as aliases. The
+order of precedence for a setting is: its flag, its RAFTKV_* variable, the --config file, its default.
 """
 
 from __future__ import annotations
@@ -22,28 +22,28 @@ from raftkv.server.errors import ConfigError
 from raftkv.user_text import read_toml
 
 _ENVIRONMENT_PREFIX = environment.PREFIX
-# The names of all settings that a user can give.
-_SETTINGS = ("config", *(each.name for each in fields(NodeConfig) if not each.metadata.get("hidden")))
+# The names of all settings that a user can set.
+_SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field.metadata.get("hidden")))
 
 
-class _Option(click.Option):
-    """An option with other names that the help does not show: etcd's."""
+class _AliasedOption(click.Option):
+    """An option that accepts etcd's flag names as aliases. --help omits the aliases."""
 
-    def __init__(self, declarations: list[str], *, other_names: tuple[str, ...] = (), **settings: Any) -> None:
-        super().__init__([*declarations, *other_names], **settings)
-        self._other_names = other_names
+    def __init__(self, declarations: list[str], *, aliases: tuple[str, ...] = (), **settings: Any) -> None:
+        super().__init__([*declarations, *aliases], **settings)
+        self._aliases = aliases
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         names = self.opts
-        self.opts = [name for name in names if name not in self._other_names]
+        self.opts = [name for name in names if name not in self._aliases]
         try:
             return super().get_help_record(ctx)
         finally:
             self.opts = names
 
 
-def _option(field: Field[Any]) -> click.Option:
-    """The option for a field of `NodeConfig`. The field's metadata has its help text, limits and etcd's name for it."""
+def _option_for_field(field: Field[Any]) -> click.Option:
+    """Build the click option for a `NodeConfig` field from the field's metadata."""
     metadata = field.metadata
     required = field.default is MISSING and field.default_factory is MISSING
     default = None if field.default is MISSING else field.default
@@ -51,19 +51,20 @@ def _option(field: Field[Any]) -> click.Option:
     if isinstance(default, bool):
         value_type = bool
     elif "duration" in metadata:
+        # metadata["duration"] is the default value as text, such as "10m".
         value_type, default = Duration(), metadata["duration"]
     elif "choices" in metadata:
         value_type = click.Choice(metadata["choices"])
-    elif "least" in metadata:
+    elif "least" in metadata:  # numeric fields declare their minimum value as "least"
         value_type = float if isinstance(metadata["least"], float) else int
     elif field.name == "data_dir":
         value_type = click.Path(path_type=Path)
     help_text = metadata["help"]
     if metadata.get("unit"):
         help_text += f" In {metadata['unit']}."
-    return _Option(
+    return _AliasedOption(
         [f"--{field.name.replace('_', '-')}", field.name],
-        other_names=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),
+        aliases=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),
         type=value_type,
         is_flag=value_type is bool,
         **({"required": True} if required else {"default": default}),
@@ -81,21 +82,22 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
         return None
     try:
         content = read_toml(path)
-    except (OSError, ValueError) as fault:
-        raise click.BadParameter(f"{path} cannot be read: {fault}", ctx, param) from fault
-    known = {each.name: each for each in fields(NodeConfig) if not each.metadata.get("hidden")}
+    except (OSError, ValueError) as error:
+        raise click.BadParameter(f"{path} cannot be read: {error}", ctx, param) from error
+    fields_by_name = {field.name: field for field in fields(NodeConfig) if not field.metadata.get("hidden")}
     values: dict[str, Any] = {}
     for key, value in content.items():
         name = key.replace("-", "_")
-        if name not in known:
-            suggestion = closest(name, known)
+        if name not in fields_by_name:
+            suggestion = closest(name, fields_by_name)
             raise click.UsageError(f"{path}: unknown key {key!r}{suggestion}", ctx)
         if name == "initial_cluster" and isinstance(value, dict):
             value = ",".join(f"{member}={address}" for member, address in value.items())
-        metadata = known[name].metadata
-        if isinstance(known[name].default, bool):
+        metadata = fields_by_name[name].metadata
+        if isinstance(fields_by_name[name].default, bool):
             is_valid, expected = isinstance(value, bool), "true or false"
-        elif "least" in metadata and not ("duration" in metadata and isinstance(value, str)):  # "5s" is a duration too
+        # A duration may also be a string such as "5s".
+        elif "least" in metadata and not ("duration" in metadata and isinstance(value, str)):
             is_valid, expected = isinstance(value, int | float) and not isinstance(value, bool), "a number"
         else:
             is_valid, expected = isinstance(value, str), "a string"
@@ -107,62 +109,67 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
 
 
 def _node_config(values: dict[str, Any]) -> NodeConfig:
-    """The node's configuration from the values of the options."""
+    """Build and validate the node configuration from the parsed option values."""
     members = values.pop("initial_cluster") or ""
     config = NodeConfig(initial_cluster=parse_initial_cluster(members), **values)
+    # Reject https:// member addresses unless --peer-cert-file is set.
     check_https(config, "initial_cluster", members, "peer_cert_file")
     return config
 
 
 def _check_environment(ctx: click.Context, settings: NodeConfig) -> list[str]:
-    """Warnings about environment variables that look like settings but are not.
+    """Return warnings about *suspects*: environment variables that look like settings but have no effect.
 
     Raises:
-        click.UsageError: this is the node's first start, and a variable was probably meant for a missing setting.
+        click.UsageError: this is the node's first start, and the variable for a missing setting seems misnamed.
     """
-    given = [name for name in _SETTINGS if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT)]
-    suspects = environment.find_suspects(_SETTINGS, given, settings.name, os.environ)
+    explicit_settings = [
+        name for name in _SETTINGS if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT)
+    ]
+    suspects = environment.find_suspects(_SETTINGS, explicit_settings, settings.name, os.environ)
     if not (settings.data_dir / "log").exists():  # the node has no data yet
-        for each in suspects:
-            if each.harms:
-                raise click.UsageError(f"{each.text} (unset it if it is not meant for raftkv)", ctx)
-    return [each.text for each in suspects]
+        for suspect in suspects:
+            if suspect.blocks_first_start:
+                raise click.UsageError(f"{suspect.text} (unset it if it is not meant for raftkv)", ctx)
+    return [suspect.text for suspect in suspects]
 
 
-class _Command(click.Command):
-    """If a required setting is missing, its error also names variables that may have been meant for it."""
+class _NodeCommand(click.Command):
+    """The `node` command. If a required setting is missing, the error also points out misnamed variables."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        switches = {f"{each.opts[0]}=true" for each in self.params if getattr(each, "is_flag", False)}
-        args = [each.removesuffix("=true") if each in switches else each for each in args]  # as etcd's users write them
+        # Accept etcd's `--flag=true` syntax for boolean flags.
+        switches = {f"{param.opts[0]}=true" for param in self.params if getattr(param, "is_flag", False)}
+        args = [arg.removesuffix("=true") if arg in switches else arg for arg in args]
         try:
             return super().parse_args(ctx, args)
-        except click.MissingParameter as fault:
-            missing = (fault.param and fault.param.name) or ""
-            hints = [environment.etcd_hint(missing, os.environ)]
-            # All settings are passed as `given`, so that only variables with unknown names are found.
-            hints += [each.text for each in environment.find_suspects(_SETTINGS, _SETTINGS, "", os.environ)]
-            text = ". ".join(filter(None, [fault.format_message().rstrip("."), *hints]))
-            raise click.UsageError(text, ctx) from fault
+        except click.MissingParameter as error:
+            missing_setting = (error.param and error.param.name) or ""
+            # The user may have set the ETCD_* variable instead of the RAFTKV_* variable.
+            hints = [environment.etcd_hint(missing_setting, os.environ)]
+            # Treat all settings as given, so that only unknown variable names are reported.
+            hints += [suspect.text for suspect in environment.find_suspects(_SETTINGS, _SETTINGS, "", os.environ)]
+            text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))
+            raise click.UsageError(text, ctx) from error
 
 
 @click.pass_context
 def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
     if not __debug__:
-        # Assertions are part of a node's safety: they stop it before it spreads an impossible state.
-        raise click.ClickException("a node does not run under python -O or PYTHONOPTIMIZE: its assertions must be on")
+        # Safety depends on assertions: they stop a node with corrupt state before that state reaches other nodes.
+        raise click.ClickException("a node does not run under python -O or PYTHONOPTIMIZE, which disable assertions")
     try:
         settings = _node_config(values)
         warnings = _check_environment(ctx, settings)
         with explain_missing_package("running a node"):
             from raftkv.server import node
         ctx.exit(node.run(settings, warnings))
-    except ConfigError as fault:
-        flag = "--" + fault.field.replace("_", "-")
-        raise click.UsageError(f"{flag}: {fault.problem}", ctx) from fault
+    except ConfigError as error:
+        flag = "--" + error.field.replace("_", "-")
+        raise click.UsageError(f"{flag}: {error.problem}", ctx) from error
 
 
-command = _Command(
+command = _NodeCommand(
     "node",
     callback=_run,
     params=[
@@ -172,11 +179,11 @@ command = _Command(
             envvar=_ENVIRONMENT_PREFIX + "CONFIG",
             is_eager=True,
             callback=_read_config_file,
-            help="A TOML file with any of these settings; flags and the environment come before it.",
+            help="A TOML file with any of these settings; flags and environment variables override it.",
         ),
-        *(_option(each) for each in fields(NodeConfig)),
+        *(_option_for_field(field) for field in fields(NodeConfig)),
     ],
-    help="Run one node.\n\nEach setting is also read from the environment: RAFTKV_ and its name in capitals.",
+    help="Run one node.\n\nEach setting can also be set by an environment variable, such as RAFTKV_DATA_DIR.",
     short_help="Run one node.",
     context_settings={"max_content_width": 120},
 )

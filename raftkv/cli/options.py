@@ -1,6 +1,7 @@
-"""The shared options of the client commands, and the classes of commands, groups and option types.
+"""Options shared by all client commands, plus custom click classes for commands, groups and parameter types.
 
-As in etcdctl, a shared option may stand before or after the command's name. If it is given twice, the later one counts.
+A *client command* is one that calls the cluster, such as `put`. As in etcdctl, a shared option may appear before or
+after the command name. If it appears in both places, the value after the command name wins.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from click.core import ParameterSource
 
 from raftkv.cli import environment, passwords
 from raftkv.cli.tls import OPTIONS as TLS_OPTIONS
-from raftkv.cli.tls import PARAMETERS as TLS_PARAMETERS
+from raftkv.cli.tls import PARAMETERS as TLS_PARAMETERS  # "tls_cacert", "tls_cert" and "tls_key"
 from raftkv.cli.tls import TLSSettings, tls_from
 from raftkv.durations import parse_seconds
 from raftkv.user_text import split_list, variable
@@ -30,14 +31,14 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 DEFAULT_ENDPOINT = "127.0.0.1:2379"
-FORMATS = ("simple", "json", "table")  # of `raftkv cluster`
-CLIENT_FORMATS = (*FORMATS, "fields")  # of the client commands, as in etcdctl
+FORMATS = ("simple", "json", "table")  # output formats of `raftkv cluster`
+CLIENT_FORMATS = (*FORMATS, "fields")  # output formats of the client commands, as in etcdctl
 TTL_MAX_S = 9_000_000_000  # etcd's limit
 INT64_MAX = (1 << 63) - 1
 
 
 class ClientCommand(click.Command):
-    """A command that calls the cluster. Its help lists its own options before the shared ones."""
+    """A command that calls the cluster. Its --help lists the shared options last."""
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the command's own options, then the shared ones."""
@@ -45,14 +46,14 @@ class ClientCommand(click.Command):
 
 
 def write_options(command: click.Command, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-    """Write a command's own options, then those that all client commands share."""
-    own: list[tuple[str, str]] = []
-    shared: list[tuple[str, str]] = []
+    """Write the options help in two sections: command-specific options, then shared options."""
+    command_records: list[tuple[str, str]] = []
+    shared_records: list[tuple[str, str]] = []
     for param in command.get_params(ctx):
         record = param.get_help_record(ctx) if isinstance(param, click.Option) else None
         if record is not None:
-            (shared if param.name in _SHARED_PARAMETERS else own).append(record)
-    for title, records in (("Options", own), ("Connection and output", shared)):
+            (shared_records if param.name in _SHARED_PARAMETERS else command_records).append(record)
+    for title, records in (("Options", command_records), ("Connection and output", shared_records)):
         if records:
             with formatter.section(title):
                 formatter.write_dl(records)
@@ -65,23 +66,23 @@ class ClientGroup(click.Group):
 
 
 class SuggestingGroup(ClientGroup):
-    """A group with aliases for its commands. For an unknown name it suggests the nearest known one."""
+    """A group that supports command aliases and suggests the closest match for an unknown command."""
 
-    aliases: Mapping[str, str] = {}
+    aliases: Mapping[str, str] = {}  # alias -> command name
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """The command of this name or alias."""
+        """Return the command with this name or alias."""
         return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command as click does. The error for an unknown name has a suggestion."""
+        """Look up the command. If the name is unknown, fail with a "Did you mean" suggestion."""
         name = args[0] if args else ""
-        known = [*self.list_commands(ctx), *self.aliases]
-        if name and not name.startswith("-") and name not in known:
-            near = difflib.get_close_matches(name, known, 1)
-            ctx.fail(f"no such command {name!r}." + (f" Did you mean {near[0]!r}?" if near else ""))
+        command_names = [*self.list_commands(ctx), *self.aliases]
+        if name and not name.startswith("-") and name not in command_names:
+            close_matches = difflib.get_close_matches(name, command_names, 1)
+            ctx.fail(f"no such command {name!r}." + (f" Did you mean {close_matches[0]!r}?" if close_matches else ""))
         return super().resolve_command(ctx, args)
 
 
@@ -95,16 +96,16 @@ class Duration(click.ParamType[float]):
         Args:
             zero: whether 0 is allowed.
         """
-        self._zero = zero
+        self._allows_zero = zero
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Convert the option's text to seconds."""
         if isinstance(value, (int, float)):
             return float(value)
         seconds = parse_seconds(str(value))
-        if seconds is None or (seconds == 0 and not self._zero):
-            above = "" if self._zero else " above 0"
-            self.fail(f"{value!r} is not a time{above}, such as 5s or 500ms", param, ctx)
+        if seconds is None or (seconds == 0 and not self._allows_zero):
+            lower_bound_text = "" if self._allows_zero else " above 0"
+            self.fail(f"{value!r} is not a duration{lower_bound_text}, such as 5s or 500ms", param, ctx)
         return seconds
 
 
@@ -117,12 +118,12 @@ class TimeToLive(Duration):
         """Convert the option's text to seconds."""
         seconds = super().convert(value, param, ctx)
         if seconds > TTL_MAX_S:
-            self.fail(f"{value!r} is more than {TTL_MAX_S} seconds, the longest that a lease may live", param, ctx)
+            self.fail(f"{value!r} is more than {TTL_MAX_S} seconds, the maximum TTL of a lease", param, ctx)
         return seconds
 
 
 class LeaseId(click.ParamType[int]):
-    """A lease's id, hexadecimal as etcdctl shows it."""
+    """A lease id in hexadecimal, the form in which etcdctl shows it."""
 
     name = "lease id"
 
@@ -134,9 +135,9 @@ class LeaseId(click.ParamType[int]):
             self.fail(f"{value!r} is not a lease id (hexadecimal, as 'lease grant' shows it)", param, ctx)
         number = int(str(value), 16)
         if number > INT64_MAX:
-            self.fail(f"{value!r} is not a lease id: the greatest is {INT64_MAX:x}", param, ctx)
+            self.fail(f"{value!r} is not a lease id: the maximum is {INT64_MAX:x}", param, ctx)
         if number < -INT64_MAX - 1:
-            self.fail(f"{value!r} is not a lease id: the least is {-INT64_MAX - 1:x}", param, ctx)
+            self.fail(f"{value!r} is not a lease id: the minimum is {-INT64_MAX - 1:x}", param, ctx)
         return number
 
 
@@ -148,12 +149,12 @@ class Settings:
     output: str  # one of CLIENT_FORMATS
     timeout_s: float  # for a whole call, with its retries
     hex: bool  # whether to show keys and values in hexadecimal
-    tls_settings: TLSSettings | None = None
+    tls_settings: TLSSettings | None = None  # the SDK's `TLS` object, and the equivalent environment variables
     credentials: Credentials | None = None
 
     @property
     def access(self) -> dict[str, Any]:
-        """The arguments `tls`, `user` and `password` for a client of the SDK."""
+        """The `tls`, `user` and `password` keyword arguments for an SDK client."""
         return {"tls": self.tls, **({} if self.credentials is None else dataclasses.asdict(self.credentials))}
 
     @property
@@ -162,10 +163,10 @@ class Settings:
         return None if self.tls_settings is None else self.tls_settings.tls
 
     def environment(self, endpoints: Iterable[str]) -> dict[str, str]:
-        """Environment variables for a program that raftkv starts, so that `raftkv` in it reaches the same cluster.
+        """Return the environment variables that let a child process connect to the same cluster.
 
         Args:
-            endpoints: where the cluster is, as HOST:PORT without a scheme.
+            endpoints: the cluster's addresses, as HOST:PORT without a scheme.
         """
         scheme = "http" if self.tls_settings is None else "https"
         variables = {"RAFTKV_ENDPOINTS": ",".join(f"{scheme}://{endpoint}" for endpoint in endpoints)}
@@ -175,21 +176,22 @@ class Settings:
 
 
 def connection_from(options: Mapping[str, Any]) -> tuple[tuple[str, ...], TLSSettings | None]:
-    """The endpoints and their TLS settings. `options` has the values of the shared options.
+    """Return the endpoints and TLS settings, given the values of the shared options.
 
-    The endpoints come from the first of these sources that has any: --endpoints, RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS,
-    the cluster that `raftkv cluster up` runs, etcd's default.
+    The order of precedence for endpoints is: --endpoints, RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS, a running local cluster
+    started by `raftkv cluster up`, and finally `DEFAULT_ENDPOINT`.
     """
-    if endpoints := _named_endpoints(options["endpoints"]):
+    if endpoints := _explicit_endpoints(options["endpoints"]):
         return endpoints, tls_from(endpoints, options)
-    endpoints, files = _local_cluster()
-    flags = {name: options[name] or files.get(name.removeprefix("tls_")) for name in TLS_PARAMETERS}
+    endpoints, tls_files = _default_connection()
+    flags = {name: options[name] or tls_files.get(name.removeprefix("tls_")) for name in TLS_PARAMETERS}
     return endpoints, tls_from(endpoints, flags)
 
 
-def _named_endpoints(given: str | None) -> tuple[str, ...]:
+def _explicit_endpoints(flag_value: str | None) -> tuple[str, ...]:
+    """Return the endpoints set by --endpoints or an environment variable, or () if there are none."""
     for source, text in (
-        ("--endpoints", given),
+        ("--endpoints", flag_value),
         ("RAFTKV_ENDPOINTS", variable("RAFTKV_ENDPOINTS")),
         ("ETCDCTL_ENDPOINTS", variable("ETCDCTL_ENDPOINTS")),
     ):
@@ -198,29 +200,32 @@ def _named_endpoints(given: str | None) -> tuple[str, ...]:
             if endpoints:
                 _check_endpoints(endpoints, source)
                 return endpoints
-            if text is given:
-                raise click.BadParameter("names no endpoint", param_hint="--endpoints")
+            if text is flag_value:  # an empty variable is ignored, but an empty flag is an error
+                raise click.BadParameter("must list at least one endpoint", param_hint="--endpoints")
     return ()
 
 
-def _local_cluster() -> tuple[tuple[str, ...], Mapping[str, str]]:
-    """The endpoints of the running local cluster, else the default one, and its files for TLS by option."""
+def _default_connection() -> tuple[tuple[str, ...], Mapping[str, str]]:
+    """Return the endpoints and TLS files of the running local cluster, or `DEFAULT_ENDPOINT` if none is running.
+
+    The TLS files are keyed by option name: "cacert", "cert" and "key".
+    """
     from raftkv.local.control import running_endpoints, running_layout
 
     layout = running_layout()
-    files = {} if layout is None else layout.client_files()
-    # With a scheme, because the environment may name certificates for another cluster.
-    scheme = "https" if files else "http"
-    return tuple(f"{scheme}://{each}" for each in running_endpoints()) or (DEFAULT_ENDPOINT,), files
+    tls_files = {} if layout is None else layout.client_files()
+    # An explicit http:// keeps TLS off even if environment variables specify certificates for some other cluster.
+    scheme = "https" if tls_files else "http"
+    return tuple(f"{scheme}://{endpoint}" for endpoint in running_endpoints()) or (DEFAULT_ENDPOINT,), tls_files
 
 
 def _check_endpoints(endpoints: tuple[str, ...], source: str) -> None:
-    """Raise ConfigError, which names the source, if one of the texts is not an endpoint."""
+    """Raise ConfigError if an endpoint is invalid. `source` is the flag or variable to mention in the message."""
     from raftkv.client.connections.addresses import parse_endpoint, refuse_credentials
 
-    refuse_credentials(",".join(endpoints), source)
-    for each in endpoints:
-        parse_endpoint(each, source, tls=each.lower().startswith("https://"))
+    refuse_credentials(",".join(endpoints), source)  # rejects user:password@host
+    for endpoint in endpoints:
+        parse_endpoint(endpoint, source, tls=endpoint.lower().startswith("https://"))
 
 
 output_option = click.option(
@@ -231,37 +236,38 @@ output_option = click.option(
     "output",
     type=click.Choice(CLIENT_FORMATS),
     envvar=["RAFTKV_OUTPUT", "ETCDCTL_WRITE_OUT"],
-    help="Form of the answer.  [default: simple]",
+    help="Output format.  [default: simple]",
 )
 
 
-def output_from(given: str | None) -> str:
-    """The output format. `given` is the value of the command's own option."""
-    return _shared_option("output", given) or "simple"
+def output_from(command_value: str | None) -> str:
+    """Return the output format. `command_value` is the --output value that click parsed for the subcommand."""
+    return _shared_option("output", command_value) or "simple"
 
 
-def _shared_option(name: str, own_value: Any) -> Any:
-    """The value of a shared option.
+def _shared_option(name: str, command_value: Any) -> Any:
+    """Return the effective value of a shared option.
 
-    It comes from the flag after the command's name, else from the flag before the name, else from the variable.
+    The order of precedence is: a flag after the command name, a flag before the command name, the environment.
 
     Args:
-        name: the option's parameter.
-        own_value: what click found for the command itself.
+        name: the option's parameter name.
+        command_value: the value that click parsed for the subcommand.
     """
     context = click.get_current_context()
+    # `client_options` has stored the options that precede the command name.
     group_options = context.find_object(dict) or {}
-    # If `own_value` comes from a variable, ignore it: the group has read the same variable, and a flag of the group is
-    # stronger than a variable.
+    # In `raftkv -o json get`, click may fill `command_value` from RAFTKV_OUTPUT, but `-o json` must win.
+    # Without any flag, `group_options` supplies the value from the environment.
     is_flag_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-    return (own_value if is_flag_given else None) or group_options.get(name)
+    return (command_value if is_flag_given else None) or group_options.get(name)
 
 
 _SHARED_OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] = (
     click.option(
         "--endpoints",
         metavar="HOST:PORT,…",
-        help="Where the cluster is. [env: RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS; default: the running local cluster, "
+        help="Cluster addresses. [env: RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS; default: the running local cluster, "
         f"else {DEFAULT_ENDPOINT}]",
     ),
     output_option,
@@ -271,7 +277,7 @@ _SHARED_OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] 
         "timeout_s",
         type=Duration(),
         envvar=["RAFTKV_TIMEOUT", "ETCDCTL_COMMAND_TIMEOUT"],
-        help="Limit for the whole call, retries included.  [default: 5s]",
+        help="Timeout for the whole call, retries included.  [default: 5s]",
     ),
     click.option("--hex", "hex_", is_flag=True, help="Show keys and values in hexadecimal."),
     *passwords.OPTIONS,
@@ -293,14 +299,15 @@ def client_options(function: Callable[..., R]) -> Callable[..., R]:
 
 
 def client_command(function: Callable[..., R]) -> Callable[..., R]:
-    """Add the shared options to a command. Its function gets them as one `Settings`, its first argument."""
+    """Add the shared options to a command. The command receives their values in its first parameter, `settings`."""
 
     @functools.wraps(function)
     def with_settings(*args: Any, **kwargs: Any) -> R:
         options: dict[str, Any] = {name: _shared_option(name, kwargs.pop(name)) for name in _SHARED_PARAMETERS}
-        # Variables are named like parameters, but without `tls_` and `_s`: RAFTKV_CACERT is for `tls_cacert`.
-        set_options = [name.removeprefix("tls_").removesuffix("_s") for name, value in options.items() if value]
-        for warning in environment.misspelling_warnings(set_options, os.environ):
+        # If an option has no value, the user may have misspelled its environment variable.
+        # Variable names omit `tls_` and `_s`. For example, RAFTKV_CACERT corresponds to `tls_cacert`.
+        options_with_values = [name.removeprefix("tls_").removesuffix("_s") for name, value in options.items() if value]
+        for warning in environment.misspelling_warnings(options_with_values, os.environ):
             click.echo(f"Warning: {warning}", err=True)
         endpoints, tls_settings = connection_from(options)
         settings = Settings(

@@ -1,4 +1,4 @@
-"""Output formats: etcdctl's `simple`, `json` and `table`, and colours on a terminal."""
+"""Prints results in etcdctl's formats `simple`, `json` and `table`. Also colours text for a terminal."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ if TYPE_CHECKING:
 
     from raftkv._pb import kv_pb2
 
-# Fields with a number from here on are not in etcd's messages. They are left out, so that the JSON equals etcdctl's.
-_OWN_FIELDS_FROM = 100
+# Protobuf fields numbered 100 and above are raftkv extensions. JSON output omits them in order to match etcdctl.
+_FIRST_EXTENSION_FIELD = 100
 
-# The colours of the roles and states of nodes and endpoints.
+# Node role or state -> colour. "silent" means that the node is running but does not respond.
 COLOURS = {"leader": "green", "exited": "red", "silent": "red", "paused": "yellow", "no leader": "yellow"}
 
 
 def has_colours() -> bool:
-    """Whether stdout is a terminal with colours, and NO_COLOR is not set."""
+    """Return whether stdout is a terminal with colours, and NO_COLOR is not set."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") != "dumb"
 
 
 def style(text: str, **styles: Any) -> str:
-    """The text with `click.style`, or unchanged if stdout has no colours."""
+    """Apply `click.style` to the text if stdout supports colours."""
     return click.style(text, **styles) if has_colours() else text
 
 
@@ -37,14 +37,14 @@ def style(text: str, **styles: Any) -> str:
 
 
 def as_json(message: Message) -> dict[str, Any]:
-    """A message in the JSON that etcdctl prints, which Go's encoding/json makes from etcd's structs.
+    """Convert a protobuf message to the JSON structure that etcdctl prints with Go's encoding/json.
 
-    Fields have their names from the .proto file, and unset fields are left out. Bytes are in base64; enums and 64-bit
-    numbers are numbers. A oneof is an object of its own.
+    Field names come from the .proto file, and unset fields are omitted. Bytes become base64 strings. Enums and 64-bit
+    integers become JSON numbers. A oneof becomes a nested object.
     """
     fields: dict[str, Any] = {}
     for field, value in message.ListFields():
-        if field.number >= _OWN_FIELDS_FROM:
+        if field.number >= _FIRST_EXTENSION_FIELD:
             continue
         oneof = field.containing_oneof
         if oneof is not None:
@@ -61,23 +61,24 @@ def _json_value(value: Any) -> Any:
         return value
     if hasattr(value, "ListFields"):
         return as_json(value)
-    return [_json_value(each) for each in value]
+    return [_json_value(item) for item in value]
 
 
 def _go_name(name: str) -> str:
-    """The name that a .proto file's `snake_case` name has in Go."""
+    """Convert a snake_case protobuf name to Go's CamelCase."""
     return "".join(word.capitalize() for word in name.split("_"))
 
 
 def base64_list(values: Iterable[bytes]) -> list[str]:
-    """A list of byte strings for JSON, as Go writes it."""
+    """Encode each value in base64, as Go does for byte strings in JSON."""
     return [base64.b64encode(value).decode() for value in values]
 
 
 def print_json(value: Any) -> None:
     """Print a value as one line of JSON, as Go writes it."""
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
-    for character in "<>&\u2028\u2029":  # Go escapes these. In JSON they occur only inside strings
+    # Go escapes these characters. A global replace is safe, because JSON has them only inside strings.
+    for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
     click.echo(text)
 
@@ -86,47 +87,48 @@ def print_json(value: Any) -> None:
 
 
 def print_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print a table like etcdctl's: framed, with centred names and right-aligned cells."""
+    """Print a table like etcdctl's: framed, with centred column names and right-aligned cells."""
     click.echo(framed_table(column_names, rows))
 
 
 def framed_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """The text of a table like etcdctl's, without a line break at its end."""
+    """Format a table in etcdctl's style, without a trailing newline."""
     lines = [list(row) for row in rows]
     widths = [max(len(cell) for cell in column) for column in zip(column_names, *lines, strict=True)]
-    rule = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
+    border = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     table = [
-        rule,
+        border,
         "|" + "|".join(f" {_centred(cell, width)} " for cell, width in zip(column_names, widths, strict=True)) + "|",
-        rule,
+        border,
     ]
     table += [
         "|" + "|".join(f" {cell.rjust(width)} " for cell, width in zip(row, widths, strict=True)) + "|" for row in lines
     ]
-    return "\n".join([*table, rule])
+    return "\n".join([*table, border])
 
 
 def _centred(cell: str, width: int) -> str:
-    left = (width - len(cell)) // 2  # str.center puts an odd blank to the left, etcdctl to the right
-    return " " * left + cell + " " * (width - len(cell) - left)
+    # Unlike str.center, etcdctl always puts a leftover space on the right.
+    left_padding = (width - len(cell)) // 2
+    return " " * left_padding + cell + " " * (width - len(cell) - left_padding)
 
 
 def plain_table(
     column_names: Sequence[str], rows: Iterable[Sequence[str]], *, right_aligned: Sequence[int] = ()
 ) -> list[str]:
-    """The lines of a table without a frame, whose cells may have colours. `right_aligned` has indices of columns."""
+    """Return the lines of a borderless table. Cells may be coloured. `right_aligned` lists column indexes."""
     lines = [list(column_names), *(list(row) for row in rows)]
     widths = [max(len(click.unstyle(line[i])) for line in lines) for i in range(len(column_names))]
 
     def pad(i: int, cell: str) -> str:
-        blanks = " " * (widths[i] - len(click.unstyle(cell)))
-        return blanks + cell if i in right_aligned else cell + blanks
+        padding = " " * (widths[i] - len(click.unstyle(cell)))
+        return padding + cell if i in right_aligned else cell + padding
 
     return ["  ".join(pad(i, cell) for i, cell in enumerate(line)).rstrip() for line in lines]
 
 
 def bytes_text(count: int | None) -> str:
-    """A size as etcdctl writes it: 20 kB, 1.5 MB (powers of ten). None, an unknown size, is a hyphen."""
+    """Format a size in decimal units like etcdctl, such as "20 kB" or "1.5 MB". Return "-" for None."""
     if count is None:
         return "-"
     size = float(count)
@@ -140,20 +142,20 @@ def bytes_text(count: int | None) -> str:
 # ---- simple ----
 
 
-def shown_bytes(value: bytes, *, hex_: bool) -> bytes:
-    """The bytes unchanged, or each byte in hexadecimal (\\x00), as etcdctl prints them."""
+def display_bytes(value: bytes, *, hex_: bool) -> bytes:
+    """Return `value` for display. With `hex_`, escape each byte as \\xNN, as etcdctl does."""
     return b"".join(b"\\x%02x" % byte for byte in value) if hex_ else value
 
 
 def print_kv(kv: kv_pb2.KeyValue, *, hex_: bool, value_only: bool = False) -> None:
     """Print the key and the value, each followed by a newline."""
     if not value_only:
-        click.echo(shown_bytes(kv.key, hex_=hex_))
-    click.echo(shown_bytes(kv.value, hex_=hex_))
+        click.echo(display_bytes(kv.key, hex_=hex_))
+    click.echo(display_bytes(kv.value, hex_=hex_))
 
 
 def print_put(response: kv_pb2.PutResponse, *, hex_: bool) -> None:
-    """Print OK, and the previous key and value if the answer has them."""
+    """Print OK, and the previous key and value if the response has them."""
     click.echo("OK")
     if response.HasField("prev_kv"):
         print_kv(response.prev_kv, hex_=hex_)
@@ -166,31 +168,31 @@ def print_range(response: kv_pb2.RangeResponse, *, hex_: bool, value_only: bool 
 
 
 def print_deleted(response: kv_pb2.DeleteRangeResponse, *, hex_: bool) -> None:
-    """Print the number of deleted keys, and the deleted keys and values if the answer has them."""
+    """Print the number of deleted keys, followed by any returned keys and values."""
     click.echo(str(response.deleted))
     for kv in response.prev_kvs:
         print_kv(kv, hex_=hex_)
 
 
 def print_txn(response: kv_pb2.TxnResponse, *, hex_: bool) -> None:
-    """Print SUCCESS or FAILURE, and then, after an empty line, the answer to each operation."""
+    """Print SUCCESS or FAILURE, and then the response to each operation. Empty lines separate the parts."""
     click.echo("SUCCESS" if response.succeeded else "FAILURE")
-    for each in response.responses:
+    for op_response in response.responses:
         click.echo("")
-        match each.WhichOneof("response"):
+        match op_response.WhichOneof("response"):
             case "response_put":
-                print_put(each.response_put, hex_=hex_)
+                print_put(op_response.response_put, hex_=hex_)
             case "response_range":
-                print_range(each.response_range, hex_=hex_)
+                print_range(op_response.response_range, hex_=hex_)
             case "response_delete_range":
-                print_deleted(each.response_delete_range, hex_=hex_)
+                print_deleted(op_response.response_delete_range, hex_=hex_)
             case "response_txn":
-                print_txn(each.response_txn, hex_=hex_)
+                print_txn(op_response.response_txn, hex_=hex_)
 
 
 def cell_text(value: bytes, *, hex_: bool) -> str:
-    """Bytes as the text of a table cell: one line, with escapes for what cannot be printed."""
-    text = shown_bytes(value, hex_=hex_).decode("utf-8", "backslashreplace")
+    """Format bytes as a single-line table cell, escaping unprintable characters."""
+    text = display_bytes(value, hex_=hex_).decode("utf-8", "backslashreplace")
     return text if text.isprintable() else repr(text)[1:-1]
 
 
@@ -213,5 +215,5 @@ def print_kv_table(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool) -> None:
 
 
 def header_of(response: Any) -> Mapping[str, Any]:
-    """The header of a response, for JSON."""
+    """Return the response header as a JSON-compatible dict."""
     return as_json(response.header)

@@ -1,4 +1,4 @@
-"""The options --user and --password, and how commands read passwords and keep them out of process lists."""
+"""Implements --user and --password. Reads passwords, and keeps them out of process lists."""
 
 from __future__ import annotations
 
@@ -9,31 +9,32 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from raftkv import process_title
 from raftkv.cli.user_input import stdin_bytes
 from raftkv.user_text import decoded
 
 if TYPE_CHECKING:
     from raftkv.client.connections.credentials import Credentials
 
-PARAMETERS = ("user", "password")
+PARAMETERS = ("user", "password")  # the names under which click passes the options to a command
 STDIN_BYTES_MAX = 4096  # far more than any password
 
 
-def hides_password(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """Remove the arguments of this process from process lists if a password is given. This is a callback for click."""
-    if value and not ctx.resilient_parsing:
-        os.environ.setdefault("SPT_NOENV", "1")  # setproctitle would overwrite /proc/PID/environ too
-        from setproctitle import setproctitle
+def hide_password(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """Remove this process's arguments from process lists if a password is given. This is a click callback.
 
-        setproctitle(ctx.command_path)
+    The `raftkv` script has hidden its arguments already. The callback covers programs that embed the CLI.
+    """
+    if value and not ctx.resilient_parsing:
+        process_title.set_title(ctx.command_path)
     return value
 
 
-def hides_password_in_name(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """As `hides_password`, for NAME[:PASSWORD]. An empty value, as from an unset variable, is refused."""
+def hide_password_in_name(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """Apply `hide_password` to NAME[:PASSWORD]. Reject "", because it suggests an unset shell variable."""
     if value == "":
         raise click.BadParameter("must not be empty", ctx, param)
-    hides_password(ctx, param, (value or "").partition(":")[2])
+    hide_password(ctx, param, (value or "").partition(":")[2])
     return value
 
 
@@ -41,55 +42,59 @@ OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] = (
     click.option(
         "--user",
         metavar="NAME[:PASSWORD]",
-        callback=hides_password_in_name,
-        help="Log in as this user; a missing password is asked for. [env: RAFTKV_USER, ETCDCTL_USER]",
+        callback=hide_password_in_name,
+        help="Log in as this user; prompts for a missing password. [env: RAFTKV_USER, ETCDCTL_USER]",
     ),
     click.option(
         "--password",
-        callback=hides_password,
+        callback=hide_password,
         help="The user's password. The variable is safer than the flag. [env: RAFTKV_PASSWORD, ETCDCTL_PASSWORD]",
     ),
 )
 
 
-def credentials_from(given: Mapping[str, str | None], *, may_ask: bool = True) -> Credentials | None:
-    """The credentials from the flags, else from the environment, else from the terminal. None if no user is named.
+def credentials_from(options: Mapping[str, str | None], *, may_ask: bool = True) -> Credentials | None:
+    """Return credentials from flags, the environment or a prompt, in that order. Return None if no user is set.
 
     Args:
-        given: the values of `PARAMETERS`.
+        options: the values of --user and --password, keyed by the names in `PARAMETERS`.
+        may_ask: whether to prompt for a missing password.
     Raises:
         click.UsageError: the user or the password is missing.
     """
     from raftkv.client.connections.credentials import Credentials, from_environment
 
-    user, password = from_environment(given["user"], given["password"])
+    user, password = from_environment(options["user"], options["password"])  # the flags take precedence
     if user is None:
-        if given["password"]:
+        if options["password"]:
             raise click.UsageError("--password needs --user")
         return None
     if password is None:
-        if not (may_ask and _can_ask()):
-            raise click.UsageError("the user has no password, and there is no terminal to ask at: set RAFTKV_PASSWORD")
+        if not (may_ask and _can_prompt()):
+            raise click.UsageError("no password was given, and prompting needs a terminal; set RAFTKV_PASSWORD")
         password = click.prompt("Password", hide_input=True, err=True)
     return Credentials(user, password)
 
 
 def read_new_password(name: str, *, interactive: bool) -> str:
-    """A new password for a user: typed twice if stdin is a terminal, else the first line of stdin."""
+    """Prompt for a new password. If stdin is not a terminal, read the first line of stdin instead.
+
+    With `interactive`, the prompt asks for the password a second time as confirmation.
+    """
     stdin = stdin_bytes()
     if stdin is not None and stdin.isatty():
         return str(click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=interactive, err=True))
     try:
         password = decoded(b"" if stdin is None else stdin.read(STDIN_BYTES_MAX)).partition("\n")[0]
-    except ValueError:  # its text would show a byte of the password
+    except ValueError:  # hide the original error, which would reveal a byte of the password
         raise click.UsageError("the password on stdin is not UTF-8") from None
     if not password:
-        raise click.UsageError("the first line of stdin must be the new password, and it is empty")
+        raise click.UsageError("the first line of stdin must be the new password, but it is empty")
     return password
 
 
-def _can_ask() -> bool:
-    """Whether a prompt reaches a terminal. Without one, it would take a line of stdin, which may be a value."""
+def _can_prompt() -> bool:
+    """Return whether there is a terminal. Without a terminal, a prompt would consume a line of the data on stdin."""
     if sys.stdin is not None and sys.stdin.isatty():
         return True
     try:

@@ -1,7 +1,7 @@
-"""Shows the progress of long work, but only on a terminal: never in a pipe or a log, and never together with JSON.
+"""A single-line progress indicator, which is redrawn in place and erased when the work is done.
 
-It is one line, which is redrawn in place and removed at the end. (click's progress bar hides the cursor, and the cursor
-stays hidden if the process is killed or stopped with Ctrl-Z.)
+The indicator appears only when stderr is a terminal. We avoid click's progress bar, which leaves the cursor hidden if
+the process is killed or suspended.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ REDRAW_INTERVAL_S = 0.1
 CLEAR = "\r\x1b[K"  # moves the cursor to the start of the line, and clears the line
 
 ShowProgress = Callable[[int, int | None], None]
-"""A function that is called with the amount done so far, and with the total amount or None if that is unknown."""
+"""A progress callback, called as `callback(done, total)`. `total` is None if it is unknown."""
 
 
 def on_terminal() -> bool:
-    """Whether stderr is a terminal on which a line can be redrawn."""
+    """Return whether stderr is a terminal on which a line can be redrawn."""
     return sys.stderr is not None and sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
 
 
@@ -32,12 +32,12 @@ def on_terminal() -> bool:
 def progress(
     task: str, *, format_amount: Callable[[int], str] = bytes_text, shown: bool = True
 ) -> Iterator[ShowProgress]:
-    """Show a task and its progress while the block runs. The block reports progress by calling the function it gets.
+    """Show a progress line during the `with` block. Yield the callback that updates the line.
 
     Args:
-        task: what is being done, such as "saving".
-        format_amount: the text for an amount.
-        shown: False shows nothing, because a program reads the output.
+        task: a label for the work, such as "saving".
+        format_amount: converts an amount of work to text.
+        shown: pass False to disable the indicator, for example when the output format is JSON.
     """
     if not (shown and on_terminal()):
         yield lambda done, total: None
@@ -59,7 +59,7 @@ def progress(
 
 
 def progress_text(done: int, total: int | None, format_amount: Callable[[int], str] = bytes_text) -> str:
-    """The progress as text, such as `1.2 GB of 3.4 GB, 35 %`."""
+    """Return the progress as text, such as `1.2 GB of 3.4 GB, 35 %`."""
     if not total:
         return format_amount(done)
     return f"{format_amount(done)} of {format_amount(total)}, {min(done, total) * 100 // total} %"

@@ -1,4 +1,7 @@
-"""The report of `recover`: what was found, what may be missing, and what the operator has to do next."""
+"""Formats the report printed by `raftkv recover`, which builds a new cluster from a surviving node's data.
+
+The report describes the recovered data, which writes may be missing, and the operator's next steps.
+"""
 
 from __future__ import annotations
 
@@ -13,24 +16,26 @@ if TYPE_CHECKING:
 
 
 def report(recovered: Recovered) -> str:
-    """The text of the report."""
-    found = recovered.found  # what the old data directory holds
+    """Return the text of the report."""
+    survivor = recovered.found  # a summary of the surviving node's data directory
     config = recovered.config  # the settings of the new node
-    members = len(config.initial_cluster)
-    alone = "alone in a new cluster" if members == 1 else f"one of the {members} nodes of a new cluster"
+    member_count = len(config.initial_cluster)
+    membership = (
+        "the only node of a new cluster" if member_count == 1 else f"one of the {member_count} nodes of a new cluster"
+    )
     return "\n".join(
         [
-            f"Found in {found.path}, which was not changed:",
-            *_indented(_found(found)),
+            f"Found in {survivor.path}, which was not changed:",
+            *_indented(_describe_survivor(survivor)),
             "",
             "What may be missing:",
-            *_indented(_missing(found)),
+            *_indented(_describe_possible_loss(survivor)),
             "",
-            f"Made {config.data_dir}: node {config.name}, {alone}, at revision {recovered.restored.revision}.",
+            f"Created {config.data_dir}: node {config.name}, {membership}, at revision {recovered.restored.revision}.",
             *_indented(_effects_on_clients(recovered)),
             "",
             "Next:",
-            *_indented(_next_steps(found, config)),
+            *_indented(_next_steps(survivor, config)),
         ]
     )
 
@@ -39,71 +44,77 @@ def _indented(lines: Iterator[str]) -> Iterator[str]:
     return (f"  {line}" for line in lines)
 
 
-def _found(found: Found) -> Iterator[str]:
-    if found.name:
-        yield f"node             {found.name}, of a cluster of {found.cluster_size}"
-    yield f"revision         {found.revision}"
-    yield f"keys             {found.keys}"
-    yield f"last log entry   index {found.last_index}, term {found.last_term}"
-    kept = "; they are kept, for they may have been acknowledged" if found.uncommitted else ""
-    yield f"uncommitted      {found.uncommitted} of the log entries, as far as this node knew{kept}"
-    yield f"last written     {_time(found.written_s)}, by the times of the log's files"
-    for other in found.others:  # other directories that were given
+def _describe_survivor(survivor: Found) -> Iterator[str]:
+    if survivor.name:
+        yield f"node             {survivor.name}, of a cluster of {survivor.cluster_size}"
+    yield f"revision         {survivor.revision}"
+    yield f"keys             {survivor.keys}"
+    yield f"last log entry   index {survivor.last_index}, term {survivor.last_term}"
+    uncommitted_note = "; they are kept because they may have been acknowledged" if survivor.uncommitted else ""
+    yield f"uncommitted      {survivor.uncommitted} of the log entries, as far as this node knew{uncommitted_note}"
+    yield f"last written     {_format_time(survivor.written_s)}, according to the log files' timestamps"
+    # If the user supplies several directories, recovery uses only the most up-to-date one.
+    for other in survivor.others:
         yield (
-            f"not taken        {other.path} of node {other.name}, which goes no further: "
+            f"not used         {other.path} of node {other.name}, whose log is no newer: "
             f"index {other.last_index}, term {other.last_term}"
         )
-    yield from (f"note             {note}" for note in found.notes)
+    yield from (f"note             {note}" for note in survivor.notes)
 
 
-def _missing(found: Found) -> Iterator[str]:
-    for fault in found.damage:
-        yield f"What could not be read: {fault}"
-    if found.majority:  # the directories that were given are of a majority of the old nodes
-        yield "Nothing, if the nodes have left these directories just so: they are a majority of the old cluster, so"
-        yield "every acknowledged write is in one of them. Then you can as well start the nodes on them again, and"
-        yield "need no new cluster: sessions, watches and revisions go on."
+def _describe_possible_loss(survivor: Found) -> Iterator[str]:
+    for problem in survivor.damage:
+        yield f"Unreadable data: {problem}"
+    if survivor.majority:  # the user supplied the directories of a majority of the old cluster's nodes
+        yield "Nothing, if these directories are exactly as the nodes left them. They are a majority of the old"
+        yield "cluster, so every acknowledged write is in one of them. In that case you need no new cluster:"
+        yield "you can simply restart the nodes, which preserves sessions, watches and revisions."
         return
-    yield "Writes that were acknowledged after this node had received its last log entry. That was at the latest at"
-    yield f"{_time(found.written_s)}. This node cannot tell whether there were any; a lost disk or a later backup can."
+    yield "Writes that were acknowledged after this node received its last log entry, which arrived no later than"
+    yield (
+        f"{_format_time(survivor.written_s)}. This node cannot tell whether there were any such writes; "
+        "a lost disk or a later backup would show them."
+    )
 
 
 def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
-    """What clients find in the new cluster."""
-    found = recovered.found
-    yield f"leases     {found.leases}, kept, each with its whole time from the start on; and their keys"
-    yield "locks      held as they were, by the same tokens; every later token is greater than all given out before"
-    yield f"sessions   {found.sessions}, ended; writes under way in them are not repeated, and end with OutcomeUnknown"
-    yield "watches    told that their revision is compacted; they have to read anew and watch from there"
-    if recovered.restored.cluster_id == found.cluster_id:
-        yield "clients    find the new cluster by themselves: it has the same members and token as the old one"
+    """Yield the lines that explain how the recovery affects clients."""
+    survivor = recovered.found
+    yield f"leases     {survivor.leases}, kept with their keys; each gets its full TTL again when the cluster starts"
+    yield "locks      still held, with the same fencing tokens; new tokens are greater than all earlier ones"
+    yield (
+        f"sessions   {survivor.sessions}, closed; their in-flight writes are not retried and fail with OutcomeUnknown"
+    )
+    yield "watches    fail because their revision is compacted; clients must read again and watch from there"
+    if recovered.restored.cluster_id == survivor.cluster_id:
+        yield "clients    find the new cluster automatically: it has the same members and token as the old one"
     else:
-        yield "clients    must be started anew: they take the new cluster for a foreign one"
-    if found.alarms:
-        yield f"alarms     {found.alarms}, still on: see `raftkv alarm list`, end them with `raftkv alarm disarm`"
+        yield "clients    must be restarted, because the cluster id has changed"
+    if survivor.alarms:
+        yield f"alarms     {survivor.alarms}, still active; see `raftkv alarm list`, clear with `raftkv alarm disarm`"
 
 
-def _next_steps(found: Found, config: RestoreConfig) -> Iterator[str]:
-    yield "1. Make sure that no other node of the old cluster runs or ever starts again with its old data."
-    others = [name for name in config.initial_cluster if name != config.name]
-    if others:
-        yield f"2. Run this command for {', '.join(others)} too, with their --name and --data-dir. Then start all."
-    yield f"{3 if others else 2}. Start this node, with what other options it had:"
-    yield f"   {shlex.join(_start_command(found, config))}"
+def _next_steps(survivor: Found, config: RestoreConfig) -> Iterator[str]:
+    yield "1. Make sure that no other node of the old cluster is running or ever starts again with its old data."
+    peers = [name for name in config.initial_cluster if name != config.name]
+    if peers:
+        yield f"2. Run this command for {', '.join(peers)} too, with their --name and --data-dir. Then start all nodes."
+    yield f"{3 if peers else 2}. Start this node, adding any other options it had before:"
+    yield f"   {shlex.join(_start_command(survivor, config))}"
 
 
-def _start_command(found: Found, config: RestoreConfig) -> Iterator[str]:
-    """The words of the command that starts the new node."""
+def _start_command(survivor: Found, config: RestoreConfig) -> Iterator[str]:
+    """Yield the command-line arguments that start the new node."""
     yield from ("raftkv", "node", "--name", config.name, "--data-dir", str(config.data_dir.absolute()))
     members = ",".join(f"{name}={address}" for name, address in config.initial_cluster.items())
     yield from ("--initial-cluster", members)
     if config.initial_cluster_token != "raftkv-cluster":
         yield from ("--initial-cluster-token", config.initial_cluster_token)
     yield from ("--listen-peer", config.initial_cluster[config.name])
-    member = found.members.get(config.name)
+    member = survivor.members.get(config.name)
     if member is not None and member.client_urls:
         yield from ("--listen-client", member.client_urls[0].removeprefix("http://"))
 
 
-def _time(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(seconds).astimezone().isoformat(" ", "seconds")

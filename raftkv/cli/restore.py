@@ -1,6 +1,6 @@
 """The commands `snapshot status`, `snapshot restore` and `recover`. They read stored data and need no running cluster.
 
-They need the packages that a node needs, and import them only when they run.
+Server code is imported lazily, because `raftkv[server]` may not be installed.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftkv.cli import fields
+from raftkv.cli import fields  # etcdctl's "fields" output format
 from raftkv.cli.errors import explain_missing_package
 from raftkv.cli.options import output_from, output_option
 from raftkv.private_files import umask
@@ -21,21 +21,21 @@ from raftkv.private_files import umask
 if TYPE_CHECKING:
     from raftkv.server.recovery.restore import RestoreConfig
 
-_BUMP_REVISION_DEFAULT = 1_000_000_000  # revisions; etcd's documentation takes this many too
+_BUMP_REVISION_DEFAULT = 1_000_000_000  # the same value that etcd's documentation uses
 
 _data_dir_option = click.option(
     "--data-dir",
     required=True,
     type=click.Path(path_type=Path),
     envvar="RAFTKV_DATA_DIR",
-    help="Its data directory, which must be empty or not exist yet.",
+    help="The new node's data directory, which must be empty or not exist yet.",
 )
 _token_option = click.option(
     "--initial-cluster-token",
     default="raftkv-cluster",
     show_default=True,
     envvar="RAFTKV_INITIAL_CLUSTER_TOKEN",
-    help="As for `raftkv node`. If it is a new one, nodes of the old cluster cannot take part in this one.",
+    help="The cluster token, as for `raftkv node`. A new token keeps the old cluster's nodes out.",
 )
 _file_argument = click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True))
 
@@ -44,9 +44,9 @@ _file_argument = click.argument("file", type=click.Path(path_type=Path, exists=T
 @_file_argument
 @output_option
 def status(file: Path, output: str | None) -> None:
-    """Verify all of FILE and show what it holds; "-" is stdin.
+    """Verify the backup FILE and show a summary. Use "-" for stdin.
 
-    The hash is the beginning of its SHA-256, the keys are those that have a value.
+    The hash is a prefix of the backup's SHA-256. The key count excludes deleted keys.
     """
     with explain_missing_package("reading a snapshot"):
         from raftkv.server.recovery.restore import inspect
@@ -54,8 +54,9 @@ def status(file: Path, output: str | None) -> None:
     from raftkv.cli.output import bytes_text, print_json, print_table
     from raftkv.cli.progress import progress
 
-    with seekable(file) as backup, progress("reading", shown=output_from(output) != "json") as show:
-        info = inspect(backup, show)
+    # `seekable` copies the backup to a temporary file if it comes from a pipe.
+    with seekable(file) as backup, progress("reading", shown=output_from(output) != "json") as show_progress:
+        info = inspect(backup, show_progress)
     row = (f"{info.hash:x}", str(info.revision), str(info.keys), bytes_text(info.size))
     match output_from(output):
         case "json":
@@ -70,7 +71,7 @@ def status(file: Path, output: str | None) -> None:
 
 @click.command("restore")
 @_file_argument
-@click.option("--name", required=True, envvar="RAFTKV_NAME", help="The node, one of --initial-cluster.")
+@click.option("--name", required=True, envvar="RAFTKV_NAME", help="The node's name in --initial-cluster.")
 @_data_dir_option
 @click.option(
     "--initial-cluster",
@@ -91,13 +92,13 @@ def status(file: Path, output: str | None) -> None:
 def restore(
     file: Path, name: str, data_dir: Path, initial_cluster: str, initial_cluster_token: str, bump_revision: int
 ) -> None:
-    """Make the data directory of one node of a new cluster from FILE; "-" is stdin.
+    """Create a node's data directory for a new cluster from the backup FILE. Use "-" for stdin.
 
     Stop the old cluster first. Run this command once for each node; only --name and --data-dir differ. Then start the
     nodes with `raftkv node` and the same --name, --data-dir, --initial-cluster and --initial-cluster-token.
 
-    Locks and leases are as they were in FILE. New fencing tokens are greater than all tokens of the old cluster. If you
-    restore the same FILE again, or an older one than the last time, give a greater --bump-revision.
+    Locks and leases are restored too. New fencing tokens are greater than all tokens of the old cluster. To keep that
+    guarantee when you later restore the same backup or an older backup, use a larger --bump-revision.
     """
     with explain_missing_package("restoring a snapshot"):
         from raftkv.server.recovery.restore import restore as restore_node
@@ -107,12 +108,12 @@ def restore(
 
     config = _restore_config(name, data_dir, initial_cluster, initial_cluster_token, bump_revision)
     with (
-        exit_on_signals(),
-        umask(),
-        seekable(file, data_dir.absolute().parent) as backup,
-        progress("restoring") as show,
+        exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
+        umask(),  # only the owner may access the new files
+        seekable(file, data_dir.absolute().parent) as backup,  # a piped backup is copied next to `data_dir`
+        progress("restoring") as show_progress,
     ):
-        restored = restore_node(backup, config, show)
+        restored = restore_node(backup, config, show_progress)
     click.echo(
         f"Restored {name} at {data_dir}: member {restored.node_id:x} of cluster {restored.cluster_id:x}, "
         f"revision {restored.revision} (of the backup: {restored.backup_revision})"
@@ -128,13 +129,15 @@ def restore(
     type=click.Path(path_type=Path, exists=True, file_okay=False),
 )
 @_data_dir_option
-@click.option("--name", default="", envvar="RAFTKV_NAME", help="The node; by default that of OLD_DIR.")
+@click.option(
+    "--name", default="", envvar="RAFTKV_NAME", help="The node's name. Defaults to the name stored in OLD_DIR."
+)
 @click.option(
     "--initial-cluster",
     default="",
     envvar="RAFTKV_INITIAL_CLUSTER",
     metavar="NAME=HOST:PORT,…",
-    help="All nodes of the new cluster with their peer addresses; by default this node alone, where it was.",
+    help="All nodes of the new cluster with their peer addresses. Defaults to only this node, at its old address.",
 )
 @_token_option
 @click.option(
@@ -145,7 +148,7 @@ def restore(
     metavar="N",
     help="Add this to the revision. It must be more than the number of revisions that OLD_DIR may lack.",
 )
-@click.option("--salvage", is_flag=True, help="If OLD_DIR is damaged, use what can be read of it.")
+@click.option("--salvage", is_flag=True, help="If OLD_DIR is damaged, recover the readable part.")
 def recover(
     directories: tuple[Path, ...],
     data_dir: Path,
@@ -155,14 +158,13 @@ def recover(
     bump_revision: int,
     salvage: bool,
 ) -> None:
-    """Form a new cluster from OLD_DIR when a majority of the nodes is lost for good.
+    """Form a new cluster from OLD_DIR when a majority of the nodes is permanently lost.
 
-    OLD_DIR is the data directory of a remaining node, which must be stopped. It is only read. The new cluster begins
-    with its data, in --data-dir. If you give the directories of several nodes, the one with the most up-to-date log is
-    used.
+    OLD_DIR is the data directory of a surviving node, which must be stopped. OLD_DIR is not modified; the recovered
+    data is written to --data-dir. If you pass several directories, the directory with the most up-to-date log is used.
 
-    Writes that this node had not received are missing. If a majority of the nodes can still be started, start them
-    instead: then nothing is missing.
+    Writes that never reached the surviving node are lost. If a majority of the nodes can still be started, start them
+    instead, which loses nothing.
 
     For a cluster of several nodes, give --initial-cluster and run this command once for each node; only --name and
     --data-dir differ. If you recover the same OLD_DIR again after the new cluster has run, give a greater
@@ -184,14 +186,14 @@ def recover(
             bump_revision=bump_revision,
             salvage=salvage,
         )
-        if sys.stderr.isatty():  # a large state takes a minute
-            click.echo(f"Reading {', '.join(map(str, directories))}; nothing there is changed …", err=True)
+        if sys.stderr.isatty():  # reading a large data directory can take a minute
+            click.echo(f"Reading {', '.join(map(str, directories))} (read-only) …", err=True)
         recovered = recover_node(directories, config)
     click.echo(report(recovered))
 
 
 def _restore_config(name: str, data_dir: Path, initial_cluster: str, token: str, bump_revision: int) -> RestoreConfig:
-    """The configuration that the options of `snapshot restore` describe."""
+    """Build a `RestoreConfig` from the options of `snapshot restore`."""
     from raftkv.server.config import parse_initial_cluster
     from raftkv.server.recovery.restore import RestoreConfig
 
@@ -207,10 +209,10 @@ def _restore_config(name: str, data_dir: Path, initial_cluster: str, token: str,
 
 @contextlib.contextmanager
 def _config_errors_as_usage() -> Iterator[None]:
-    """If the block raises ConfigError, raise click's UsageError instead, which names the flag."""
+    """Convert a ConfigError into a click.UsageError that identifies the invalid flag."""
     from raftkv.server.errors import ConfigError
 
     try:
         yield
-    except ConfigError as fault:
-        raise click.UsageError(f"--{fault.field.replace('_', '-')}: {fault.problem}") from fault
+    except ConfigError as error:
+        raise click.UsageError(f"--{error.field.replace('_', '-')}: {error.problem}") from error

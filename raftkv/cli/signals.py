@@ -1,7 +1,7 @@
-"""Handles SIGINT, SIGTERM and SIGHUP in commands that must clean up before they end, or that run another command.
+"""Handles SIGINT, SIGTERM and SIGHUP for commands that must clean up before exiting or that run a child process.
 
-`exit_on_signals` is for synchronous code, `run_until_signal` and `Signals` for an event loop. A signal that was
-ignored when the command started stays ignored, so that nohup works.
+Use `exit_on_signals` in synchronous code. Use `run_until_signal` or `Signals` with asyncio. A signal that was ignored
+when the command started stays ignored, so that nohup works.
 """
 
 from __future__ import annotations
@@ -20,50 +20,52 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @contextlib.contextmanager
 def exit_on_signals() -> Iterator[None]:
-    """In the block, signal N (SIGTERM or SIGHUP) raises SystemExit(128 + N), so that cleanup runs as after Ctrl-C."""
+    """Within the `with` body, turn SIGTERM and SIGHUP into SystemExit(128 + signal number), so that cleanup runs."""
 
-    def end(number: int, _: FrameType | None) -> NoReturn:
-        raise SystemExit(128 + number)
+    def raise_system_exit(signum: int, _: FrameType | None) -> NoReturn:
+        raise SystemExit(128 + signum)
 
-    old_handlers = [(number, signal.signal(number, end)) for number in _not_ignored(signal.SIGTERM, signal.SIGHUP)]
+    old_handlers = [
+        (signum, signal.signal(signum, raise_system_exit)) for signum in _not_ignored(signal.SIGTERM, signal.SIGHUP)
+    ]
     try:
         yield
     finally:
-        for number, handler in old_handlers:
-            signal.signal(number, handler)
+        for signum, handler in old_handlers:
+            signal.signal(signum, handler)
 
 
 def run_until_signal(main: Coroutine[Any, Any, R]) -> R:
-    """Run a coroutine as asyncio.run does. Signal N (SIGTERM or SIGHUP) cancels it, as Ctrl-C does.
+    """Run a coroutine like asyncio.run, but cancel it on SIGTERM and SIGHUP as well as on Ctrl-C.
 
     Raises:
-        SystemExit: signal N has cancelled the coroutine. The code is 128 + N.
+        SystemExit: SIGTERM or SIGHUP cancelled the coroutine. The exit code is 128 + the signal number.
     """
-    received: list[int] = []
+    received_signals: list[int] = []
 
     async def run_main() -> R:
         task = asyncio.current_task()
         assert task is not None
 
-        def cancel(number: int) -> None:
-            received.append(number)
+        def cancel(signum: int) -> None:
+            received_signals.append(signum)
             task.cancel()
 
-        for number in _not_ignored(signal.SIGTERM, signal.SIGHUP):
-            asyncio.get_running_loop().add_signal_handler(number, cancel, number)
+        for signum in _not_ignored(signal.SIGTERM, signal.SIGHUP):
+            asyncio.get_running_loop().add_signal_handler(signum, cancel, signum)
         return await main
 
     try:
         return asyncio.run(run_main())
     except asyncio.CancelledError:
-        if not received:
+        if not received_signals:
             raise
-        raise SystemExit(128 + received[0]) from None
+        raise SystemExit(128 + received_signals[0]) from None
 
 
 @contextlib.contextmanager
 def signals_delayed() -> Iterator[None]:
-    """Delay signals that arrive in the block until its end. Other threads would still receive them."""
+    """Block `SIGNALS` in the calling thread during the `with` body. Other threads can still receive them."""
     old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
     try:
         yield
@@ -71,43 +73,43 @@ def signals_delayed() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
 
 
-def _not_ignored(*numbers: signal.Signals) -> list[signal.Signals]:
-    """Those of the signals that were not ignored when the command started."""
-    return [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+def _not_ignored(*signums: signal.Signals) -> list[signal.Signals]:
+    """Filter out the signals that this process ignores, such as SIGHUP under nohup."""
+    return [signum for signum in signums if signal.getsignal(signum) is not signal.SIG_IGN]
 
 
 class Interrupted(Exception):
-    """A signal arrived. `code` is the exit code for it."""
+    """Raised when a signal interrupts a command. `code` is the exit code to use."""
 
-    def __init__(self, number: int) -> None:
-        super().__init__(number)
-        self.code = 128 + number
+    def __init__(self, signum: int) -> None:
+        super().__init__(signum)
+        self.code = 128 + signum
 
 
 class Signals:
-    """Receives signals, and stores the first one or passes all on."""
+    """Catches `SIGNALS` in an event loop."""
 
     def __init__(self) -> None:
         self.received: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        """The first signal that arrived while `pass_on` was None."""
+        """The number of the first signal that arrives while the callback `pass_on` is None."""
         self.pass_on: Callable[[int], None] | None = None
-        """If set, it is called with each signal that arrives."""
+        """This callback receives each signal's number. For example, it can forward the signal to a child process."""
 
     @contextlib.contextmanager
     def caught(self) -> Iterator[None]:
-        """In the block, signals are handled by this object and do not end the process."""
+        """Install this object's signal handlers for the duration of the `with` body."""
         loop = asyncio.get_running_loop()
-        handled = _not_ignored(*SIGNALS)
-        for number in handled:
-            loop.add_signal_handler(number, self._handle, number)
+        handled_signals = _not_ignored(*SIGNALS)
+        for signum in handled_signals:
+            loop.add_signal_handler(signum, self._handle, signum)
         try:
             yield
         finally:
-            for number in handled:
-                loop.remove_signal_handler(number)
+            for signum in handled_signals:
+                loop.remove_signal_handler(signum)
 
-    def _handle(self, number: int) -> None:
+    def _handle(self, signum: int) -> None:
         if self.pass_on is not None:
-            self.pass_on(number)
+            self.pass_on(signum)
         elif not self.received.done():
-            self.received.set_result(number)
+            self.received.set_result(signum)

@@ -1,10 +1,11 @@
-"""The options --cacert, --cert and --key: TLS between a command and its cluster. The names are etcdctl's.
+"""Implements etcdctl's TLS options for client commands: --cacert, --cert and --key.
 
-if the user gives                         the command uses
---cacert, --cert or --key                 TLS; an endpoint http://… is an error
-an endpoint https://…                     TLS; without --cacert, the authorities that gRPC trusts by default
-RAFTKV_CACERT … or ETCDCTL_CACERT …       TLS, unless all endpoints are http://…
-none of these                             no TLS
+TLS is off by default. It is enabled by any of the following:
+
+- One of the three flags. An http:// endpoint is then an error.
+- An https:// endpoint. Without --cacert, gRPC's default root certificates are used.
+- An equivalent environment variable, such as RAFTKV_CACERT or ETCDCTL_CACERT. These variables are ignored if all
+  endpoints start with http://.
 """
 
 from __future__ import annotations
@@ -21,13 +22,14 @@ from raftkv.user_text import variable
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
-# option: (parameter of the SDK's `TLS`, help text)
-_FILES = {
-    "cacert": ("ca", "Certificates of the authorities that vouch for the servers."),
-    "cert": ("cert", "The certificate that shows who we are."),
-    "key": ("key", "Its private key."),
+# Option name -> (parameter name in the SDK's `TLS` class, help text).
+_FILE_OPTIONS = {
+    "cacert": ("ca", "The CA certificates used to verify the servers."),
+    "cert": ("cert", "The client certificate."),
+    "key": ("key", "The client certificate's private key."),
 }
-PARAMETERS = tuple(f"tls_{name}" for name in _FILES)
+# The names under which click passes the options to a command, such as "tls_cacert".
+PARAMETERS = tuple(f"tls_{name}" for name in _FILE_OPTIONS)
 
 
 def _not_empty(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
@@ -44,7 +46,7 @@ OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] = tuple(
         callback=_not_empty,
         help=f"For TLS: {text[0].lower()}{text[1:]} [env: RAFTKV_{name.upper()}, ETCDCTL_{name.upper()}]",
     )
-    for name, (_, text) in _FILES.items()
+    for name, (_, text) in _FILE_OPTIONS.items()
 )
 
 
@@ -54,21 +56,22 @@ class TLSSettings:
 
     tls: TLS
     environment: Mapping[str, str]
-    """Environment variables for a command of the user, so that each `raftkv` in it uses the same files."""
+    """Environment variables that pass the same certificate files on to a child process."""
 
 
-def tls_from(endpoints: Sequence[str], given: Mapping[str, str | None]) -> TLSSettings | None:
-    """The TLS settings, from flags, environment and endpoints. None means no TLS.
+def tls_from(endpoints: Sequence[str], flag_values: Mapping[str, str | None]) -> TLSSettings | None:
+    """Return the TLS settings, from flags, environment and endpoints, or None for no TLS.
 
     Args:
         endpoints: as the user wrote them, perhaps with http:// or https://.
-        given: the values of `PARAMETERS`.
+        flag_values: the value of each flag, keyed by the names in `PARAMETERS`.
     Raises:
         click.UsageError: a file is missing or not valid. The message names its flag or variable.
     """
-    paths, sources = {}, {}  # a source is the flag or variable that names the path
-    for name in _FILES:
-        path = given[f"tls_{name}"]
+    # Both dicts are keyed by option name. A source is the flag or environment variable that supplied the path.
+    paths, sources = {}, {}
+    for name in _FILE_OPTIONS:
+        path = flag_values[f"tls_{name}"]
         if path is not None:
             paths[name], sources[name] = path, f"--{name}"
             continue
@@ -76,11 +79,11 @@ def tls_from(endpoints: Sequence[str], given: Mapping[str, str | None]) -> TLSSe
             if value := variable(source):
                 paths[name], sources[name] = value, source
                 break
-    flags = [f"--{name}" for name in _FILES if sources.get(name) == f"--{name}"]
+    flags = [f"--{name}" for name in _FILE_OPTIONS if sources.get(name) == f"--{name}"]
     if flags:
         for endpoint in endpoints:
             if endpoint.startswith("http://"):
-                raise click.UsageError(f"{flags[0]} is for TLS, and the endpoint {endpoint} is one without")
+                raise click.UsageError(f"{flags[0]} is for TLS, but the endpoint {endpoint} does not use TLS")
     elif all(endpoint.startswith("http://") for endpoint in endpoints):
         return None
     if not paths and not any(endpoint.startswith("https://") for endpoint in endpoints):
@@ -89,14 +92,14 @@ def tls_from(endpoints: Sequence[str], given: Mapping[str, str | None]) -> TLSSe
 
 
 def _load(paths: Mapping[str, str], sources: Mapping[str, str]) -> TLSSettings:
-    """Read the files. Paths and sources have the keys of `_FILES`."""
+    """Load the certificate files. `paths` and `sources` are keyed by option name, such as "cacert"."""
     from raftkv.client.connections.tls import TLS
     from raftkv.client.errors import ConfigError
 
     try:
-        tls = TLS(**{field: paths.get(name) for name, (field, _) in _FILES.items()})
+        tls = TLS(**{field: paths.get(name) for name, (field, _) in _FILE_OPTIONS.items()})
     except ConfigError as error:
-        name = next(name for name, (field, _) in _FILES.items() if error.field == f"tls.{field}")
+        name = next(name for name, (field, _) in _FILE_OPTIONS.items() if error.field == f"tls.{field}")
         problem = error.message.removeprefix(f"{error.field}: ")
         raise click.BadParameter(problem, param_hint=sources.get(name, f"--{name}")) from None
     return TLSSettings(tls, {f"RAFTKV_{name.upper()}": str(Path(path).absolute()) for name, path in paths.items()})

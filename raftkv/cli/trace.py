@@ -1,4 +1,7 @@
-"""The command `trace`, which shows where the time of one request goes."""
+"""The `trace` command, which shows a latency breakdown of a single request.
+
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def trace() -> None:
 def put(settings: Settings, key: str, value: str) -> None:
     """Write a key, and show the steps of the write."""
     request = kv_pb2.PutRequest(key=argument_bytes(key), value=argument_bytes(value))
-    run(_show(settings, PUT, request, Purpose.WRITE))
+    run(_trace_request(settings, PUT, request, Purpose.WRITE))
 
 
 @trace.command(cls=ClientCommand)
@@ -44,24 +47,26 @@ def put(settings: Settings, key: str, value: str) -> None:
 @client_command
 def get(settings: Settings, key: str) -> None:
     """Read a key linearizably, and show the steps of the read."""
-    run(_show(settings, RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), Purpose.READ))
+    run(_trace_request(settings, RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), Purpose.READ))
 
 
-async def _show(settings: Settings, method: Method[Any, Any], request: Any, purpose: Purpose) -> None:
+async def _trace_request(settings: Settings, method: Method[Any, Any], request: Any, purpose: Purpose) -> None:
     trace_id = secrets.token_hex(16)
     async with client_of(settings) as client:
-        # A program connects, finds the leader and opens its session once. Empty transactions do that before the clock
-        # starts: the first finds the leader, and the second moves there.
+        # Warm up with two empty transactions, so that the client's one-time setup is not measured. The first
+        # transaction discovers the leader, and the second connects to it.
         for _ in range(2):
             await client.call(TXN, kv_pb2.TxnRequest(), Purpose.WRITE)
+        # The SDK sends this context variable as the W3C `traceparent` header.
         token = traceparent.set(f"00-{trace_id}-{secrets.token_hex(8)}-01")
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         header = (await client.call(method, request, purpose)).header
-        took_us = round((time.perf_counter() - began) * 1e6)
+        latency_us = round((time.perf_counter() - started_at) * 1e6)
         traceparent.reset(token)
+    # The server measures from the request's arrival, but the chart starts with the client's call.
     for step in header.steps:
-        step.start_us += arrival_us(header.steps, took_us)
-    steps = [TraceStep(name=method.name, node="client", duration_us=took_us), *header.steps]
+        step.start_us += arrival_us(header.steps, latency_us)
+    steps = [TraceStep(name=method.name, node="client", duration_us=latency_us), *header.steps]
     if settings.output == "json":
         rows = [{field.name: getattr(step, field.name) for field in step.DESCRIPTOR.fields} for step in steps]
         output.print_json({"trace_id": trace_id, "revision": header.revision, "steps": rows})
@@ -72,13 +77,17 @@ async def _show(settings: Settings, method: Method[Any, Any], request: Any, purp
 
 
 def waterfall(steps: Sequence[TraceStep]) -> str:
-    """A line for each step. The first contains the second, and the second all others."""
-    block = "█" if "utf" in (sys.stdout.encoding or "").lower() else "#"
+    """Render the steps as a waterfall chart, one line per step.
+
+    `steps[0]` is the whole client call and `steps[1]` is the server's part of it. The remaining steps are nested inside
+    `steps[1]`.
+    """
+    bar_character = "█" if "utf" in (sys.stdout.encoding or "").lower() else "#"
     scale = BAR_WIDTH / max(1, steps[0].duration_us)
     rows = []
-    for number, step in enumerate(steps):
+    for index, step in enumerate(steps):
         start = min(BAR_WIDTH - 1, round(step.start_us * scale))
         end = max(start + 1, round((step.start_us + step.duration_us) * scale))
-        name = "  " * min(number, 2) + step.name
-        rows.append((name, step.node, f"{step.duration_us / 1000:.2f} ms", " " * start + block * (end - start)))
+        name = "  " * min(index, 2) + step.name
+        rows.append((name, step.node, f"{step.duration_us / 1000:.2f} ms", " " * start + bar_character * (end - start)))
     return "\n".join(output.plain_table(("STEP", "WHERE", "TOOK", ""), rows, right_aligned=(2,)))

@@ -1,7 +1,7 @@
 """The command `txn`: reads a transaction from stdin, in etcdctl's text format, and commits it.
 
-The text has three parts. An empty line, or the end of stdin, ends each part: the comparisons, the operations if all
-comparisons are true, and the operations otherwise.
+The input has three sections, separated by empty lines: the comparisons, the operations to run if all comparisons
+succeed, and the operations to run otherwise. Trailing sections may be omitted. For example:
 
     value("greeting") = "hello"
     mod("greeting") > "0"
@@ -35,10 +35,11 @@ if TYPE_CHECKING:
     from raftkv.client import Guard
 
 _QUOTED = r'"(?:[^"\\]|\\.)*"|`[^`]*`'  # text in double quotes or back quotes
+# Groups: target, quoted key, operator, quoted value.
 _COMPARISON = re.compile(rf"\s*(\w+)\(\s*({_QUOTED})\s*\)\s*(\S+)\s*({_QUOTED})\s*", re.DOTALL)
 _QUOTED_WORD = re.compile(rf"{_QUOTED}|'[^']*'", re.DOTALL)
 _WORD = re.compile(rf"{_QUOTED_WORD.pattern}|\S+", re.DOTALL)
-# Go's escapes, which count only in double quotes.
+# Go's backslash escapes, which apply only inside double quotes.
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[0-7]{3}|.)", re.DOTALL)
 _SIMPLE_ESCAPES = {b"n": b"\n", b"t": b"\t", b"r": b"\r", b"a": b"\a", b"b": b"\b", b"f": b"\f", b"v": b"\v"}
 # etcdctl's short names for the targets of comparisons.
@@ -48,14 +49,14 @@ _COMMANDS = {"put": kv.put, "get": kv.get, "del": kv.delete}
 
 
 @click.command(cls=ClientCommand)
-@click.option("-i", "--interactive", is_flag=True, help="Say which part is expected next.")
+@click.option("-i", "--interactive", is_flag=True, help="Prompt for each section of the transaction.")
 @guard_option
 @client_command
 def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> None:
     """Run one transaction, read from stdin.
 
     \b
-    Comparisons, an empty line, what to do if all hold, an empty line, what to do otherwise:
+    Enter the comparisons, success operations and failure operations, separated by empty lines:
         value("greeting") = "hello"
     \b
         put greeting "good bye"
@@ -68,10 +69,11 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import TXN
 
-    source = stdin_bytes()
+    source = stdin_bytes()  # None if stdin is closed
     if source is None or not (source.isatty() or source.peek(1)):
-        raise click.UsageError("stdin is empty: there is no transaction on it; nothing was done")
+        raise click.UsageError("stdin is empty, so there is no transaction to run; nothing was done")
     request = read_txn(source, interactive=interactive or source.isatty())
+    # Each --guard option names a lock. The transaction runs only if all those locks are still held.
     if guards:
         response = commit_guarded(settings, request, guards)
     else:
@@ -86,17 +88,17 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
 
 
 def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnRequest:
-    """Read the three parts of a transaction. If `interactive` is set, print the title of each part before it.
+    """Read and parse a transaction. If `interactive` is set, print a prompt before each of the three sections.
 
     Raises:
-        click.UsageError: a line is malformed. The message has the line.
+        click.UsageError: a line is malformed. The message quotes the line.
     """
     source = cast("BinaryIO", _Utf8Lines(source))
     from raftkv._pb import kv_pb2
 
-    def part(title: str) -> Iterator[str]:
+    def read_section(prompt: str) -> Iterator[str]:
         if interactive:
-            click.echo(title)
+            click.echo(prompt)
         for line in iter(source.readline, b""):
             text = os.fsdecode(line.rstrip(b"\r\n"))
             if not text.strip():
@@ -104,31 +106,31 @@ def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnReques
             yield text
 
     return kv_pb2.TxnRequest(
-        compare=[comparison(line) for line in part("compares:")],
-        success=[operation(line) for line in part("success requests (get, put, del):")],
-        failure=[operation(line) for line in part("failure requests (get, put, del):")],
+        compare=[comparison(line) for line in read_section("compares:")],
+        success=[operation(line) for line in read_section("success requests (get, put, del):")],
+        failure=[operation(line) for line in read_section("failure requests (get, put, del):")],
     )
 
 
 class _Utf8Lines:
-    """Reads lines, and converts them to UTF-8 without a byte-order mark.
+    """Reads lines as UTF-8, and strips any byte-order mark.
 
-    Windows programs may write UTF-8 with such a mark, or UTF-16. UTF-16 is read to the end of `source` at once; other
-    text is read line by line, as the user types it.
+    Windows programs may write UTF-16, or UTF-8 with a byte-order mark. UTF-16 input is read and converted all at once.
+    Other input is read line by line, so that interactive use works.
     """
 
     def __init__(self, source: BinaryIO) -> None:
         self._source = source
-        self._is_first = True
+        self._is_first_line = True
 
     def readline(self) -> bytes:
         line = self._source.readline()
-        if self._is_first and line.startswith((b"\xff\xfe", b"\xfe\xff")):
+        if self._is_first_line and line.startswith((b"\xff\xfe", b"\xfe\xff")):
             self._source = io.BytesIO(as_utf8(line + self._source.read()))
             line = self._source.readline()
-        elif self._is_first:
+        elif self._is_first_line:
             line = as_utf8(line)
-        self._is_first = False
+        self._is_first_line = False
         return line
 
 
@@ -141,7 +143,7 @@ def comparison(line: str) -> kv_pb2.Compare:
         raise click.UsageError(f'malformed comparison: {line}; expected TARGET("KEY") OPERATOR "VALUE"')
     target = _SHORT_TARGETS.get(match[1], match[1])
     if match[3] not in _OPERATORS:
-        raise click.UsageError(f"malformed comparison: {line}; unknown operator {match[3]!r} (there are = != > <)")
+        raise click.UsageError(f"malformed comparison: {line}; unknown operator {match[3]!r} (choose from = != > <)")
     compare = kv_pb2.Compare(key=unquoted(match[2]), result=kv_pb2.Compare.CompareResult.Value(_OPERATORS[match[3]]))
     value = unquoted(match[4])
     match target:
@@ -150,32 +152,32 @@ def comparison(line: str) -> kv_pb2.Compare:
             compare.value = value
         case "version":
             compare.target = kv_pb2.Compare.VERSION
-            compare.version = _number(value, line, 10)
+            compare.version = _parse_int64(value, line, 10)
         case "create":
             compare.target = kv_pb2.Compare.CREATE
-            compare.create_revision = _number(value, line, 10)
+            compare.create_revision = _parse_int64(value, line, 10)
         case "mod":
             compare.target = kv_pb2.Compare.MOD
-            compare.mod_revision = _number(value, line, 10)
+            compare.mod_revision = _parse_int64(value, line, 10)
         case "lease":
             compare.target = kv_pb2.Compare.LEASE
-            compare.lease = _number(value, line, 16)
+            compare.lease = _parse_int64(value, line, 16)
         case _:
             raise click.UsageError(
                 f"malformed comparison: {line}; unknown target {target!r} "
-                "(there are value, version, create, mod, lease)"
+                "(choose from value, version, create, mod, lease)"
             )
     return compare
 
 
 def operation(line: str) -> kv_pb2.RequestOp:
-    """Parse an operation, such as `put key "a value" --prev-kv`, with the options of the command of that name."""
+    """Parse an operation such as `put key "a value" --prev-kv`, using the parser of the matching CLI command."""
     from raftkv._pb import kv_pb2
 
     name, *arguments = words(line)
     command = _COMMANDS.get(name)
     if command is None:
-        raise click.UsageError(f"malformed request: {line}; unknown command {name!r} (there are put, get, del)")
+        raise click.UsageError(f"malformed request: {line}; unknown command {name!r} (choose from put, get, del)")
     try:
         values = command.make_context(name, arguments).params
     except click.UsageError as error:
@@ -195,34 +197,39 @@ def operation(line: str) -> kv_pb2.RequestOp:
 
 
 def words(line: str) -> list[str]:
-    """Split a line into words as etcdctl does. Escapes are replaced in double quotes, not in single or back quotes."""
-    found = _WORD.findall(line)
-    for word in found:
+    """Split a line into words as etcdctl does. Backslash escapes are decoded only inside double quotes."""
+    raw_words = _WORD.findall(line)
+    for word in raw_words:
         if word[0] in "\"'`" and not _QUOTED_WORD.fullmatch(word):
             raise click.UsageError(f"malformed request: {line}; the quote before {word[1:]!r} is not closed")
-    return [os.fsdecode(unquoted(word)) if word[0] in "\"'`" else word for word in found]
+    return [os.fsdecode(unquoted(word)) if word[0] in "\"'`" else word for word in raw_words]
 
 
 def unquoted(text: str) -> bytes:
-    """The bytes of a quoted word, with Go's escapes replaced. So \\xNN can stand for any byte."""
+    """Strip the quotes from a word and return its bytes. In double quotes, decode Go escapes such as \\xNN."""
     body = os.fsencode(text[1:-1])
     return body if text[0] in "'`" else _ESCAPE.sub(_unescape, body)
 
 
 def _unescape(match: re.Match[bytes]) -> bytes:
-    """The bytes that an escape stands for, which `_ESCAPE` has matched."""
+    """Decode one escape sequence matched by `_ESCAPE`."""
     code = match[1]
+    if code == b"x":
+        raise click.UsageError("malformed escape: \\x needs two hexadecimal digits")
     if code[:1] == b"x":
         return bytes([int(code[1:], 16)])
     if code[:1] in (b"u", b"U") and len(code) > 1:
-        return chr(int(code[1:], 16)).encode()
-    if len(code) == 3:
+        try:
+            return chr(int(code[1:], 16)).encode()
+        except (ValueError, OverflowError):
+            raise click.UsageError(f"malformed escape: \\{code.decode()} is not a Unicode character") from None
+    if len(code) == 3:  # three octal digits
         return bytes([int(code, 8) & 255])
     return _SIMPLE_ESCAPES.get(code, code)
 
 
-def _number(value: bytes, line: str, base: int) -> int:
-    """The 64-bit number that the comparison in `line` compares with."""
+def _parse_int64(value: bytes, line: str, base: int) -> int:
+    """Parse `value` as a signed 64-bit integer. `line` is used in error messages."""
     try:
         number = int(value, base)
     except ValueError:
@@ -230,5 +237,5 @@ def _number(value: bytes, line: str, base: int) -> int:
             f"malformed comparison: {line}; {shlex.quote(os.fsdecode(value))} is not a number"
         ) from None
     if not -(1 << 63) <= number < 1 << 63:
-        raise click.UsageError(f"malformed comparison: {line}; {number} is beyond 64 bits")
+        raise click.UsageError(f"malformed comparison: {line}; {number} does not fit in 64 bits")
     return number

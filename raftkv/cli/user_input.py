@@ -1,4 +1,4 @@
-"""Checks of arguments and stdin, so that an unset shell variable does not overwrite or delete anything by accident."""
+"""Validates arguments and stdin, so that an unset shell variable cannot accidentally overwrite or delete data."""
 
 from __future__ import annotations
 
@@ -13,22 +13,24 @@ if TYPE_CHECKING:
 
 
 def stdin_bytes() -> BufferedReader | None:
-    """Stdin, or None if it is closed (`<&-`)."""
+    """Return stdin as a binary stream, or None if stdin is closed."""
     return None if sys.stdin is None else cast(BufferedReader, sys.stdin.buffer)
 
 
 def not_empty(ctx: click.Context, param: click.Parameter, value: str) -> str:
-    """Refuse an empty argument. This is a callback for click."""
+    """Reject an empty argument. This is a click callback."""
     if not value.strip():
         raise click.BadParameter("must not be empty", ctx, param)
     return value
 
 
 def confirm_delete_all(settings: Settings) -> None:
-    """Ask before all keys are deleted, but only at a terminal: scripts written for etcdctl must keep working.
+    """Ask for confirmation before deleting all keys in the cluster.
+
+    The prompt appears only on a terminal, so that scripts written for etcdctl keep working.
 
     Raises:
-        click.ClickException: the answer was no.
+        click.ClickException: the user declined.
     """
     if not (sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()):
         return

@@ -1,4 +1,4 @@
-"""The command `version`. Its output belongs at the beginning of a bug report."""
+"""The `version` command. Bug reports should include its output."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from raftkv import __version__
 
 @click.command()
 def version() -> None:
-    """Print the versions of raftkv and of what it runs on."""
+    """Print the versions of raftkv, Python and the main dependencies."""
     click.echo(f"raftkv {__version__}")
     click.echo(f"python {platform.python_version()} ({platform.platform()})")
     for name in ("grpcio", "protobuf", "plyvel", "plyvel-next"):

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import click
 
-from raftkv.cli.completers import keys
+from raftkv.cli.completers import keys  # completes key names from the cluster
 from raftkv.cli.options import ClientCommand, Settings, client_command
 from raftkv.cli.ranges import range_of
 
 
 class WatchCommand(ClientCommand):
-    """Takes the arguments after `--` as the command to run.
+    """Treats the arguments after `--` as a child command to run for each event.
 
-    If there is no KEY before the first `--`, the command follows the second one: `watch -- -key -- COMMAND` watches the
-    key "-key".
+    A KEY that starts with "-" needs an additional `--`, as in `watch -- -key -- COMMAND`. The child command then
+    starts after the second `--`.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Parse the arguments as click does, but not those of the command to run."""
-        own, command = self._split(ctx, args)
+        """Split off the child command, then let click parse the remaining arguments."""
+        watch_args, command = self._split(ctx, args)
         try:
-            unparsed = super().parse_args(ctx, own)
+            unparsed = super().parse_args(ctx, watch_args)
         except click.UsageError as error:
             if command or not error.message.startswith("Got unexpected extra argument"):
                 raise
@@ -30,11 +30,11 @@ class WatchCommand(ClientCommand):
         return unparsed
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
-        """The usage line's parts from click, and the command to run."""
+        """Append the child command to click's usage line."""
         return [*super().collect_usage_pieces(ctx), "[-- COMMAND...]"]
 
     def _split(self, ctx: click.Context, args: list[str]) -> tuple[list[str], list[str]]:
-        """The arguments of `watch` itself, and the command to run."""
+        """Return (arguments for `watch`, child command line)."""
         if "--" not in args:
             return args, []
         separator = args.index("--")
@@ -47,7 +47,7 @@ class WatchCommand(ClientCommand):
         return args[:separator], args[separator + 1 :]
 
     def _has_key(self, ctx: click.Context, args: list[str]) -> bool:
-        """Whether KEY is among these arguments, which may have options too."""
+        """Return whether `args` contains the positional KEY argument."""
         values, _, _ = self.make_parser(ctx).parse_args(list(args))
         return isinstance(values.get("key"), str)
 
@@ -56,9 +56,12 @@ class WatchCommand(ClientCommand):
 @click.argument("key", shell_complete=keys)
 @click.argument("range_end", required=False, shell_complete=keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
-@click.option("--from-key", is_flag=True, help="All keys from KEY on, in byte order.")
+@click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
 @click.option(
-    "--rev", type=click.IntRange(0, (1 << 63) - 1), default=0, help="The first revision to show; 0 is from now on."
+    "--rev",
+    type=click.IntRange(0, (1 << 63) - 1),
+    default=0,
+    help="The first revision to show; 0 shows only new changes.",
 )
 @click.option("--prev-kv", is_flag=True, help="Also show the previous key and value.")
 @click.option(
@@ -66,9 +69,9 @@ class WatchCommand(ClientCommand):
     "filters",
     type=click.Choice(["noput", "nodelete"], case_sensitive=False),
     multiple=True,
-    help="Leave puts or deletes out.",
+    help="Omit put or delete events.",
 )
-@click.option("--progress-notify", is_flag=True, help="Also show, from time to time, how far the watch has come.")
+@click.option("--progress-notify", is_flag=True, help="Periodically show the revision that the watch has reached.")
 @client_command
 def watch(
     settings: Settings,
@@ -84,22 +87,22 @@ def watch(
 ) -> int:
     """Show changes of a key, or of the range from KEY up to RANGE_END, until Ctrl-C.
 
-    The watch goes on when nodes die: nothing is left out, shown twice or out of order. If the history that it needs has
-    been compacted, it ends with exit code 1.
+    The watch survives node failures without skipping, repeating or reordering events. It exits with code 1 if the
+    history that it needs has been compacted.
 
-    COMMAND is run for each change, one after the other, and finds ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE,
-    ETCD_WATCH_KEY and ETCD_WATCH_VALUE in its environment, as from etcdctl: the last three in double quotes, escaped.
-    If COMMAND fails, the watch ends with exit code 1. A signal is passed on to COMMAND; when COMMAND has ended, the
-    watch ends too.
+    COMMAND runs once per change, sequentially. As with etcdctl, its environment contains ETCD_WATCH_REVISION and the
+    double-quoted, escaped values ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE. If COMMAND fails, the
+    watch exits with code 1. A signal is forwarded to COMMAND, and the watch exits once COMMAND has exited.
     """
     if len(set(filters)) == 2:
         raise click.UsageError("--filter noput and --filter nodelete together leave nothing to show; choose one")
     if command:
         from raftkv.cli.child import check_command
 
-        code = check_command(command[0])
-        if code:
-            return code
+        # If the command is not executable, `check_command` prints an error and returns 126 or 127.
+        exit_code = check_command(command[0])
+        if exit_code:
+            return exit_code
     start, end = range_of(key, range_end, prefix=prefix, from_key=from_key)
 
     from raftkv._pb import watch_pb2

@@ -1,12 +1,7 @@
-"""Runs `watch KEY -- COMMAND`: runs the command for each event, one after the other.
+"""Implements `watch KEY -- COMMAND`, which runs a child command once per event, sequentially.
 
-The numbers in parentheses are exit codes of `watch`.
-
-waiting for an event --event--> running the command --it succeeds--> waiting for the next event
-   |                               |--it fails--> (1)
-   |                               `--signal--> passed on to the command, which ends --> (128 + signal)
-   |--signal--> (128 + signal)
-   `--the watch fails--> as `watch` without a command
+If the child fails, `watch` exits with code 1. On signal N, `watch` forwards the signal to any running child, waits for
+the child to exit, and then exits with code 128 + N.
 """
 
 from __future__ import annotations
@@ -20,7 +15,7 @@ from typing import Any
 import click
 
 from raftkv._pb import common_pb2, watch_pb2
-from raftkv.cli.calls import endpoints_of, run
+from raftkv.cli.calls import endpoints_of, run  # `run` is like `asyncio.run`
 from raftkv.cli.child import Child
 from raftkv.cli.fields import quoted
 from raftkv.cli.options import Settings
@@ -33,6 +28,9 @@ def run_for_each_event(
 ) -> int:
     """Show each event and run `command` for it. If signal N ends the watch, return the exit code 128 + N.
 
+    Args:
+        settings: the values of the shared options, such as --endpoints.
+        show_progress: whether to also print the watch's progress notifications.
     Raises:
         click.ClickException: the command failed.
         RaftkvError: the watch failed.
@@ -43,30 +41,33 @@ def run_for_each_event(
 async def _run_for_each_event(
     settings: Settings, request: watch_pb2.WatchCreateRequest, command: Sequence[str], show_progress: bool
 ) -> int:
+    # While a child runs, signals go to the child. Otherwise a signal resolves the future `signals.received`.
     signals = Signals()
-    environment = settings.environment(endpoints_of(settings))  # with it, `raftkv` in the command reaches this cluster
+    environment = settings.environment(endpoints_of(settings))  # the child uses the same cluster
 
     async def run_command(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> None:
         await _run_for_event(event, command, {**environment, **environment_of(event, header)}, signals)
 
     with signals.caught():
-        watching = asyncio.ensure_future(show_events(settings, request, show_progress, run_command))
-        futures: list[asyncio.Future[Any]] = [watching, signals.received]
+        # `show_events` calls `run_command` after printing each event.
+        watch_task = asyncio.ensure_future(show_events(settings, request, show_progress, run_command))
+        futures: list[asyncio.Future[Any]] = [watch_task, signals.received]
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
-        if not watching.done():
-            watching.cancel()
+        if not watch_task.done():
+            watch_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
-                await watching
-            return Interrupted(signals.received.result()).code
+                await watch_task
+            return Interrupted(signals.received.result()).code  # 128 + the signal number
         try:
-            await watching
+            await watch_task
         except Interrupted as interrupted:
             return interrupted.code
     raise AssertionError("unreachable: a watch ends with an error or a signal")
 
 
 def environment_of(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> dict[str, str]:
-    """The variables that describe the event to the command. etcdctl sets the same ones."""
+    """Return the etcdctl-compatible environment variables that describe the event to the child."""
+    # `quoted` adds double quotes and escapes unprintable characters, like Go's %q.
     return {
         "ETCD_WATCH_REVISION": str(header.revision),
         "ETCD_WATCH_EVENT_TYPE": quoted(EVENT_TYPES[event.type]),
@@ -78,24 +79,24 @@ def environment_of(event: common_pb2.Event, header: common_pb2.ResponseHeader) -
 async def _run_for_event(
     event: common_pb2.Event, command: Sequence[str], environment: dict[str, str], signals: Signals
 ) -> None:
-    """Run the command for one event. Raises ClickException if it fails, Interrupted if a signal arrived."""
-    received: list[int] = []
+    """Run the command for one event. Raise ClickException if it fails, Interrupted if a signal arrived."""
+    received_signals: list[int] = []
     child: Child | None = None
 
-    def pass_on(number: int) -> None:
-        received.append(number)
+    def forward_signal(signum: int) -> None:
+        received_signals.append(signum)
         if child is not None:
-            child.pass_on(number)
+            child.pass_on(signum)
 
     event_text = f"{EVENT_TYPES[event.type]} of {quoted(event.kv.key)} in revision {event.kv.mod_revision}"
-    signals.pass_on = pass_on  # while the command runs, it gets the signals
+    signals.pass_on = forward_signal
     try:
-        # Signals that arrive while the command is being started are passed on afterwards.
+        # Signals that arrive while the command is being started are forwarded afterwards.
         child = await Child.start(command, environment, inherit_stdin=False)
-        for number in received:
-            child.pass_on(number)
-        code = await child.wait()
-    except OSError as error:  # for instance if the event's value is too large for an environment
+        for signum in received_signals:
+            child.pass_on(signum)
+        exit_code = await child.wait()
+    except OSError as error:  # for example, the event's value exceeds the OS limit on environment size
         size = sum(len(os.fsencode(value)) for value in environment.values())
         raise click.ClickException(
             f"{command[0]} cannot be run for {event_text}, with {size} bytes in its environment: {error.strerror}"
@@ -104,7 +105,7 @@ async def _run_for_event(
         signals.pass_on = None
         if child is not None:
             child.kill()
-    if received:
-        raise Interrupted(received[0])
-    if code:
-        raise click.ClickException(f"{command[0]} ended with exit code {code} for {event_text}")
+    if received_signals:
+        raise Interrupted(received_signals[0])
+    if exit_code:
+        raise click.ClickException(f"{command[0]} failed with exit code {exit_code} for {event_text}")

@@ -1,7 +1,7 @@
-"""Runs the command `watch` with the SDK's watch, and shows the events.
+"""Implements the `watch` command on top of the client SDK's watch, and prints the events.
 
-The SDK turns protobuf messages into its own events. The subclasses of its stream and its batch in this module also keep
-the messages, because the output shows all their fields.
+The SDK normally converts protobuf events into its own event objects. The etcdctl-compatible output needs every protobuf
+field, so this module subclasses the SDK's stream and batch classes to keep the original messages.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import Any
 import click
 
 from raftkv._pb import common_pb2, watch_pb2
-from raftkv.cli import fields, output
+from raftkv.cli import fields, output  # `fields` is etcdctl's output format of `"Name" : value` lines
 from raftkv.cli.calls import client_of, run
-from raftkv.cli.options import Settings
+from raftkv.cli.options import Settings  # the values of the shared options, such as --output and --hex
 from raftkv.client import Compacted, RaftkvError, WatchBatch
 from raftkv.client.coordination.watch import WATCH_ID, Watch, WatchStream
 
@@ -24,16 +24,16 @@ EVENT_TYPES = {common_pb2.Event.PUT: "PUT", common_pb2.Event.DELETE: "DELETE"}
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _MessageBatch(WatchBatch):
-    """A batch with the messages that it was made from."""
+    """A batch of events that also carries the original protobuf messages."""
 
     messages: tuple[common_pb2.Event, ...] = ()
     header: common_pb2.ResponseHeader = dataclasses.field(default_factory=common_pb2.ResponseHeader)
 
 
 class _MessageStream(WatchStream):
-    """A watch stream that makes batches with messages."""
+    """A watch stream that produces `_MessageBatch` objects."""
 
-    header = common_pb2.ResponseHeader()  # of the last response, even if it had no events
+    header = common_pb2.ResponseHeader()  # header of the most recent response, with or without events
 
     async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
         self.header = response.header
@@ -47,29 +47,29 @@ class _MessageStream(WatchStream):
 
 
 OnEvent = Callable[[common_pb2.Event, common_pb2.ResponseHeader], Awaitable[None]]
-"""Called for each event after it was shown."""
+"""Called after each event is printed."""
 
 
 def run_watch(settings: Settings, request: watch_pb2.WatchCreateRequest, *, show_progress: bool) -> None:
-    """Show events until interrupted, with progress notifications if wanted. Raises the errors of the SDK's watch."""
+    """Print events until interrupted. SDK errors propagate to the caller."""
     run(show_events(settings, request, show_progress))
 
 
 async def show_events(
     settings: Settings, request: watch_pb2.WatchCreateRequest, show_progress: bool, on_event: OnEvent | None = None
 ) -> None:
-    """Show events until interrupted, and call `on_event` for each. Raises the errors of the SDK's watch."""
-    # Progress is requested even if it is not shown: a watch without matching events would otherwise resume from an old,
-    # perhaps compacted revision.
+    """Print events until interrupted, calling `on_event` after each event. SDK errors propagate to the caller."""
+    # Always request progress notifications, even if they are not printed. Otherwise an idle watch might resume from a
+    # compacted revision after a reconnect.
     request.progress_notify = True
-    request.watch_id = WATCH_ID  # always the same, because a stream of the SDK has one watch
+    request.watch_id = WATCH_ID  # a constant id suffices, because each SDK stream carries only one watch
     async with client_of(settings) as client:
-        context = client._context  # its connections and its namespace
+        context = client._context
         stream = _MessageStream(context.pool, context.namespace, request)
         try:
             async with Watch(context.pool, stream, settings.timeout_s, show_progress) as watch:
                 async for batch in watch.batches():
-                    assert isinstance(batch, _MessageBatch), "_MessageStream makes no others"
+                    assert isinstance(batch, _MessageBatch), "_MessageStream must produce only _MessageBatch objects"
                     show(batch.messages, batch.header, settings, revision=batch.revision)
                     if on_event is not None:
                         for event in batch.messages:
@@ -83,11 +83,11 @@ async def show_events(
 
 
 def _with_hint(error: Compacted) -> click.ClickException | RaftkvError:
-    """The error with a hint from which revision on to watch, if that is known."""
+    """Return an error that suggests a valid --rev, or `error` itself if the compaction revision is unknown."""
     if not error.compact_revision:
         return error
     return click.ClickException(
-        f"{error.message}: watch from --rev {error.compact_revision} on, or read what there is now with 'raftkv get'"
+        f"{error.message}: watch from --rev {error.compact_revision} on, or read the current data with 'raftkv get'"
     )
 
 
@@ -105,17 +105,17 @@ def show(
         click.echo(f"progress notify: {revision}")
     elif settings.output == "table":
         output.print_table(
-            ("EVENT", "KEY", "VALUE", "REVISION", "BEFORE"), [_row(each, settings.hex) for each in events]
+            ("EVENT", "KEY", "VALUE", "REVISION", "BEFORE"), [_table_row(event, settings.hex) for event in events]
         )
     else:
-        click.echo(b"".join(_lines(each, settings.hex) for each in events), nl=False)
+        click.echo(b"".join(_format_event(event, settings.hex) for event in events), nl=False)
 
 
 def _response_json(
     events: list[dict[str, Any]], header: common_pb2.ResponseHeader, compact_revision: int = 0
 ) -> dict[str, Any]:
-    # Only for `watch`, etcdctl prints a struct of its Go client instead of the protobuf message. So the fields have
-    # other names, and empty fields are printed too.
+    # For `watch`, etcdctl serializes its Go client's WatchResponse struct rather than the protobuf message. That struct
+    # has different field names and includes empty fields.
     return {
         "Header": output.as_json(header),
         "Events": events,
@@ -125,16 +125,17 @@ def _response_json(
     }
 
 
-def _lines(event: common_pb2.Event, hex_: bool) -> bytes:
-    """The kind of the event, the previous key and value if the event has them, and the new ones, each on a line."""
+def _format_event(event: common_pb2.Event, hex_: bool) -> bytes:
+    """Format an event with one item per line: its type, any previous key and value, and the new key and value."""
     kvs = [event.prev_kv, event.kv] if event.HasField("prev_kv") else [event.kv]
-    keys_and_values = [output.shown_bytes(part, hex_=hex_) for kv in kvs for part in (kv.key, kv.value)]
+    keys_and_values = [output.display_bytes(part, hex_=hex_) for kv in kvs for part in (kv.key, kv.value)]
     return b"\n".join([EVENT_TYPES[event.type].encode(), *keys_and_values, b""])
 
 
-def _row(event: common_pb2.Event, hex_: bool) -> tuple[str, ...]:
-    """The event as a row of the table."""
+def _table_row(event: common_pb2.Event, hex_: bool) -> tuple[str, ...]:
+    """Return the event as a row of the table."""
     return (
+        # `expired` marks a deletion caused by the expiry of the key's lease.
         "EXPIRE" if event.expired else EVENT_TYPES[event.type],
         output.cell_text(event.kv.key, hex_=hex_),
         output.cell_text(event.kv.value, hex_=hex_),

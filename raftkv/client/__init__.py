@@ -1,10 +1,10 @@
-"""The SDK: `AsyncClient` for asyncio, `Client` for programs without it. It imports no code of the server."""
+"""The raftkv SDK: `AsyncClient` for asyncio, and the blocking `Client`. This package imports no server code."""
 
 from __future__ import annotations
 
 import logging
 
-from raftkv.client import forking as _forking  # noqa: F401 - switches gRPC's fork handlers off, so it comes first
+from raftkv.client import forking as _forking  # noqa: F401 - must be first, to disable gRPC's fork handlers
 
 # isort: split
 from raftkv.client.auth import AuthStatus, Permission, Role, User
@@ -30,7 +30,7 @@ from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import Watch
 from raftkv.client.errors import (
     AuthError,
-    Closed,
+    Closed,  # the client was closed
     Compacted,
     ConditionFailed,
     ConfigError,
@@ -57,7 +57,7 @@ from raftkv.client.errors import (
 )
 from raftkv.client.maintenance import SnapshotDamaged
 from raftkv.client.options import (
-    DEFAULT,  # as the `timeout` of a call: use the client's setting
+    DEFAULT,  # pass this as a call's `timeout` to use the client's timeout
     Timeout,
 )
 from raftkv.client.quotas import Quota
@@ -66,14 +66,14 @@ from raftkv.client.results import (
     CompactResult,
     DeleteResult,
     EndpointStatus,
-    Event,
+    Event,  # a change reported by a watch
     HashKV,
     KeyValue,
     Member,
     PutResult,
     RangeResult,
     SavedSnapshot,
-    Status,  # of a node
+    Status,  # the status of one node
     TxnResult,
     WatchBatch,
 )
@@ -81,7 +81,7 @@ from raftkv.client.txn import (
     Delete,
     Get,
     Guard,  # makes a write depend on a lock
-    Key,  # in a condition of a transaction
+    Key,  # builds the conditions of a transaction
     Put,
     Txn,
 )

@@ -1,4 +1,4 @@
-"""Calls that manage users, roles and permissions, and switch authentication on and off."""
+"""The client's methods for managing authentication, users, roles and permissions."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.credentials import check_text
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import ConfigError
-from raftkv.client.keys import Text
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.keys import Text  # str or bytes
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 
 Access: TypeAlias = Literal["read", "write", "readwrite"]
 
@@ -21,16 +21,16 @@ PERMISSION_TYPES: Final[dict[Access, auth_pb2.Permission.Type.ValueType]] = {
     "write": auth_pb2.Permission.WRITE,
     "readwrite": auth_pb2.Permission.READWRITE,
 }
-_ACCESS: Final = {number: access for access, number in PERMISSION_TYPES.items()}
+_ACCESS_BY_TYPE: Final = {number: access for access, number in PERMISSION_TYPES.items()}
 
 
 @dataclass(frozen=True, slots=True)
 class AuthStatus:
-    """Whether a cluster checks who calls it."""
+    """Whether authentication is enabled in a cluster."""
 
     enabled: bool
     revision: int
-    """Grows with each change of users, roles or permissions."""
+    """Increases with each change to users, roles or permissions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,12 +43,12 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """What a role may do with the keys in `[key, end)`. Both are whole keys: no namespace is removed."""
+    """A role's access to the keys in `[key, end)`. Both bounds include any namespace prefix."""
 
     access: Access
     key: bytes
     end: bytes | None = None
-    """None: only `key` itself. b"\\0": all keys from `key` on."""
+    """None selects only `key`. b"\\0" selects all keys from `key` on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,41 +60,45 @@ class Role:
 
 
 class Auth:
-    """`client.auth`: the calls of etcd v3 `Auth`.
+    """`client.auth`: the methods of etcd's v3 `Auth` service.
 
-    While authentication is on, they need the role root. Other users may only read themselves and their own roles.
+    While authentication is on, any user may look up their own account and roles. Everything else needs the root role.
 
     All methods raise:
         ConfigError: a name or password is empty, or is not text.
         PermissionDenied: the client's user may not do this.
-        InvalidRequest: the cluster has refused it. `code` is USER_EXISTS, USER_NOT_FOUND, ROLE_EXISTS, ROLE_NOT_FOUND,
-            or what the method names.
-        OutcomeUnknown: a change was sent and no answer arrived.
+        InvalidRequest: the cluster rejected the request. `code` is USER_EXISTS, USER_NOT_FOUND, ROLE_EXISTS,
+            ROLE_NOT_FOUND, or a code that the method documents.
+        OutcomeUnknown: a change was sent and no response arrived.
     """
 
     __slots__ = ("_context",)
 
     def __init__(self, context: ClientContext) -> None:
-        self._context = context
+        self._context = context  # the client's settings and connection pool
 
     async def enable(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Switch authentication on. It needs a user root (ROOT_USER_MISSING) with the role root (ROOT_ROLE_MISSING)."""
+        """Enable authentication.
+
+        Fails with code ROOT_USER_MISSING if there is no root user, or ROOT_ROLE_MISSING if that user lacks the root
+        role.
+        """
         request = auth_pb2.AuthEnableRequest()
         await self._context.call(methods.AUTH_ENABLE, request, Purpose.WRITE, timeout)
 
     async def disable(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Switch authentication off. Users and roles stay."""
+        """Disable authentication. Users and roles are kept."""
         request = auth_pb2.AuthDisableRequest()
         await self._context.call(methods.AUTH_DISABLE, request, Purpose.WRITE, timeout)
 
     async def status(self, *, timeout: TimeoutArg = DEFAULT) -> AuthStatus:
-        """Whether authentication is on. etcd has this call since 3.5."""
+        """Return whether authentication is on. With etcd, this requires version 3.5 or later."""
         request = auth_pb2.AuthStatusRequest()
         response = await self._context.call(methods.AUTH_STATUS, request, Purpose.READ, timeout)
         return AuthStatus(response.enabled, response.authRevision)
 
     async def add_user(self, name: str, password: str | None, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Add a user without roles. With None as its password, only a client certificate can identify it."""
+        """Add a user without roles. If `password` is None, the user can only authenticate with a client certificate."""
         check_text("name", name)
         if password is not None:
             check_text("password", password)
@@ -103,40 +107,40 @@ class Auth:
         await self._context.call(methods.USER_ADD, request, Purpose.WRITE, timeout)
 
     async def user(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> User:
-        """A user with its roles."""
+        """Return a user with its roles."""
         check_text("name", name)
         request = auth_pb2.AuthUserGetRequest(name=name)
         response = await self._context.call(methods.USER_GET, request, Purpose.READ, timeout)
         return User(name, tuple(response.roles))
 
     async def users(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
-        """The names of all users."""
+        """Return the names of all users."""
         request = auth_pb2.AuthUserListRequest()
         response = await self._context.call(methods.USER_LIST, request, Purpose.READ, timeout)
         return tuple(response.users)
 
     async def delete_user(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Delete a user. While authentication is on, root cannot be deleted (INVALID_AUTH_MANAGEMENT)."""
+        """Delete a user. Deleting root while authentication is on fails with code INVALID_AUTH_MANAGEMENT."""
         check_text("name", name)
         request = auth_pb2.AuthUserDeleteRequest(name=name)
         await self._context.call(methods.USER_DELETE, request, Purpose.WRITE, timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Give a user a new password. Clients with the old one, perhaps this one too, then raise Unauthenticated."""
+        """Change a user's password. Any client that still uses the old password then raises Unauthenticated."""
         check_text("name", name)
         check_text("password", password)
         request = auth_pb2.AuthUserChangePasswordRequest(name=name, password=password)
         await self._context.call(methods.USER_CHANGE_PASSWORD, request, Purpose.WRITE, timeout)
 
     async def grant_role(self, user: str, role: str, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Give a user a role. The role root allows everything, and need not be added first."""
+        """Give a user a role. The root role allows everything and does not have to be created first."""
         check_text("user", user)
         check_text("role", role)
         request = auth_pb2.AuthUserGrantRoleRequest(user=user, role=role)
         await self._context.call(methods.USER_GRANT_ROLE, request, Purpose.WRITE, timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Take a role from a user, who must have it (ROLE_NOT_GRANTED)."""
+        """Revoke a role from a user. Fails with code ROLE_NOT_GRANTED if the user does not have the role."""
         check_text("user", user)
         check_text("role", role)
         request = auth_pb2.AuthUserRevokeRoleRequest(name=user, role=role)
@@ -149,21 +153,23 @@ class Auth:
         await self._context.call(methods.ROLE_ADD, request, Purpose.WRITE, timeout)
 
     async def role(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> Role:
-        """A role with its permissions."""
+        """Return a role with its permissions."""
         check_text("name", name)
         request = auth_pb2.AuthRoleGetRequest(role=name)
         response = await self._context.call(methods.ROLE_GET, request, Purpose.READ, timeout)
-        permissions = (Permission(_ACCESS[each.permType], each.key, each.range_end or None) for each in response.perm)
+        permissions = (
+            Permission(_ACCESS_BY_TYPE[perm.permType], perm.key, perm.range_end or None) for perm in response.perm
+        )
         return Role(name, tuple(permissions))
 
     async def roles(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
-        """The names of all roles."""
+        """Return the names of all roles."""
         request = auth_pb2.AuthRoleListRequest()
         response = await self._context.call(methods.ROLE_LIST, request, Purpose.READ, timeout)
         return tuple(response.roles)
 
     async def delete_role(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Delete a role, and take it from all users."""
+        """Delete a role, and revoke it from all users."""
         check_text("name", name)
         request = auth_pb2.AuthRoleDeleteRequest(role=name)
         await self._context.call(methods.ROLE_DELETE, request, Purpose.WRITE, timeout)
@@ -180,7 +186,7 @@ class Auth:
     ) -> None:
         """Let a role read or write one key, `[key, end)`, or a prefix, inside the client's namespace.
 
-        This replaces the role's permission for exactly the same keys, if it has one.
+        If the role already has a permission for exactly the same keys, that permission is replaced.
         """
         check_text("role", role)
         if access not in PERMISSION_TYPES:
@@ -193,7 +199,10 @@ class Auth:
     async def revoke_permission(
         self, role: str, key: Text, end: Text | None = None, *, prefix: bool = False, timeout: TimeoutArg = DEFAULT
     ) -> None:
-        """Take from a role the permission that was granted for exactly these keys (PERMISSION_NOT_GRANTED)."""
+        """Revoke a role's permission for exactly these keys.
+
+        Fails with code PERMISSION_NOT_GRANTED if the role has no such permission.
+        """
         check_text("role", role)
         start, range_end = self._context.namespace.span(key, end, prefix)
         request = auth_pb2.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)

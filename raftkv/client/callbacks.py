@@ -10,7 +10,7 @@ LOG: Final = logging.getLogger("raftkv")
 
 
 class Callbacks:
-    """Callbacks, each called at most once. Their exceptions are logged, so that one cannot stop the others."""
+    """A set of one-shot callbacks. If a callback raises, the error is logged and the other callbacks still run."""
 
     __slots__ = ("_callbacks",)
 
@@ -18,7 +18,7 @@ class Callbacks:
         self._callbacks: dict[object, Callable[[], None]] = {}
 
     def add(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Add a callback, which takes no arguments. Returns a function that removes it again."""
+        """Add a callback, which takes no arguments. Return a function that removes the callback."""
         key = object()
         self._callbacks[key] = callback
 
@@ -43,4 +43,4 @@ def call(callback: Callable[[], None]) -> None:
     try:
         callback()
     except Exception:
-        LOG.exception("raftkv client: %r failed, which was to be told of a loss", callback)
+        LOG.exception("raftkv client: the callback %r for a lost lease, lock or leadership failed", callback)

@@ -1,8 +1,9 @@
-"""Tells whether the current task is being cancelled, which a `CancelledError` alone does not prove.
+"""Detects whether the current task is being cancelled. `CancelledError` is not a reliable sign.
 
-Reading from a gRPC stream also raises `CancelledError` if the stream was cancelled. `stream.cancelled()` does not help:
-it is False if the stream had ended by itself just before, and the read raises `CancelledError` in that case too.
-Conversely, a task may be cancelled without a `CancelledError`: if a TaskGroup is cancelled after one of its tasks has
+A task that reads a gRPC stream also gets `CancelledError` when only the stream is cancelled. Checking
+`stream.cancelled()` does not help: it stays False if the stream finished just before `stream.cancel()`.
+
+Conversely, a cancelled task may never see a `CancelledError`. If a TaskGroup is cancelled after one of its tasks has
 failed, it raises only that failure.
 """
 
@@ -12,6 +13,6 @@ import asyncio
 
 
 def being_cancelled() -> bool:
-    """Whether the current task has a cancellation request that no `uncancel` has undone."""
+    """Return whether the current task has a pending cancellation request."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0

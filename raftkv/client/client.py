@@ -4,12 +4,16 @@
         await client.put("greeting", "hello")
         item = await client.get("greeting")
 
-The first call connects the client to all endpoints, and binds it to the current event loop and process. The client
-works with raftkv and with etcd >= 3.4.
+On its first call, the client connects to all endpoints and binds itself to the current event loop and process.
+The client works with raftkv and with etcd >= 3.4.
+
+A client keeps its connections in a `Pool`. Its calls go through a `ClientContext`, which holds the pool and the
+client's settings. An argument that is left at `DEFAULT` takes its value from those settings.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import asdict, replace
@@ -37,8 +41,9 @@ from raftkv.client.coordination.election import ElectionCalls
 from raftkv.client.coordination.lease import LeaseCalls
 from raftkv.client.coordination.lock import LockCalls
 from raftkv.client.coordination.watch import WatchCalls
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.errors import ConfigError
-from raftkv.client.keys import Namespace, Text, to_bytes
+from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.kv import KV
 from raftkv.client.maintenance import Maintenance
 from raftkv.client.methods import Method, RequestT, ResponseT
@@ -62,7 +67,11 @@ DEFAULT_BREAKER: Final = BreakerConfig()
 
 
 class Connectivity:
-    """`client.state`: whether the client can reach its cluster, in the same three states as in kazoo."""
+    """`client.state`: whether the client can reach its cluster.
+
+    The state is CONNECTED while any endpoint is connected, and SUSPENDED while none is. It is LOST if the client is
+    closed, has never connected, or has been disconnected for longer than its `lost_after_s` setting.
+    """
 
     __slots__ = ("_pool",)
 
@@ -71,7 +80,7 @@ class Connectivity:
 
     @property
     def current(self) -> ConnectionState:
-        """The state now."""
+        """The current state."""
         return self._pool.state
 
     def on_change(self, listener: Callable[[ConnectionState], None]) -> Callable[[], None]:
@@ -87,32 +96,31 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
     """A client of a raftkv (or etcd) cluster, for asyncio.
 
     Args:
-        endpoints: "h1:2379,h2:2379" or a sequence. None takes the variable RAFTKV_ENDPOINTS; if it is not set,
-            ETCDCTL_ENDPOINTS; if neither is set, 127.0.0.1:2379. Only then does the environment also fill in `user`
-            and `password` (RAFTKV_USER, RAFTKV_PASSWORD), and for https:// endpoints `tls` (RAFTKV_CACERT, RAFTKV_CERT,
-            RAFTKV_KEY).
-        timeout: seconds for a call with all its retries, or a `Timeout`; None waits for ever.
+        endpoints: "h1:2379,h2:2379" or a sequence. If omitted, the endpoints come from the environment variable
+            RAFTKV_ENDPOINTS, or else ETCDCTL_ENDPOINTS, or else default to 127.0.0.1:2379. RAFTKV_USER and
+            RAFTKV_PASSWORD then provide default credentials. If the environment's endpoints use https://, `tls`
+            defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY. Passing `endpoints` disables all these variables.
+        timeout: seconds for a call with all its retries, or a `Timeout`; None waits forever.
         retry: how long to wait between attempts; None makes only one attempt.
-        namespace: a prefix that is added to all keys and removed again from answers.
+        namespace: a prefix that is added to all keys and removed again from responses.
         consistency: the default for reads: "linearizable"; "serializable" (fast, perhaps stale); or
             "read-your-writes" (fast, and never older than what this client has written or read).
-        routing: "leader" sends everything to the leader, and "any" sends each request to any member. "auto" sends
-            linearizable reads and the writes of a session to the leader, because they can be repeated. (In a session,
-            raftkv recognizes repeated writes. There is none without `retry`, or with etcd.) "auto" sends other requests
-            to a follower: if the leader dies, the follower still learns the outcome of a write and answers. An etcd
-            follower does not answer then, so "auto" sends all writes to etcd's leader; without one, they wait.
-        breaker: after how many failures an endpoint gets no more calls, and for how long.
+        routing: "leader" sends all requests to the leader, and "any" sends each request to any member. "auto" sends
+            linearizable reads and retryable writes to the leader. A write is retryable if the cluster deduplicates it
+            and `retry` is not None. Other requests go to a follower, which can report a write's outcome even if the
+            leader dies. An etcd follower cannot, so with etcd all writes go to the leader, or wait for one.
+        breaker: the settings for each endpoint's circuit breaker.
         event_hooks: callbacks by event: `attempt_failed`, `breaker`, `leader`, `connection`.
         channel_options: gRPC channel options; they override the SDK's.
         interceptors: interceptors of grpc.aio, for instance for tracing.
         lost_after_s: after this many seconds without any connection, the client's state is LOST.
         tls: which servers to trust, and the certificate to present; None uses no encryption.
-        user, password: the client logs in with them by itself, and again whenever the cluster refuses its token. They
-            do no harm while authentication is off.
-        trace_ratio: None makes no spans of OpenTelemetry. A number from 0 to 1 traces all calls within a sampled trace,
-            and this share of the calls outside any trace.
+        user, password: the client logs in automatically, and logs in again whenever its token is rejected. It is safe
+            to pass credentials while authentication is off.
+        trace_ratio: None disables OpenTelemetry tracing, and a number from 0 to 1 enables it. A call outside any trace
+            is traced with this probability. A call inside a sampled trace is always traced.
     Raises:
-        ConfigError: an argument is wrong; the error names it. Nothing has started.
+        ConfigError: an argument is wrong; the error names it. Nothing was sent.
     """
 
     def __init__(
@@ -139,13 +147,14 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         check_seconds("lost_after_s", lost_after_s)
         _check_consistency(consistency)
         credentials = credentials_from(user, password)
-        if endpoints is None:  # the environment's secrets are meant for the environment's cluster only
+        if endpoints is None:  # never send the environment's credentials to explicitly given endpoints
             tls = tls or tls_from_environment()
-            if credentials is None and all(found := from_environment()):
-                credentials = credentials_from(*found)
+            if credentials is None and all(env_credentials := from_environment()):
+                credentials = credentials_from(*env_credentials)
         self._credentials = credentials
-        self._owner = True  # `close` ends the pool; a clone leaves it open
-        shared: dict[str, Any] = {
+        self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
+        self._close_delays: dict[asyncio.Task[Any], float] = {}  # task -> seconds that `close` waits for it
+        pool_options: dict[str, Any] = {
             "routing": routing,
             "breaker": breaker,
             "channel_options": tuple(channel_options),
@@ -157,25 +166,27 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             resolve_endpoints(endpoints, tls=tls is not None),
             hooks=Hooks(event_hooks),
             authenticate=None if credentials is None else partial(authenticate, credentials),
-            **shared,
+            **pool_options,
         )
-        # What `with_options` cannot change, kept for copies of this client.
+        # The settings that `with_options` cannot change. They are needed to copy or pickle this client.
         self._pool_settings: Mapping[str, Any] = {
-            **shared,
+            **pool_options,
             "endpoints": pool.addresses,
             "event_hooks": event_hooks,
             "trace_ratio": trace_ratio,
         }
-        limits = timeout_from(timeout, DEFAULT_TIMEOUT)
+        timeouts = timeout_from(timeout, DEFAULT_TIMEOUT)
         tracer = None if trace_ratio is None else CallTracer(trace_ratio)
-        self._use(ClientContext(pool, limits, retry, Namespace(to_bytes(namespace, "namespace")), consistency, tracer))
+        self._set_context(
+            ClientContext(pool, timeouts, retry, Namespace(to_bytes(namespace, "namespace")), consistency, tracer)
+        )
 
-    def _use(self, context: ClientContext) -> None:
+    def _set_context(self, context: ClientContext) -> None:
         self._context = context
-        self.cluster = Cluster(context)  # calls about members, nodes and the leader
-        self.maintenance = Maintenance(context)  # calls about snapshots, alarms, hashes and disk space
-        self.auth = Auth(context)  # calls about users, roles and permissions
-        self.quotas = Quotas(context)  # calls about the limits of prefixes
+        self.cluster = Cluster(context)
+        self.maintenance = Maintenance(context)
+        self.auth = Auth(context)
+        self.quotas = Quotas(context)
         self.state = Connectivity(context.pool)
 
     @classmethod
@@ -183,7 +194,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         """Make a client from `raftkv://h1:2379,h2:2379/namespace?timeout=2&routing=leader&consistency=serializable`.
 
         Args:
-            url: must name at least one host. `user:password@`, both percent-encoded, may stand before the hosts.
+            url: must name at least one host. A percent-encoded `user:password@` may precede the hosts.
             settings: arguments of the constructor; they override the URL.
         Raises:
             ConfigError: a part of the URL is wrong; the error names it.
@@ -198,10 +209,10 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         namespace: Text | None = None,
         consistency: Consistency | None = None,
     ) -> Self:
-        """A client with other settings over the same connections. Closing it leaves this one open.
+        """Return a clone with different settings. The clone shares the connections, and closing it does nothing.
 
         Args:
-            timeout, retry, consistency: as in the constructor; without them, this client's settings stay.
+            timeout, retry, consistency: see the constructor. Omitted settings are inherited from this client.
             namespace: replaces this client's namespace, and is not appended to it.
         """
         context = self._context
@@ -215,14 +226,14 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             _check_consistency(consistency)
             context = replace(context, consistency=consistency)
         clone = type(self).__new__(type(self))
-        clone._owner = False
+        clone._root = self.root
         clone._pool_settings = self._pool_settings
         clone._credentials = self._credentials
-        clone._use(context)
+        clone._set_context(context)
         return clone
 
     def _settings(self) -> dict[str, Any]:
-        """The arguments with which the constructor makes a client like this one."""
+        """Return the constructor arguments for an equivalent client."""
         context = self._context
         return {
             **self._pool_settings,
@@ -234,7 +245,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         }
 
     def __getstate__(self) -> dict[str, Any]:
-        """For pickle: the settings. The client that is made from them has its own connections.
+        """Return the settings, for pickling. The unpickled client opens its own connections.
 
         Raises:
             TypeError: the client has `event_hooks` or `interceptors`.
@@ -242,20 +253,28 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         settings = self._settings()
         for name in ("event_hooks", "interceptors"):
             if settings[name]:
-                raise TypeError(f"a client with {name} cannot be pickled: make a client in the process that uses it")
+                raise TypeError(f"a client with {name} cannot be pickled; create a client in the process that uses it")
         return settings
 
     def __setstate__(self, settings: dict[str, Any]) -> None:
         AsyncClient.__init__(self, **settings)
 
     def __copy__(self) -> Self:
-        """A client with the same settings and its own connections, which must be closed too. See `with_options`."""
-        copied = type(self).__new__(type(self))
-        copied.__setstate__(self._settings())
-        return copied
+        """Return a client with the same settings and its own connections. The copy must be closed separately.
+
+        To share the connections instead, use `with_options`.
+        """
+        new_client = type(self).__new__(type(self))
+        new_client.__setstate__(self._settings())
+        return new_client
 
     def __deepcopy__(self, _: object) -> Self:
         return self.__copy__()
+
+    @property
+    def root(self) -> AsyncClient:
+        """The client that owns the connections: the original for a `with_options` clone, otherwise this client."""
+        return self if self._root is None else self._root
 
     @property
     def endpoints(self) -> tuple[str, ...]:
@@ -264,24 +283,31 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     @property
     def namespace(self) -> bytes:
-        """The prefix that is added to all keys of this client. The key of a `Guard` made by hand must include it."""
+        """The prefix that is added to all keys of this client.
+
+        If you construct a `Guard` (a check that a lock is still held), you must add this prefix to its key yourself.
+        """
         return self._context.namespace.prefix
 
     @property
     def revision(self) -> int:
-        """The highest revision that this client or a clone has seen. Another client can use it as `min_revision`."""
+        """The highest revision that this client or a clone has seen.
+
+        Another client can pass it as the `min_revision` of a read, to get data that is at least as recent.
+        """
         return self._context.pool.revision
 
     def stats(self) -> ClientStats:
-        """Counters since the client was created; clones share them."""
+        """Return statistics, such as the number of calls since the client was created. Clones share them."""
         return self._context.pool.stats()
 
+    @bounded_by_enclosing_deadline  # the time limit of a surrounding `deadline(...)` block also applies
     async def connect(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Connect and log in now instead of with the first call.
 
         Raises:
             Unavailable: no endpoint could be reached in time.
-            Unauthenticated: the cluster has refused the user or the password.
+            Unauthenticated: the cluster rejected the credentials.
         """
         await self._context.pool.connect(timeout_from(timeout, self._context.timeout).total)
 
@@ -301,35 +327,49 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         Args:
             method: the RPC.
             request: its request message.
-            purpose: which node the request needs, and whether it may be repeated. A WRITE whose outcome is unknown is
-                repeated only if the cluster has sessions and the method can run in one.
-            timeout: as in every call.
+            purpose: determines the routing and whether the request may be retried. A WRITE with an unknown outcome is
+                retried only if the cluster can deduplicate that method.
+            timeout: overrides the client's timeout for this call.
         Raises:
-            RaftkvError: as every call.
+            RaftkvError: the call failed.
         """
         return await self._context.call(method, request, purpose, timeout)
 
     async def stream(
         self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: TimeoutArg = None
     ) -> AsyncGenerator[ResponseT, None]:
-        """As `call`, for an RPC with a stream of responses. It runs at one connected node, and fails if that node does.
+        """Call a server-streaming RPC, like `call`. The stream uses one connected node and does not fail over.
 
         Args:
             timeout: seconds for the whole stream; the default is no limit.
         """
-        call = await prepare_stream(self._context, None, timeout)
+        call = await prepare_stream(self._context, None, timeout)  # None: use any connected endpoint
         async with aclosing(call.responses(method, request)) as responses:
             async for response in responses:
                 yield response
 
     async def close(self, *, grace_s: float = 0.0) -> None:
-        """Give back all locks and leases that are kept alive, and close all connections. Later calls raise Closed.
+        """Release all locks and kept-alive leases, and close all connections. Later calls raise Closed.
 
         Args:
-            grace_s: how long calls in flight may continue; those that do not end in time raise Closed.
+            grace_s: how long to wait for calls in flight. Calls that take longer raise Closed.
         """
-        if self._owner:
+        if self._root is not None:
+            return
+        try:
+            if self._context.pool.loop is asyncio.get_running_loop():
+                await asyncio.sleep(0)  # give newly cancelled tasks a chance to call `delay_close`
+                if self._close_delays:
+                    await asyncio.wait(self._close_delays, timeout=max(self._close_delays.values()))
+        finally:
             await self._context.pool.close(grace_s)
+
+    def delay_close(self, task: asyncio.Task[Any], timeout: float) -> None:
+        """Make `close` wait up to `timeout` seconds for `task`. The client and its leases stay usable meanwhile."""
+        check_seconds("timeout", timeout)
+        delays = self.root._close_delays
+        delays[task] = timeout
+        task.add_done_callback(lambda _: delays.pop(task, None))
 
     async def __aenter__(self) -> Self:
         self._context.pool.ensure_open()
@@ -345,7 +385,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
 
 def settings_from_url(url: str) -> dict[str, Any]:
-    """The constructor's arguments for a URL."""
+    """Return the constructor's arguments for a URL."""
     parsed = parse_url(url)
     settings: dict[str, Any] = {"endpoints": parsed.endpoints, "namespace": parsed.namespace, **parsed.options}
     if parsed.user is not None:

@@ -1,7 +1,8 @@
-"""The clock for the client's view of leases. It keeps running while the machine is suspended.
+"""The client's clock for lease deadlines. This clock keeps running while the machine is suspended.
 
-The server's clock may stop during a suspend, but the client's must not: after a suspend, the client must consider its
-lease lost too early rather than too late. Only the rates of the two clocks matter; they need not show the same time.
+If this clock stopped during a suspend, the client could wake up believing that it still holds an expired lease. The
+server's clock may safely stop, because that only extends a lease. The two clocks must run at about the same rate, but
+need not show the same time.
 """
 
 from __future__ import annotations
@@ -9,19 +10,22 @@ from __future__ import annotations
 import time
 from typing import Final
 
-# Windows has neither of these clocks. There, `time.monotonic` continues during a suspend.
+# Windows has neither CLOCK_BOOTTIME nor CLOCK_MONOTONIC. There, `time.monotonic` continues during a suspend.
 CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-RATE_ERROR: Final = 0.01  # the server's clock may run faster than the client's by this share
-# The client considers a lease lost earlier than the server does: by the larger of these two margins.
+RATE_ERROR: Final = 0.01  # the server's clock may run faster than the client's by this fraction
+# For safety, the client treats a lease as lost early, by the larger of these two margins:
 MARGIN_MIN_S: Final = 0.2
-MARGIN_SHARE: Final = 0.05  # of the lease's TTL
+MARGIN_FRACTION: Final = 0.05  # a fraction of the lease's TTL
 
 
 def now() -> float:
-    """Seconds since an arbitrary moment, including time in suspend if the system can measure it."""
+    """Return monotonic seconds, including time spent suspended if the system can measure it."""
     return time.monotonic() if CLOCK is None else time.clock_gettime(CLOCK)
 
 
-def lease_deadline(sent: float, ttl_s: float) -> float:
-    """Until when (see `now`) the server certainly keeps a lease whose last confirmed renewal was sent at `sent`."""
-    return sent + ttl_s * (1 - RATE_ERROR) - max(MARGIN_MIN_S, MARGIN_SHARE * ttl_s)
+def lease_deadline(sent_at: float, ttl_s: float) -> float:
+    """Return the `now()` time until which a lease is certainly alive.
+
+    `sent_at` is the send time of the latest confirmed renewal.
+    """
+    return sent_at + ttl_s * (1 - RATE_ERROR) - max(MARGIN_MIN_S, MARGIN_FRACTION * ttl_s)

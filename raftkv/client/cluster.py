@@ -21,7 +21,7 @@ from raftkv.client.methods import (
     MOVE_LEADER,
     STATUS,
 )
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import EndpointStatus, Member, Status
 
 
@@ -34,13 +34,13 @@ class Cluster:
         self._context = context
 
     async def members(self, *, linearizable: bool = True, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
-        """The members of the cluster.
+        """Return the members of the cluster.
 
         Args:
-            linearizable: False returns the view of any one node, even without a quorum.
-            timeout: as in every call.
+            linearizable: if False, a single node answers from its local member list, which works even without a quorum.
+            timeout: overrides the client's timeout for this call.
         Raises:
-            Unavailable: nothing was read in time.
+            Unavailable: the member list could not be read in time.
 
         Same as etcd v3 `MemberList`.
         """
@@ -60,20 +60,19 @@ class Cluster:
         learner: bool = False,
         timeout: TimeoutArg = DEFAULT,
     ) -> Member:
-        """Add a member. It starts as a learner, and becomes a voter by itself as soon as its node runs and has caught
-        up.
+        """Add a member. It starts as a learner, and is promoted to voter automatically once it has caught up.
 
         Args:
-            peer: the address where its node listens for other nodes, as `host:port` or URL; or several addresses.
+            peer: one or more addresses at which the new member listens for other nodes, each as `host:port` or a URL.
             name: the member's name, if known already.
             learner: whether the member stays a learner until `promote`.
-            timeout: as in every call.
+            timeout: overrides the client's timeout for this call.
         Raises:
             InvalidRequest: the cluster refused the change.
-            OutcomeUnknown: the request was sent and no answer arrived; check `members`.
+            OutcomeUnknown: the request was sent and no response arrived; check `members`.
             Unavailable: the change was not made.
 
-        Same as etcd v3 `MemberAdd`, except that etcd makes the member a voter at once.
+        Same as etcd v3 `MemberAdd`, except that etcd makes the member a voter immediately.
         """
         request = cluster_pb2.MemberAddRequest(peerURLs=_urls(peer), isLearner=learner, name=name)
         response = await self._context.call(MEMBER_ADD, request, Purpose.WRITE, timeout)
@@ -90,7 +89,9 @@ class Cluster:
     async def update(
         self, member: int | str, peer: str | Sequence[str], *, timeout: TimeoutArg = DEFAULT
     ) -> tuple[Member, ...]:
-        """Change the address where a member listens for other nodes. Arguments and errors are the same as for `add`.
+        """Change the address where a member listens for other nodes. Raises the same errors as `add`.
+
+        `member` is an id or a name. `peer` is one or more addresses, as in `add`.
 
         Same as etcd v3 `MemberUpdate`.
         """
@@ -106,19 +107,18 @@ class Cluster:
         return _members((await self._context.call(MEMBER_PROMOTE, request, Purpose.WRITE, timeout)).members)
 
     async def replace(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
-        """Take back a member whose disk was lost or replaced. Raises the same errors as `add`.
+        """Readmit a member whose disk was lost or replaced. Raises the same errors as `add`.
 
-        The member becomes a learner, catches up, and then votes again. While it is a learner, no quorum needs it. etcd
-        has no such call: there, the member must be removed and added.
+        The member becomes a learner, catches up, and is then promoted to voter again. As a learner, it does not count
+        towards the quorum. etcd has no equivalent, and requires removing and re-adding the member.
         """
         request = cluster_pb2.MemberReplaceRequest(ID=await self._id_of(member, timeout))
         return _members((await self._context.call(MEMBER_REPLACE, request, Purpose.WRITE, timeout)).members)
 
     async def status(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
-        """The status of the node behind each endpoint, in the order of the endpoints. It needs no quorum.
+        """Return the status of the node behind each endpoint, in the order of the endpoints. No quorum is needed.
 
-        For an endpoint that does not answer in time, `.status` is None and `.error` is the reason; no exception is
-        raised.
+        An endpoint that times out causes no exception. Its `.status` is None, and its `.error` gives the reason.
 
         Same as etcd v3 `Status` at every endpoint.
         """
@@ -156,11 +156,11 @@ class Cluster:
 
         Args:
             target: the member's id or name.
-            timeout: as in every call.
+            timeout: overrides the client's timeout for this call.
         Raises:
             InvalidRequest: there is no such member, or it cannot lead.
             LeaderChanged: the leader is not among the endpoints, or has just changed.
-            OutcomeUnknown: the request was sent and no answer arrived.
+            OutcomeUnknown: the request was sent and no response arrived.
             Unavailable: leadership was not transferred.
 
         Same as etcd v3 `MoveLeader`, except that the SDK finds the leader by itself.
@@ -171,13 +171,13 @@ class Cluster:
         except ValueError as error:
             raise InvalidRequest(f"target: {error}", code="INVALID_ARGUMENT") from None
         await self._context.call(MOVE_LEADER, request, Purpose.LEADER, timeout)
-        self._context.pool.find_leader()
+        self._context.pool.find_leader()  # refreshes the client's cached leader in the background
 
     async def _id_of(self, member: int | str, timeout: TimeoutArg) -> int:
         if isinstance(member, str):
             return await self._id_of_name(member, timeout)
         if not 0 <= member < 1 << 64:
-            raise InvalidRequest(f"{member} is no member id: those have 64 bits", code="INVALID_ARGUMENT")
+            raise InvalidRequest(f"{member} is not a valid 64-bit member id", code="INVALID_ARGUMENT")
         return member
 
     async def _id_of_name(self, name: str, timeout: TimeoutArg) -> int:
@@ -185,8 +185,8 @@ class Cluster:
         for member in members:
             if member.name == name:
                 return member.id
-        known = ", ".join(sorted(member.name for member in members))
-        raise InvalidRequest(f"there is no member named {name!r} (there are: {known})", code="MEMBER_NOT_FOUND")
+        member_names = ", ".join(sorted(member.name for member in members))
+        raise InvalidRequest(f"there is no member named {name!r} (members: {member_names})", code="MEMBER_NOT_FOUND")
 
 
 def _members(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...]:
@@ -197,7 +197,7 @@ def _members(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...]:
             tuple(member.peerURLs),
             tuple(member.clientURLs),
             member.isLearner,
-            member.standing,
+            member.standing,  # why the member's votes are not counted; empty if they are counted
             member.joining,
         )
         for member in members
@@ -205,5 +205,5 @@ def _members(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...]:
 
 
 def _urls(peer: str | Sequence[str]) -> list[str]:
-    given = [peer] if isinstance(peer, str) else peer
-    return [each if "://" in each else f"http://{each}" for each in given]
+    addresses = [peer] if isinstance(peer, str) else peer
+    return [address if "://" in address else f"http://{address}" for address in addresses]

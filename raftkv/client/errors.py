@@ -1,13 +1,19 @@
-"""The SDK's exceptions. The class below `RaftkvError` tells what the caller may do now.
+"""The SDK's exceptions. Each direct subclass of `RaftkvError` needs different handling.
 
     RaftkvError
-    ├─ ConfigError        names the field; nothing has started
-    ├─ InvalidRequest     never succeeds as sent: RequestTooLarge, FutureRevision, Compacted, QuotaExceeded
-    │  └─ AuthError       not for this user: Unauthenticated, PermissionDenied
-    ├─ ConditionFailed    the data does not allow the request: LeaseNotFound, LeaseLost, LockLost, SessionExpired
-    ├─ Unavailable        not done, safe to repeat: NoLeader, LeaderChanged, Overloaded, DeadlineExceeded
-    ├─ OutcomeUnknown     a write was sent and may have been carried out; its answer did not arrive
-    └─ Closed             your own code closed this client, or forked the process; see `.perhaps_done`
+    ├─ ConfigError        a setting is invalid; nothing was sent
+    ├─ InvalidRequest     the request can never succeed as sent
+    │  │                  (RequestTooLarge, FutureRevision, Compacted, QuotaExceeded)
+    │  └─ AuthError       the caller is not authorized
+    │                     (Unauthenticated, PermissionDenied)
+    ├─ ConditionFailed    a precondition does not hold
+    │                     (LeaseNotFound, LeaseLost, LockLost, SessionExpired)
+    ├─ Unavailable        the request was not executed, and is safe to retry
+    │                     (NoLeader, LeaderChanged, Overloaded, DeadlineExceeded)
+    ├─ OutcomeUnknown     a write was sent and may have been executed; its response did not arrive
+    └─ Closed             your own code closed this client, or forked the process; see `Closed.perhaps_done`
+
+The names in parentheses are subclasses.
 
 `Unavailable` is also a `ConnectionError`, and `DeadlineExceeded` is also a `TimeoutError`. So code that knows nothing
 of raftkv can catch both.
@@ -25,12 +31,11 @@ class RaftkvError(Exception):
     """The base class of everything that this SDK raises on purpose.
 
     Attributes:
-        message: the reason, in the server's words if a server gave one.
-        code: the reason, for programs: `NO_LEADER`, `COMPACTED`, ..., or the gRPC code's name; "" for some local
-            errors.
-        endpoint: the `host:port` that was tried last, None if the call reached none.
+        message: a human-readable reason. This is the server's message, if there is one.
+        code: a machine-readable reason, such as `NO_LEADER` or the name of a gRPC code. Empty for some local errors.
+        endpoint: the last `host:port` that the call tried, or None.
         attempts: how many times the request was sent to an endpoint.
-        limit_s: the time limit of the call, in seconds, if the call ended because its time was over.
+        limit_s: the call's timeout in seconds. Only set if the call timed out.
     """
 
     limit_s: float | None = None
@@ -52,7 +57,7 @@ class RaftkvError(Exception):
 
 
 class ConfigError(RaftkvError):
-    """A setting is wrong. Nothing has started.
+    """A setting is wrong. Nothing was sent.
 
     Attributes:
         field: the constructor argument, URL part or environment variable at fault.
@@ -67,40 +72,48 @@ class InvalidRequest(RaftkvError):
     """The request can never succeed as sent. Nothing was changed.
 
     Attributes:
-        field: the field of the request at fault, if the server names one.
+        field: the invalid field of the request, if the server reported it.
     """
 
     field: str = ""
 
 
 class RequestTooLarge(InvalidRequest):
-    """The request, or the answer it asks for, exceeds a size limit."""
+    """The request, or the response it asks for, exceeds a size limit."""
 
 
 class FutureRevision(InvalidRequest):
-    """The revision asked for has not been written yet."""
+    """The requested revision has not been written yet."""
 
 
 class Compacted(InvalidRequest):
-    """The revision asked for has been compacted away.
+    """The requested revision has been compacted.
 
     Attributes:
-        compact_revision: the oldest revision that can still be read; 0 if the server does not say (etcd does not).
+        compact_revision: the oldest revision that can still be read, or 0 if not reported (as with etcd).
     """
 
     compact_revision: int = 0
 
 
 class QuotaExceeded(InvalidRequest):
-    """The write would exceed the quota of a prefix. Delete keys there, or have the quota raised."""
+    """The write would exceed the quota of a prefix. Delete keys there, or ask for a higher quota.
+
+    With `Retry(wait_for_quota=True)`, the client keeps retrying, and raises this error only when the call times out.
+
+    Attributes:
+        retry_after_s: how long to wait before trying again, or 0.0 if the server did not say.
+    """
+
+    retry_after_s: float = 0.0
 
 
 class AuthError(InvalidRequest):
-    """The cluster does not carry out the request for this caller."""
+    """The caller is not authenticated, or is not authorized for the request."""
 
 
 class Unauthenticated(AuthError):
-    """The user or the password is wrong, or the cluster needs them and the client has none."""
+    """The credentials are wrong, or the cluster requires credentials and the client has none."""
 
 
 class PermissionDenied(AuthError):
@@ -108,11 +121,11 @@ class PermissionDenied(AuthError):
 
 
 class ConditionFailed(RaftkvError):
-    """The data does not allow the request. Nothing was changed; read the data again and decide.
+    """A precondition of the request does not hold. Nothing was changed. Read the current data before retrying.
 
     Attributes:
-        key: the key that the condition was about, b"" if there is no single one.
-        current: what that key holds, None if it does not exist or was not read.
+        key: the key that the condition refers to, or b"" if it does not refer to a single key.
+        current: the current state of that key, or None if it does not exist or was not read.
     """
 
     key: bytes = b""
@@ -124,37 +137,37 @@ class LeaseNotFound(ConditionFailed):
 
 
 class LeaseLost(ConditionFailed):
-    """A lease was not kept alive in time or was revoked. Its keys are deleted now or soon."""
+    """A lease was not kept alive in time or was revoked. Its keys have been deleted, or soon will be."""
 
 
 class LockLost(ConditionFailed):
-    """The lock is not held, perhaps because its lease ran out or its key is gone. Writes guarded by it did nothing."""
+    """The lock is not held, for example because its lease expired. A write that required the lock had no effect."""
 
 
 class NotLeading(LockLost):
-    """This candidate does not lead, or no longer leads, in its election."""
+    """This candidate has not been elected, or has lost its leadership."""
 
 
 class SessionExpired(ConditionFailed):
-    """The session that makes writes exactly-once has expired; the next write opens a new one."""
+    """The client's session for deduplicating retries has expired. The next write opens a new session."""
 
 
 class Unavailable(RaftkvError, ConnectionError):
-    """The request was not carried out. The same call may be repeated.
+    """The request was not executed. The same call may be retried.
 
     Attributes:
-        retry_after_s: how long the server asks to wait, 0.0 if it does not say.
+        retry_after_s: the retry delay that the server requested, or 0.0 if none.
     """
 
     retry_after_s: float = 0.0
 
 
 class DeadlineExceeded(Unavailable, TimeoutError):
-    """The call's time ran out, and the request was not carried out. `__cause__` is the last failure, if any."""
+    """The call timed out, and the request was not executed. `__cause__` is the last failure, if any."""
 
 
 class LockTimeout(DeadlineExceeded):
-    """Others held the lock until the time was over. Nothing is held, and your place in the queue is given up."""
+    """The lock did not become free in time. The caller does not hold it and has left its wait queue."""
 
 
 class NoLeader(Unavailable):
@@ -162,7 +175,7 @@ class NoLeader(Unavailable):
 
 
 class NoLeaderInTime(NoLeader, DeadlineExceeded):
-    """No leader was found before the call's time ran out."""
+    """No leader was found before the call timed out."""
 
 
 class LeaderChanged(Unavailable):
@@ -170,32 +183,33 @@ class LeaderChanged(Unavailable):
 
 
 class Overloaded(Unavailable):
-    """The server has too much to do and refused the request.
+    """The server is overloaded and rejected the request.
 
     Attributes:
-        limit: the limit that was reached, if the server names it.
+        limit: the name of the limit that was reached, if the server reported it.
     """
 
     limit: str = ""
 
 
 class OutcomeUnknown(RaftkvError):
-    """A write was sent and its answer did not arrive, so it may or may not have been carried out.
+    """A write was sent and its response did not arrive, so it may or may not have been executed.
 
-    In a session, the SDK has already repeated the write until its time ran out or the session expired. Without a
-    session (against etcd, or with `retry=None`) the SDK never repeats such a write. With the code `RESULT_NOT_KEPT`,
-    the write was carried out once and only its answer is lost.
+    Writes normally belong to a *session*, which lets the server deduplicate retries. The SDK retries such a write, and
+    only raises this error once the call has timed out or the session has expired. With etcd or with `retry=None` there
+    is no session, so the SDK raises this error without retrying.
 
-    To find out, read what the write would have changed. If you make writes conditional (`if_revision`, `txn`),
-    repeating them is harmless.
+    If `code` is `RESULT_NOT_KEPT`, the write was executed exactly once, and only its result is lost.
+
+    To learn the outcome, read the affected keys. Conditional writes (`if_revision`, `txn`) are safe to retry.
     """
 
 
 class Closed(RaftkvError):
-    """Your own code closed this client, or this process was forked from the one that the client belongs to.
+    """Your own code closed this client, or used it in a forked child process.
 
     Attributes:
-        perhaps_done: True for a write that was in flight when the client was closed and may have been carried out;
+        perhaps_done: True if closing the client interrupted a write, which may have been executed.
             False if the call changed nothing.
     """
 

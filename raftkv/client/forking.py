@@ -1,13 +1,12 @@
 """Imports gRPC without its fork handlers, unless the process has imported gRPC already.
 
-The handlers are made for the synchronous gRPC stack. While grpc.aio is in use, they run only in part, and then one
-forked child in three dies of a segmentation fault before it runs any code of its own (measured with grpcio 1.85.1: 7 of
-20 children, and 0 of about 50 without the handlers). This also hits children of `multiprocessing` with `fork` that
-never use raftkv. A child that does use the client of its parent must live long enough to get a clear error
-(`Pool.ensure_open`).
+The handlers are designed for the synchronous gRPC stack. With grpc.aio, the handlers run only partially. As a result,
+about a third of forked children segfault before running any of their own code. (Measured with grpcio 1.85.1: 7 of 20
+children crashed with the handlers, and none of about 50 crashed without them.) This even affects `multiprocessing`
+children that never use raftkv. A child that uses its parent's client should get a clear error, not a crash.
 
-gRPC reads GRPC_ENABLE_FORK_SUPPORT once, at import. If the user has set this variable, it stays as it is. Otherwise it
-is set for the import only, so that programs started from this process do not inherit it.
+gRPC reads GRPC_ENABLE_FORK_SUPPORT once, at import. This module keeps a value that the user has set. Otherwise it sets
+the variable only during the import, so that subprocesses do not inherit the setting.
 """
 
 from __future__ import annotations
@@ -16,11 +15,11 @@ import os
 import sys
 from typing import Final
 
-VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
+FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 
-if "grpc" not in sys.modules and VARIABLE not in os.environ:
-    os.environ[VARIABLE] = "0"
+if "grpc" not in sys.modules and FORK_SUPPORT_VARIABLE not in os.environ:
+    os.environ[FORK_SUPPORT_VARIABLE] = "0"
     try:
         import grpc  # noqa: F401 - it reads the environment on import
     finally:
-        del os.environ[VARIABLE]
+        del os.environ[FORK_SUPPORT_VARIABLE]

@@ -1,4 +1,4 @@
-"""Encodes keys and ranges, and adds and removes a client's namespace."""
+"""Encodes keys and ranges, and adds and removes a client's key prefix (its *namespace*)."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ Text: TypeAlias = str | bytes
 """Keys and values: bytes, or text that is encoded as UTF-8."""
 
 FROM_KEY: Final = b"\0"
-"""As the end of a range, it means that the range has no end: it holds all keys from its start on."""
+"""A range end that selects all keys from the start key on, as in etcd."""
 
 
-def to_bytes(value: Text, what: str) -> bytes:
-    """Encode `value`; errors name it by `what`.
+def to_bytes(value: Text, field: str) -> bytes:
+    """Convert `value` to bytes. `field` is the name used in error messages.
 
     Raises:
-        TypeError: it is neither text nor bytes.
-        InvalidRequest: UTF-8 cannot encode it, because it has half of a surrogate pair.
+        TypeError: the value is neither str nor bytes.
+        InvalidRequest: the value contains a lone surrogate, which UTF-8 cannot encode.
     """
     if type(value) is bytes:
         return value
@@ -28,27 +28,27 @@ def to_bytes(value: Text, what: str) -> bytes:
         try:
             return value.encode()
         except UnicodeEncodeError as error:
-            raise encoding_error(error, f"{what}: ") from None
+            raise encoding_error(error, f"{field}: ") from None
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    raise TypeError(f"{what} must be str or bytes, not {type(value).__name__}")
+    raise TypeError(f"{field} must be str or bytes, not {type(value).__name__}")
 
 
-def encoding_error(error: ValueError, where: str = "") -> InvalidRequest:
-    """The exception for a number that does not fit into its field, or for text that cannot be encoded."""
-    return InvalidRequest(f"the request cannot be encoded: {where}{error}", code="INVALID_ARGUMENT")
+def encoding_error(error: ValueError, message_prefix: str = "") -> InvalidRequest:
+    """Return the exception for a number that does not fit into its field, or for text that cannot be encoded."""
+    return InvalidRequest(f"the request cannot be encoded: {message_prefix}{error}", code="INVALID_ARGUMENT")
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    """The end of the range of all keys that begin with `prefix`."""
+    """Return the end of the range of all keys that begin with `prefix`."""
     trimmed = prefix.rstrip(b"\xff")
     if not trimmed:
-        return FROM_KEY  # `prefix` is empty or consists of 0xff, so no key comes after those that begin with it
+        return FROM_KEY  # `prefix` is empty or all 0xff, so the range has no upper bound
     return trimmed[:-1] + bytes((trimmed[-1] + 1,))
 
 
 class Namespace:
-    """A prefix that is added to all keys of a client and removed again from the answers."""
+    """A prefix that is added to all keys of a client and removed again from the responses."""
 
     __slots__ = ("prefix",)
 
@@ -56,33 +56,40 @@ class Namespace:
         self.prefix: Final = prefix
 
     def key(self, key: Text) -> bytes:
-        """`key` as it is sent. An empty key is refused here, because the server would take the prefix for the key."""
-        bare = to_bytes(key, "key")
-        if not bare:
+        """Return `key` with the namespace prefix.
+
+        This method rejects an empty key, because the server sees only the prefixed key.
+        """
+        user_key = to_bytes(key, "key")
+        if not user_key:
             raise InvalidRequest("etcdserver: key is not provided", code="KEY_NOT_PROVIDED")
-        return self.prefix + bare
+        return self.prefix + user_key
 
     def span(self, key: Text, end: Text | None, prefix: bool) -> tuple[bytes, bytes]:
-        """(key, range_end) as they are sent for one key, for `[key, end)`, or for all keys that begin with `key`."""
+        """Return etcd's (key, range_end), with the namespace added.
+
+        By default, the result selects only `key`. With `end`, it selects [key, end). With `prefix`, it selects all keys
+        that start with `key`.
+        """
         if prefix:
             if end is not None:
-                raise InvalidRequest("a range has either an end or prefix=True", code="INVALID_RANGE")
-            bare = to_bytes(key, "key")
-            whole = self.prefix + bare
-            # FROM_KEY is also the smallest possible key, so as a start it means "from the beginning".
-            return whole or FROM_KEY, prefix_end(whole)
+                raise InvalidRequest("a range cannot have both an end and prefix=True", code="INVALID_RANGE")
+            user_key = to_bytes(key, "key")
+            full_prefix = self.prefix + user_key
+            # FROM_KEY also serves as the smallest possible start key.
+            return full_prefix or FROM_KEY, prefix_end(full_prefix)
         if end is None:
             return self.key(key), b""
-        bare_end = to_bytes(end, "end")
-        if not bare_end:
+        user_end = to_bytes(end, "end")
+        if not user_end:
             raise InvalidRequest("the end of a range must not be empty", code="INVALID_RANGE")
         start = self.prefix + to_bytes(key, "key")
         if not self.prefix:
-            return start or FROM_KEY, bare_end
-        return start, prefix_end(self.prefix) if bare_end == FROM_KEY else self.prefix + bare_end
+            return start or FROM_KEY, user_end
+        return start, prefix_end(self.prefix) if user_end == FROM_KEY else self.prefix + user_end
 
     def item(self, kv: common_pb2.KeyValue) -> KeyValue:
-        """Convert a key-value pair from the server."""
+        """Convert a key-value pair from the server, removing the namespace prefix."""
         key = kv.key
         return KeyValue(
             key[len(self.prefix) :] if self.prefix else key,

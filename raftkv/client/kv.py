@@ -1,4 +1,4 @@
-"""Keys and values: get, range, scan, put, delete, transactions, update, compaction."""
+"""The key-value methods of `AsyncClient`: get, range, scan, put, delete, transactions, update and compaction."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, Literal, TypeAlias
 
 from raftkv._pb import kv_pb2
-from raftkv.client.calls.bounded_reads import age_of, read_within
+from raftkv.client.calls.bounded_reads import age_of, read_with_bounded_staleness
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import ConditionFailed, FutureRevision, InvalidRequest, LockLost
-from raftkv.client.keys import Text, encoding_error, to_bytes
+from raftkv.client.keys import Text, encoding_error, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, TXN
-from raftkv.client.options import DEFAULT, TimeoutArg
-from raftkv.client.results import CompactResult, DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.results import CompactResult, DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, set_age
 from raftkv.client.txn import (
     Branches,
     Delete,
@@ -33,7 +33,7 @@ from raftkv.client.txn import (
 
 RangeRequest = kv_pb2.RangeRequest
 Sort: TypeAlias = Literal["key", "-key", "version", "-version", "create", "-create", "mod", "-mod", "value", "-value"]
-"""What a range is sorted by; with a minus, greatest first."""
+"""The field to sort a range by. A leading minus means descending order."""
 SORT_TARGETS: Final = {
     "key": RangeRequest.KEY,
     "version": RangeRequest.VERSION,
@@ -46,7 +46,7 @@ SORT_TARGETS: Final = {
 class KV:
     """The key-value methods of `AsyncClient`."""
 
-    _context: ClientContext
+    _context: ClientContext  # the client's settings and connection pool
 
     async def get(
         self,
@@ -63,13 +63,13 @@ class KV:
         Args:
             key: text is encoded as UTF-8.
             revision: read the store as of this revision; 0 is the latest one.
-            serializable: True lets any node answer from its own data, which may be stale, even without a quorum; None
-                is the client's `consistency`.
-            max_staleness: lets a node answer from its own data, even without a quorum, if they are certainly at most
-                this many seconds old. `range` also returns their age.
-            min_revision: lets a node answer from its own data if they have reached this revision, for instance that
-                of a write. With `max_staleness`, both bounds hold.
-            timeout: seconds for the whole call, retries included; None waits for ever.
+            serializable: True lets any node answer from its local state, even without a quorum. The data may be stale.
+                None uses the client's `consistency` setting.
+            max_staleness: lets a node answer from its local state if that state is at most this many seconds old. The
+                node then needs no quorum. The item's `age` reports the maximum staleness.
+            min_revision: lets a node answer from its local state once it has applied this revision, for example the
+                revision of an earlier write. If `max_staleness` is also set, both bounds apply.
+            timeout: seconds for the whole call, retries included; None waits forever.
         Returns:
             The item, or None if the key did not exist.
         Raises:
@@ -81,21 +81,25 @@ class KV:
         """
         context = self._context
         purpose = context.read_purpose(serializable)
-        request = RangeRequest()  # setting only the fields that are needed takes half the time
+        request = RangeRequest()  # assigning fields is twice as fast as passing constructor arguments
         try:
-            request.key = context.namespace.key(key)
+            request.key = context.namespace.key(key)  # adds the client's namespace prefix
             if revision:
                 request.revision = revision
             if purpose is Purpose.STALE_READ:
                 request.serializable = True
-        except ValueError as error:
+        except ValueError as error:  # a number does not fit its field, or text cannot be encoded
             raise encoding_error(error) from None
         if max_staleness is not None or min_revision or context.consistency == "read-your-writes":
-            response = await read_within(context, request, serializable, max_staleness, min_revision, timeout)
-        else:
-            response = await context.call(RANGE, request, purpose, timeout)
-        found = response.kvs
-        return context.namespace.item(found[0]) if found else None
+            response = await read_with_bounded_staleness(
+                context, request, serializable, max_staleness, min_revision, timeout
+            )
+            items = tuple(map(context.namespace.item, response.kvs))
+            set_age(items, age_of(request, response))
+            return items[0] if items else None
+        response = await context.call(RANGE, request, purpose, timeout)
+        kvs = response.kvs
+        return context.namespace.item(kvs[0]) if kvs else None
 
     async def range(
         self,
@@ -138,11 +142,11 @@ class KV:
         """
         context = self._context
         purpose = context.read_purpose(serializable)
-        order, target = _sort(sort)
+        order, target = _parse_sort(sort)
         try:
-            first, range_end = context.namespace.span(key, end, prefix)
+            start_key, range_end = context.namespace.span(key, end, prefix)
             request = RangeRequest(
-                key=first,
+                key=start_key,
                 range_end=range_end,
                 limit=limit,
                 revision=revision,
@@ -159,9 +163,13 @@ class KV:
         except ValueError as error:
             raise encoding_error(error) from None
         if max_staleness is not None or min_revision or context.consistency == "read-your-writes":
-            response = await read_within(context, request, serializable, max_staleness, min_revision, timeout)
-        else:
-            response = await context.call(RANGE, request, purpose, timeout)
+            response = await read_with_bounded_staleness(
+                context, request, serializable, max_staleness, min_revision, timeout
+            )
+            result = range_result(response, context.namespace, response.header.revision, age_of(request, response))
+            set_age(result.items, result.age)
+            return result
+        response = await context.call(RANGE, request, purpose, timeout)
         return range_result(response, context.namespace, response.header.revision, age_of(request, response))
 
     async def scan(
@@ -172,19 +180,21 @@ class KV:
         revision: int = 0,
         keys_only: bool = False,
         serializable: bool | None = None,
+        max_staleness: float | None = None,
+        min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> AsyncIterator[KeyValue]:
-        """Walk all keys that begin with `prefix`, in key order, page by page, all as of one revision.
+        """Iterate over all keys that begin with `prefix`, in key order. All pages are read at the same revision.
 
         Args:
             prefix: "" is all keys.
             page_size: keys fetched at a time.
-            revision: read the store as of this revision; 0 is the latest one when the first page is read.
+            revision: read the store as of this revision; 0 is the latest at the start of the scan.
             keys_only: leave the values out.
-            serializable: as in `get`.
+            serializable, max_staleness, min_revision: as in `get`. Staleness is checked only for the first page.
             timeout: for each page.
         Raises:
-            Compacted: the revision of the first page was compacted away during the walk.
+            Compacted: the revision of the first page was compacted during the scan.
             Unavailable: a page was not read in time.
         """
         async for page in self.pages(
@@ -193,6 +203,8 @@ class KV:
             revision=revision,
             keys_only=keys_only,
             serializable=serializable,
+            max_staleness=max_staleness,
+            min_revision=min_revision,
             timeout=timeout,
         ):
             for item in page:
@@ -206,17 +218,19 @@ class KV:
         revision: int = 0,
         keys_only: bool = False,
         serializable: bool | None = None,
+        max_staleness: float | None = None,
+        min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> AsyncIterator[tuple[KeyValue, ...]]:
-        """As `scan`, but yields a page at a time."""
+        """Iterate like `scan`, but yield a page at a time."""
         if page_size < 1:
             raise InvalidRequest(f"page_size: {page_size} must be at least 1", code="INVALID_RANGE")
         context = self._context
         purpose = context.read_purpose(serializable)
         try:
-            first, range_end = context.namespace.span(prefix, None, True)
+            start_key, range_end = context.namespace.span(prefix, None, True)
             request = RangeRequest(
-                key=first,
+                key=start_key,
                 range_end=range_end,
                 limit=page_size,
                 revision=revision,
@@ -226,22 +240,35 @@ class KV:
         except ValueError as error:
             raise encoding_error(error) from None
         is_first_page = True
+        age_s: float | None = None
         while True:
             try:
-                response = await context.call(RANGE, request, purpose, timeout)
+                if is_first_page and (max_staleness is not None or min_revision):
+                    response = await read_with_bounded_staleness(
+                        context, request, serializable, max_staleness, min_revision, timeout
+                    )
+                    age_s = age_of(request, response)
+                    # Later pages are pinned to a revision, so any node that has this revision can serve them.
+                    purpose, request.serializable = Purpose.STALE_READ, True
+                    request.max_staleness_us = request.min_revision = 0
+                else:
+                    response = await context.call(RANGE, request, purpose, timeout)
             except FutureRevision:
                 if is_first_page or purpose is Purpose.READ:
                     raise
-                # Another node answered, which has not yet applied the revision of the first page. For a linearizable
-                # read, a node waits until it has caught up.
+                # This request reached a node that has not yet applied the revision of the first page. Retry with a
+                # linearizable read, which makes the node catch up first.
                 purpose, request.serializable = Purpose.READ, False
                 continue
             is_first_page = False
             if response.kvs:
-                yield tuple(map(context.namespace.item, response.kvs))
+                page = tuple(map(context.namespace.item, response.kvs))
+                if age_s is not None:
+                    set_age(page, age_s)
+                yield page
             if not response.more or not response.kvs:
                 return
-            # All pages use the revision of the first one, so that they fit together.
+            # Read all pages at the revision of the first page, so that they form a consistent snapshot.
             request.revision = request.revision or response.header.revision
             request.key = response.kvs[-1].key + b"\0"
 
@@ -263,22 +290,22 @@ class KV:
 
         Args:
             key, value: text is encoded as UTF-8.
-            lease: bind the key to this lease; 0 unbinds it from its present lease.
+            lease: bind the key to this lease; 0 unbinds it from its current lease.
             prev: also return what the key held before.
             if_revision: only if the key's `mod_revision` is exactly this (0: only if it does not exist).
             if_absent: only if the key does not exist.
-            ignore_value: keep the present value (give "" as `value`), change the lease only.
-            ignore_lease: keep the present lease.
+            ignore_value: keep the current value and change only the lease. Pass "" as `value`.
+            ignore_lease: keep the current lease.
             guards: locks that protect this write (`lock.guard()`); nothing is written unless all are still held.
-            timeout: seconds for the whole call, retries included; None waits for ever.
+            timeout: seconds for the whole call, retries included; None waits forever.
         Raises:
             ConditionFailed: `if_revision` or `if_absent` does not hold; `.current` is what the key holds.
             LeaseNotFound: there is no such lease.
             LockLost: a lock among `guards` is no longer held.
-            OutcomeUnknown: the request was sent, and no answer arrived before the time or the attempts ran out, or the
-                session expired. Until then, the SDK has repeated the request (never with etcd, which has no sessions).
-                With `if_revision` or `if_absent` you may repeat it yourself: at most one of the requests takes effect.
-            Unavailable: the request was not carried out; you may repeat it.
+            OutcomeUnknown: the request was sent, but no response arrived. The SDK has exhausted its retries. It retries
+                only on raftkv, because etcd does not deduplicate requests. You can safely retry a put that has
+                `if_revision` or `if_absent`, because at most one of the requests takes effect.
+            Unavailable: the request was not executed, so it is safe to retry.
             RequestTooLarge, InvalidRequest: the request can never succeed.
 
         Same as etcd v3 `Put`; with a condition, a `Txn`.
@@ -289,11 +316,12 @@ class KV:
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
         if guards:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
+            # `Branches(conditions, then_ops, else_ops)` describes a transaction.
             result = await self.commit(Branches((), (put,)), guards=guards, timeout=timeout)
-            done = result.results[0]
-            assert isinstance(done, PutResult), "a put has a PutResult"
-            return done
-        request = kv_pb2.PutRequest()  # fields set one by one take less than half as long as arguments
+            op_result = result.results[0]
+            assert isinstance(op_result, PutResult), "a Put must return a PutResult"
+            return op_result
+        request = kv_pb2.PutRequest()  # assigning fields is over twice as fast as constructor arguments
         try:
             request.key = context.namespace.key(key)
             request.value = value if type(value) is bytes else to_bytes(value, "value")
@@ -311,16 +339,16 @@ class KV:
     ) -> PutResult:
         branches = Branches((Key(put.key).mod_revision == expected_revision,), (put,), (Get(put.key),))
         result = await self.commit(branches, guards=guards, timeout=timeout)
-        answer = result.results[0] if result.results else None
-        if result.succeeded and isinstance(answer, PutResult):
-            return answer
-        raise self._condition_failed(put.key, expected_revision, answer)
+        op_result = result.results[0] if result.results else None
+        if result.succeeded and isinstance(op_result, PutResult):
+            return op_result
+        raise self._condition_failed(put.key, expected_revision, op_result)
 
-    def _condition_failed(self, key: Text, expected_revision: int, answer: object) -> ConditionFailed:
-        current = answer.items[0] if isinstance(answer, RangeResult) and answer.items else None
-        found = "it does not exist" if current is None else f"its mod_revision is {current.mod_revision}"
-        wanted = "not to exist" if expected_revision == 0 else f"to have mod_revision {expected_revision}"
-        error = ConditionFailed(f"{key!r} was expected {wanted}, but {found}", code="CONDITION_FAILED")
+    def _condition_failed(self, key: Text, expected_revision: int, op_result: object) -> ConditionFailed:
+        current = op_result.items[0] if isinstance(op_result, RangeResult) and op_result.items else None
+        actual_text = "it does not exist" if current is None else f"its mod_revision is {current.mod_revision}"
+        expected_text = "not to exist" if expected_revision == 0 else f"to have mod_revision {expected_revision}"
+        error = ConditionFailed(f"{key!r} was expected {expected_text}, but {actual_text}", code="CONDITION_FAILED")
         error.key = to_bytes(key, "key")
         error.current = current
         return error
@@ -341,7 +369,7 @@ class KV:
         Args:
             key, end, prefix: as in `range`.
             prev: also return what was deleted.
-            if_revision: one key only, and only if its `mod_revision` is exactly this.
+            if_revision: delete only if the key's `mod_revision` is exactly this. Requires a single key.
             guards: as in `put`.
             timeout: as in `put`.
         Returns:
@@ -358,11 +386,11 @@ class KV:
             return await self._delete_if(Delete(key, prev=prev), if_revision, guards, timeout)
         if guards:
             result = await self.commit(Branches((), (Delete(key, end, prefix, prev),)), guards=guards, timeout=timeout)
-            done = result.results[0]
-            assert isinstance(done, DeleteResult), "a delete has a DeleteResult"
-            return done
-        first, range_end = context.namespace.span(key, end, prefix)
-        request = kv_pb2.DeleteRangeRequest(key=first, range_end=range_end, prev_kv=prev)
+            op_result = result.results[0]
+            assert isinstance(op_result, DeleteResult), "a Delete must return a DeleteResult"
+            return op_result
+        start_key, range_end = context.namespace.span(key, end, prefix)
+        request = kv_pb2.DeleteRangeRequest(key=start_key, range_end=range_end, prev_kv=prev)
         response = await context.call(DELETE_RANGE, request, Purpose.WRITE, timeout)
         return delete_result(response, context.namespace, response.header.revision)
 
@@ -371,10 +399,10 @@ class KV:
     ) -> DeleteResult:
         branches = Branches((Key(delete.key).mod_revision == expected_revision,), (delete,), (Get(delete.key),))
         result = await self.commit(branches, guards=guards, timeout=timeout)
-        answer = result.results[0] if result.results else None
-        if result.succeeded and isinstance(answer, DeleteResult):
-            return answer
-        raise self._condition_failed(delete.key, expected_revision, answer)
+        op_result = result.results[0] if result.results else None
+        if result.succeeded and isinstance(op_result, DeleteResult):
+            return op_result
+        raise self._condition_failed(delete.key, expected_revision, op_result)
 
     def txn(self, *, guards: Sequence[Guard] = ()) -> Txn:
         """Begin a transaction: `await client.txn().when(...).then(...).otherwise(...).commit()`.
@@ -393,7 +421,7 @@ class KV:
     async def commit(
         self, branches: Branches, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT
     ) -> TxnResult:
-        """Carry out a transaction that was built before (`txn().branches`), as `txn().commit()` does."""
+        """Execute a prebuilt transaction (`txn().branches`). Equivalent to `txn().commit()`."""
         context = self._context
         try:
             request = branches.to_pb(context.namespace)
@@ -409,11 +437,11 @@ class KV:
     async def _commit_guarded(
         self, request: kv_pb2.TxnRequest, guards: Sequence[Guard], timeout: TimeoutArg
     ) -> TxnResult:
-        """As `commit`, on etcd. It has no guards, so the locks become conditions of the transaction."""
+        """Commit a guarded transaction on etcd. etcd does not support guards, so each guard becomes a comparison."""
         context = self._context
         response = await context.call(TXN, wrap_in_guards(request, guards), Purpose.WRITE, timeout)
         if not response.succeeded:
-            raise LockLost("the lock is not held any more: nothing was written", code="LOCK_LOST")
+            raise LockLost("the lock is no longer held, so nothing was written", code="LOCK_LOST")
         return txn_result(unwrap_guarded(request, response), context.namespace, response.header.revision)
 
     async def update(
@@ -424,19 +452,19 @@ class KV:
         max_retries: int = 16,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
-        """Read, change and write one key. If another client changes it meanwhile, start again.
+        """Read, modify and write one key. Retry if another client changes the key in between.
 
         Args:
             key: the key.
             change: gets the current item (None if the key does not exist) and returns the new value. It may be called
                 several times, so it should have no side effects.
-            max_retries: how often to start again.
-            timeout: for each of the calls this makes.
+            max_retries: the maximum number of retries after conflicts.
+            timeout: applies to each request separately.
         Returns:
             The key as written.
         Raises:
-            ConditionFailed: another client was faster every time; `.current` is what the key holds.
-            OutcomeUnknown: the write was sent and no answer arrived. Calling `update` again might apply `change` a
+            ConditionFailed: every attempt conflicted with another write. `.current` is the key's current item.
+            OutcomeUnknown: the write was sent and no response arrived. Calling `update` again might apply `change` a
                 second time.
             Unavailable: the key was not changed.
         """
@@ -449,27 +477,27 @@ class KV:
             put = Put(key, value, ignore_lease=has_lease)
             branches = Branches((Key(key).mod_revision == expected_revision,), (put, Get(key)), (Get(key),))
             result = await self.commit(branches, timeout=timeout)
-            read = result.results[-1] if result.results else None
-            found = read.items[0] if isinstance(read, RangeResult) and read.items else None
-            if result.succeeded and found is not None:
-                return found
+            read_result = result.results[-1] if result.results else None
+            stored_item = read_result.items[0] if isinstance(read_result, RangeResult) and read_result.items else None
+            if result.succeeded and stored_item is not None:
+                return stored_item
             if retries >= max_retries:
-                raise self._condition_failed(key, expected_revision, read)
+                raise self._condition_failed(key, expected_revision, read_result)
             retries += 1
-            current = found
+            current = stored_item
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:
         """Discard the history before `revision`. The state as of `revision` and everything later stay readable.
 
         Args:
-            revision: at most the present revision.
+            revision: at most the current revision.
             physical: wait until the node that answers has freed the space.
             timeout: as in `put`.
         Raises:
             Compacted: `revision` or a later one has been compacted already.
             FutureRevision: `revision` has not been written yet.
-            OutcomeUnknown, Unavailable: as in `put`. You may repeat the call; it raises Compacted if the first one was
-                carried out.
+            OutcomeUnknown, Unavailable: as in `put`. It is safe to retry. The retry raises Compacted if the first call
+                took effect.
 
         Same as etcd v3 `Compact`.
         """
@@ -481,7 +509,7 @@ class KV:
         return CompactResult(response.header.revision)
 
 
-def _sort(sort: str | None) -> tuple[RangeRequest.SortOrder.ValueType, RangeRequest.SortTarget.ValueType]:
+def _parse_sort(sort: str | None) -> tuple[RangeRequest.SortOrder.ValueType, RangeRequest.SortTarget.ValueType]:
     if sort is None:
         return RangeRequest.NONE, RangeRequest.KEY
     name = sort.removeprefix("-")

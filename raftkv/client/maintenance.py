@@ -19,10 +19,10 @@ from raftkv.client.errors import ConfigError, RaftkvError
 from raftkv.client.keys import encoding_error
 from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
 from raftkv.client.new_file import NewFile
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's timeout
 from raftkv.client.results import Alarm, HashKV, SavedSnapshot
 
-DIGEST_BYTES: Final = 32  # of the SHA-256 checksum at the end of a snapshot
+DIGEST_BYTES: Final = 32  # the size of the SHA-256 checksum at the end of a snapshot
 
 
 class SnapshotDamaged(RaftkvError):
@@ -30,7 +30,7 @@ class SnapshotDamaged(RaftkvError):
 
 
 class Maintenance:
-    """`client.maintenance`: the calls that maintain nodes and their stores."""
+    """`client.maintenance`: the calls that maintain nodes and their stored data."""
 
     __slots__ = ("_context",)
 
@@ -50,21 +50,21 @@ class Maintenance:
     async def hash_kv(
         self, revision: int = 0, *, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT
     ) -> tuple[HashKV, ...]:
-        """The hash of each node's store as of `revision`, to compare the stores.
+        """Return a hash of each node's key-value data as of `revision`, to check that the nodes agree.
 
         Args:
-            revision: 0 is each node's own latest revision, which may differ between nodes.
-            endpoint: ask only this one; None asks all, one after the other.
-            timeout: as in every call, but for each endpoint.
+            revision: 0 uses each node's latest revision, which may differ between nodes.
+            endpoint: the endpoint to query. None queries all endpoints in sequence.
+            timeout: the timeout for each endpoint.
         Raises:
             Compacted, FutureRevision: an endpoint does not have `revision`.
-            Unavailable: an endpoint did not answer.
+            Unavailable: an endpoint did not respond.
 
         Same as etcd v3 `HashKV`.
         """
         try:
             request = maintenance_pb2.HashKVRequest(revision=revision)
-        except ValueError as error:
+        except ValueError as error:  # `revision` does not fit into its protobuf field
             raise encoding_error(error) from None
         results = []
         for target in self._targets(endpoint):
@@ -73,26 +73,26 @@ class Maintenance:
         return tuple(results)
 
     async def defragment(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> tuple[str, ...]:
-        """Return unused disk space to the file system, on one node after the other.
+        """Release unused disk space to the file system, one node at a time.
 
         Args:
-            endpoint: only on this one; None is all.
-            timeout: seconds for each node. The default is no limit, because it may take long.
+            endpoint: the endpoint to defragment, or None for all endpoints.
+            timeout: seconds for each node. The default is no limit, because defragmenting can be slow.
         Returns:
             The endpoints that were defragmented.
         Raises:
-            Unavailable: an endpoint did not answer; those before it are finished.
+            Unavailable: an endpoint did not respond. The preceding endpoints have been defragmented.
 
-        Same as etcd v3 `Defragment`. Repeating it is harmless.
+        Same as etcd v3 `Defragment`. It is safe to retry.
         """
-        done = []
+        finished_addresses = []
         for target in self._targets(endpoint):
             await call_endpoint(self._context, target, DEFRAGMENT, maintenance_pb2.DefragmentRequest(), timeout)
-            done.append(target.address)
-        return tuple(done)
+            finished_addresses.append(target.address)
+        return tuple(finished_addresses)
 
     async def alarms(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
-        """The alarms that are on.
+        """Return the active alarms.
 
         Same as etcd v3 `Alarm` with GET.
         """
@@ -101,14 +101,12 @@ class Maintenance:
         return tuple(map(_alarm, response.alarms))
 
     async def disarm(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
-        """Switch every alarm off.
+        """Deactivate all alarms.
 
         Returns:
-            The alarms that were on.
-        Raises:
-            OutcomeUnknown: the request was sent and no answer arrived; repeating it is harmless.
+            The alarms that were active.
 
-        Same as etcd v3 `Alarm` with DEACTIVATE, for each alarm that is on.
+        Same as etcd v3 `Alarm` with DEACTIVATE, for each active alarm.
         """
         alarms = await self.alarms(timeout=timeout)
         for alarm in alarms:
@@ -121,17 +119,17 @@ class Maintenance:
         return alarms
 
     async def snapshot(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> AsyncIterator[bytes]:
-        """Stream a snapshot of one node's state: the bytes of a snapshot file, which ends with its checksum.
+        """Stream a snapshot of one node's state. The chunks form a snapshot file, which ends with its checksum.
 
         Args:
-            endpoint: the node; None is any that is connected.
-            timeout: seconds for the whole snapshot; the default is no limit. Without a limit, the client still waits
-                for a connection only as long as its own `timeout` allows.
+            endpoint: the node to read from. None uses any connected node.
+            timeout: seconds for the whole snapshot. By default there is no limit, but the client's own `timeout` still
+                applies to connecting.
         Raises:
             SnapshotDamaged: the stream ended early, or the checksum does not match. Discard what was yielded.
             Unavailable: the connection broke.
 
-        Same as etcd v3 `Snapshot`, as `etcdctl snapshot save` stores it.
+        Same as etcd v3 `Snapshot`. These are the bytes that `etcdctl snapshot save` writes to its file.
         """
         async with contextlib.aclosing(self._snapshot_parts(endpoint, timeout)) as parts:
             async for part in parts:
@@ -140,10 +138,10 @@ class Maintenance:
     async def _snapshot_parts(
         self, endpoint: str | None, timeout: TimeoutArg
     ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
-        """The messages of `snapshot`, which also contain the number of bytes still to come."""
+        """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
         stream = await prepare_stream(self._context, None if endpoint is None else self._targets(endpoint)[0], timeout)
         digest = hashlib.sha256()
-        tail = b""  # not hashed yet: the last 32 bytes are the checksum of all others
+        tail = b""  # the last 32 bytes stay unhashed, because they may be the checksum
         size_bytes = 0
         async with contextlib.aclosing(stream.responses(SNAPSHOT, maintenance_pb2.SnapshotRequest())) as parts:
             async for part in parts:

@@ -1,7 +1,7 @@
-"""The RPCs that the SDK calls. Nearly all are etcd's, which raftkv nodes serve under the same names.
+"""The RPCs that the client calls. Nearly all have the same name in raftkv and etcd.
 
-The messages belong to the package raftkv.v1 and have the same bytes as etcd's. So the SDK registers no protobuf
-descriptors of etcd, and another etcd client can run in the same process.
+The messages are wire-compatible with etcd's, but are defined in the protobuf package raftkv.v1. This avoids name
+clashes with an etcd client library in the same process.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from raftkv._pb import (
 )
 
 
-class Answer(Protocol):
+class ResponseWithHeader(Protocol):
     """Any response to a unary call; all of them have a header."""
 
     @property
@@ -36,7 +36,7 @@ class Answer(Protocol):
 
 RequestT = TypeVar("RequestT", bound=Message)
 StreamedT = TypeVar("StreamedT", bound=Message)  # a response in a bidirectional stream; it may lack a header
-ResponseT = TypeVar("ResponseT", bound=Answer)
+ResponseT = TypeVar("ResponseT", bound=ResponseWithHeader)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -112,6 +112,7 @@ MEMBER_PROMOTE: Final = Method(
     cluster_pb2.MemberPromoteRequest.SerializeToString,
     cluster_pb2.MemberPromoteResponse.FromString,
 )
+# Readmits a member whose disk was replaced.
 MEMBER_REPLACE: Final = Method(
     "/raftkv.v1.Cluster/MemberReplace",
     cluster_pb2.MemberReplaceRequest.SerializeToString,
@@ -164,6 +165,7 @@ WATCH: Final[StreamMethod[watch_pb2.WatchRequest, watch_pb2.WatchResponse]] = St
     "/etcdserverpb.Watch/Watch", watch_pb2.WatchRequest.SerializeToString, watch_pb2.WatchResponse.FromString
 )
 LOCK: Final = Method("/raftkv.v1.Lock/Lock", lock_pb2.LockRequest.SerializeToString, lock_pb2.LockResponse.FromString)
+# Carries many requests of one client over a single stream.
 SESSION_STREAM: Final[StreamMethod[session_pb2.SessionRequests, session_pb2.SessionResponses]] = StreamMethod(
     "/raftkv.v1.Session/Stream",
     session_pb2.SessionRequests.SerializeToString,

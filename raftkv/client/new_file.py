@@ -1,9 +1,9 @@
-"""Writes a file that appears under its name only once it is complete and on disk; otherwise nothing is left.
+"""Atomic file creation: the file appears under its final name only when it is complete and durable.
 
-    FILE.part, locked, readable only by its owner --write--> --finish--> synced, then named FILE
-                                                           `--discard--> deleted
+The data for FILE is first written to `FILE.part`. That file is locked, and only its owner can read it. `finish` syncs
+the file and renames it to FILE. `discard` deletes the file.
 
-If a process is killed while it writes, its lock is gone. The next process that writes FILE then takes `FILE.part` over.
+If the writing process is killed, its lock is released, and the next process that writes FILE reuses `FILE.part`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ except ImportError:  # on Windows
 
 
 class NewFile:
-    """An open file; `finish` or `discard` must follow.
+    """A file that is being written. The caller must eventually call `finish` or `discard`.
 
-    It is thread-safe, because a cancelled task may leave a thread behind that is still writing.
+    The methods are thread-safe. A cancelled task may call `discard` while its worker thread is still in `write`.
     """
 
     def __init__(self, path: Path, *, replace: bool = False) -> None:
@@ -33,18 +33,18 @@ class NewFile:
             replace: whether a file at `path` may be replaced. If `path` is a symbolic link, the file that it
                 points to is replaced.
         Raises:
-            FileExistsError: there is something at `path` that may not be replaced, or another process writes to `path`.
+            FileExistsError: `path` exists and may not be replaced, or another process is writing it.
             OSError: the file cannot be created.
         """
         if os.path.lexists(path) and not replace:
-            raise FileExistsError(errno.EEXIST, "exists, and is not overwritten", str(path))
+            raise FileExistsError(errno.EEXIST, "already exists and was not overwritten", str(path))
         self._lock = threading.Lock()
         self._replace = replace
         self._path = Path(os.path.realpath(path)) if replace else path
         if replace and self._path.exists() and not self._path.is_file():
-            raise FileExistsError(errno.EEXIST, "is not a file, and is not replaced", str(path))
-        self._part = self._path.with_name(self._path.name + ".part")
-        self._descriptor = _open_locked(self._part)
+            raise FileExistsError(errno.EEXIST, "is not a file, so it cannot be replaced", str(path))
+        self._part_path = self._path.with_name(self._path.name + ".part")
+        self._descriptor = _open_locked(self._part_path)
 
     def write(self, data: bytes) -> None:
         """Append all of `data`. Raises OSError, for instance if the disk is full."""
@@ -52,13 +52,13 @@ class NewFile:
             write_all(self._descriptor, data)
 
     def finish(self) -> None:
-        """Sync the bytes, give the file its name, and sync the directory, so that a saved file survives a crash."""
+        """Sync the file, move it to its final name, and sync the directory, so that the file survives a crash."""
         with self._lock:
             os.fsync(self._descriptor)
             if self._replace:
-                self._part.replace(self._path)
+                self._part_path.replace(self._path)
             else:
-                _link(self._part, self._path)
+                _move_without_overwrite(self._part_path, self._path)
             self._close()
         directory = os.open(self._path.parent, os.O_RDONLY)
         try:
@@ -70,8 +70,8 @@ class NewFile:
         """Delete the unfinished file. Does nothing after `finish`."""
         with self._lock:
             if self._descriptor >= 0:
-                # Delete the file before its lock is released. After that, another process may take the file over.
-                self._part.unlink(missing_ok=True)
+                # Delete the file while it is still locked, or another process could reuse it.
+                self._part_path.unlink(missing_ok=True)
                 self._close()
 
     def _close(self) -> None:
@@ -81,44 +81,49 @@ class NewFile:
 
 def write_all(descriptor: int, data: bytes) -> None:
     """Write all of `data`; `os.write` may write only a part."""
-    left = memoryview(data)
-    while left:
-        left = left[os.write(descriptor, left) :]
+    unwritten = memoryview(data)
+    while unwritten:
+        unwritten = unwritten[os.write(descriptor, unwritten) :]
 
 
 def _open_locked(part: Path) -> int:
-    """Open the `.part` file, locked and empty. Start again if it was renamed or deleted before it could be locked."""
+    """Open, lock and truncate the `.part` file, and return its descriptor.
+
+    Another process may rename or delete the file between `open` and `flock`. In that case, start again.
+    """
     if fcntl is None:
         raise OSError(errno.ENOTSUP, "only Linux and macOS can save snapshots and other new files", str(part))
     while True:
         descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0o600)
         try:
             if not stat.S_ISREG(os.fstat(descriptor).st_mode):
-                raise FileExistsError(errno.EEXIST, "is in the way, and is not a file", str(part))
+                raise FileExistsError(errno.EEXIST, "already exists and is not a file", str(part))
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 raise FileExistsError(errno.EEXIST, "is being written by another process", str(part)) from None
             with contextlib.suppress(FileNotFoundError):  # another process has just finished or discarded the file
                 if os.path.samestat(os.fstat(descriptor), part.lstat()):
-                    os.fchmod(descriptor, 0o600)
-                    os.ftruncate(descriptor, 0)
-                    return descriptor
+                    if os.fstat(descriptor).st_nlink <= 1:
+                        os.fchmod(descriptor, 0o600)
+                        os.ftruncate(descriptor, 0)
+                        return descriptor
+                    part.unlink()  # a killed writer left this hard link to its finished file
         except BaseException:
             os.close(descriptor)
             raise
         os.close(descriptor)
 
 
-def _link(part: Path, path: Path) -> None:
-    """Give the finished file its name. A link is used because, unlike a rename, it never replaces an existing file."""
+def _move_without_overwrite(part: Path, path: Path) -> None:
+    """Move the file to its final name without overwriting. Unlike a rename, a hard link fails if the target exists."""
     try:
         os.link(part, path, follow_symlinks=False)
     except FileExistsError:
-        raise FileExistsError(errno.EEXIST, "exists, and is not overwritten", str(path)) from None
+        raise FileExistsError(errno.EEXIST, "already exists and was not overwritten", str(path)) from None
     except OSError:  # a file system without links
         if os.path.lexists(path):
-            raise FileExistsError(errno.EEXIST, "exists, and is not overwritten", str(path)) from None
+            raise FileExistsError(errno.EEXIST, "already exists and was not overwritten", str(path)) from None
         part.rename(path)
     else:
         part.unlink()

@@ -1,4 +1,4 @@
-"""Options of a client and its calls: time limits, routing and consistency."""
+"""Options of a client and its calls: timeouts, routing and consistency."""
 
 from __future__ import annotations
 
@@ -9,37 +9,41 @@ from typing import Final, Literal, TypeAlias
 
 from raftkv.client.errors import ConfigError
 
-Consistency: TypeAlias = Literal["linearizable", "serializable", "read-your-writes"]  # of reads; see `AsyncClient`
-Routing: TypeAlias = Literal["auto", "leader", "any"]  # "auto" depends on the request; see `AsyncClient`
+# How fresh a read must be. `AsyncClient` explains each value.
+Consistency: TypeAlias = Literal["linearizable", "serializable", "read-your-writes"]
+# Which member receives a request. "auto" chooses the leader or a follower, depending on the kind of request.
+Routing: TypeAlias = Literal["auto", "leader", "any"]
 
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "serializable", "read-your-writes")
 ROUTINGS: Final[tuple[Routing, ...]] = ("auto", "leader", "any")
 
 
 class Default(enum.Enum):
-    """The type of `DEFAULT`. None cannot stand for the default, because it means "wait for ever"."""
+    """The type of `DEFAULT`. None cannot stand for the default, because None means "wait forever"."""
 
     DEFAULT = "the client's default"
 
 
-DEFAULT: Final = Default.DEFAULT  # as an argument: use the client's own setting
+DEFAULT: Final = Default.DEFAULT  # pass this as an argument to use the client's own setting
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Timeout:
-    """Time limits, in seconds. None is without limit.
+    """Timeouts in seconds. None means no timeout.
 
-    A call may also take a plain number: it sets `total`, and the rest stays as in the client's default.
+    A call also accepts a plain number, which sets `total` and keeps the client's other timeouts.
     """
 
     total: float | None = 5.0
-    """For a whole call with all its attempts and waits."""
+    """The timeout for a whole call, including all retries."""
     attempt: float | None = 0.5
-    """For one attempt of a read. After this time, the read moves on to another endpoint, because the node may be
-    frozen. The limit doubles with each attempt, so that a read that simply takes long still succeeds. If no other
-    endpoint is connected, an attempt may take all of `total`, and so may every attempt of a write."""
+    """The timeout for one attempt of a read. On timeout, the read switches nodes, because the node may be frozen.
+
+    The timeout doubles with each attempt, so that a slow read still succeeds. It applies only when another endpoint
+    is connected, and never to writes.
+    """
     connect: float | None = None
-    """For waiting until any endpoint is connected, within `total`."""
+    """How long a call waits for a connected endpoint. The wait also counts towards `total`."""
 
     def __post_init__(self) -> None:
         for name in ("total", "attempt", "connect"):
@@ -52,14 +56,14 @@ TimeoutArg: TypeAlias = float | Timeout | Default | None
 
 
 def check_seconds(field: str, value: object) -> None:
-    """Raise ConfigError unless `value` is a finite number of seconds above zero."""
-    number = isinstance(value, (int, float)) and not isinstance(value, bool)
-    if not number or not math.isfinite(value) or value <= 0:  # type: ignore[arg-type, operator]
+    """Raise ConfigError for the option named `field`, unless `value` is a finite number of seconds above zero."""
+    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
+    if not is_number or not math.isfinite(value) or value <= 0:  # type: ignore[arg-type, operator]
         raise ConfigError(field, f"{value!r} is not a number of seconds above 0")
 
 
 def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") -> Timeout:
-    """The time limits of a call whose `timeout` argument is `value`, in a client whose own limits are `default`."""
+    """Convert a call's `timeout` argument to a `Timeout`. A number or None overrides only `default.total`."""
     if value is DEFAULT:
         return default
     if isinstance(value, Timeout):

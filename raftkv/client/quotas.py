@@ -1,4 +1,4 @@
-"""Calls that limit how much may be stored under a prefix. etcd does not have them."""
+"""Calls that limit how much may be stored under a key prefix. etcd has no such calls."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from raftkv._pb import quota_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import ConfigError
-from raftkv.client.keys import Text, to_bytes
+from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import QUOTA_DELETE, QUOTA_LIST, QUOTA_SET
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 
 LIMIT_MAX: Final = (1 << 63) - 1
 
 
 @dataclass(frozen=True, slots=True)
 class Quota:
-    """The limits of a prefix, and how much of them is used. None is no limit.
+    """The limits and current usage of a prefix. A limit of None means unlimited.
 
-    Bytes are those of the present keys and their values, without history.
+    Byte counts cover each existing key and its latest value. Older revisions are not counted.
     """
 
     prefix: bytes
@@ -31,24 +31,25 @@ class Quota:
 
 
 class Quotas:
-    """`client.quotas`. A write that would exceed a quota raises QuotaExceeded.
+    """The quota calls, available as `client.quotas`. A write that would exceed a quota raises QuotaExceeded.
 
-    Prefixes are inside the client's namespace. While authentication is on, `set` and `delete` need the role root.
+    The client prepends its namespace to each prefix, as it does to keys.
+    While authentication is on, `set` and `delete` need the root role.
     """
 
     __slots__ = ("_context",)
 
     def __init__(self, context: ClientContext) -> None:
-        self._context = context
+        self._context = context  # the client's settings and connections
 
     async def set(
         self, prefix: Text, *, max_keys: int | None = None, max_bytes: int | None = None, timeout: TimeoutArg = DEFAULT
     ) -> Quota:
-        """Give a prefix a quota, or replace both limits of its quota. Keys that are there already stay.
+        """Set the quota of a prefix, replacing both of its previous limits. Existing keys are never deleted.
 
         Raises:
             ConfigError: the prefix is empty, no limit is given, or a limit is not a whole number above 0.
-            OutcomeUnknown: the request was sent and no answer arrived; repeating it is harmless.
+            OutcomeUnknown: the request was sent and no response arrived; it is safe to retry.
         """
         if max_keys is None and max_bytes is None:
             raise ConfigError("max_keys", "a quota needs max_keys, max_bytes or both")
@@ -56,27 +57,30 @@ class Quotas:
             if limit is not None and (type(limit) is not int or not 1 <= limit <= LIMIT_MAX):
                 raise ConfigError(name, f"{limit!r} is not a whole number from 1 to {LIMIT_MAX}")
         request = quota_pb2.QuotaSetRequest(
-            prefix=self._whole(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0
+            prefix=self._with_namespace(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0
         )
-        return self._quota((await self._context.call(QUOTA_SET, request, Purpose.WRITE, timeout)).quota)
+        return self._quota_from_pb((await self._context.call(QUOTA_SET, request, Purpose.WRITE, timeout)).quota)
 
     async def delete(self, prefix: Text, *, timeout: TimeoutArg = DEFAULT) -> bool:
         """Remove the quota of a prefix; its keys stay. Returns whether it had a quota."""
-        request = quota_pb2.QuotaDeleteRequest(prefix=self._whole(prefix))
+        request = quota_pb2.QuotaDeleteRequest(prefix=self._with_namespace(prefix))
         return (await self._context.call(QUOTA_DELETE, request, Purpose.WRITE, timeout)).deleted
 
     async def list(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Quota, ...]:
-        """The quotas, sorted by prefix. A user sees the prefixes that it may read or write as a whole."""
+        """Return the quotas, sorted by prefix.
+
+        A quota is only listed if the user may read or write all keys under its prefix.
+        """
         response = await self._context.call(QUOTA_LIST, quota_pb2.QuotaListRequest(), Purpose.READ, timeout)
         namespace = self._context.namespace.prefix
-        return tuple(self._quota(each) for each in response.quotas if each.prefix.startswith(namespace))
+        return tuple(self._quota_from_pb(quota) for quota in response.quotas if quota.prefix.startswith(namespace))
 
-    def _whole(self, prefix: Text) -> bytes:
-        whole = self._context.namespace.prefix + to_bytes(prefix, "prefix")
-        if not whole:
+    def _with_namespace(self, prefix: Text) -> bytes:
+        full_prefix = self._context.namespace.prefix + to_bytes(prefix, "prefix")
+        if not full_prefix:
             raise ConfigError("prefix", "must not be empty")
-        return whole
+        return full_prefix
 
-    def _quota(self, quota: quota_pb2.PrefixQuota) -> Quota:
+    def _quota_from_pb(self, quota: quota_pb2.PrefixQuota) -> Quota:
         prefix = quota.prefix.removeprefix(self._context.namespace.prefix)
         return Quota(prefix, quota.max_keys or None, quota.max_bytes or None, quota.used_keys, quota.used_bytes)

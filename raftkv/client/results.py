@@ -1,15 +1,39 @@
-"""The results of calls: frozen dataclasses without protobuf."""
+"""The result types of the client's calls. They are frozen dataclasses and do not depend on protobuf."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, TypeAlias
 
 
+class _HasAge:
+    """Provides `KeyValue.age`.
+
+    `age` is not a dataclass field. A field would slow down the creation of every item, and most items have no age.
+    """
+
+    __slots__ = ("_age_s",)
+
+    @property
+    def age(self) -> float | None:
+        """An upper bound on the staleness of the read, in seconds. See `RangeResult.age`.
+
+        None unless the read used `max_staleness`, `min_revision` or read-your-writes consistency. Copying or pickling
+        an item resets its age to None.
+        """
+        return getattr(self, "_age_s", None)
+
+
+def set_age(items: Iterable[KeyValue], age_s: float) -> None:
+    """Set the `age` of items that were just read."""
+    for item in items:
+        object.__setattr__(item, "_age_s", age_s)
+
+
 @dataclass(frozen=True, slots=True)
-class KeyValue:
+class KeyValue(_HasAge):
     """One key and its value, as of some revision."""
 
     key: bytes
@@ -17,9 +41,9 @@ class KeyValue:
     create_revision: int
     """The revision in which the key was created. A put after a deletion creates the key again."""
     mod_revision: int
-    """The revision of the key's last change; a put with `if_revision` compares it."""
+    """The revision of the key's last change; `put(if_revision=...)` is checked against this value."""
     version: int
-    """How often the key was put since it was created; 1 after the first put."""
+    """How many times the key was put since it was created; 1 after the first put."""
     lease: int = 0
     """The lease that the key is bound to; 0 for none."""
 
@@ -29,13 +53,13 @@ class KeyValue:
         return self.value.decode()
 
     def json(self) -> Any:
-        """The value parsed as JSON. Raises json.JSONDecodeError if it is not JSON."""
+        """Return the value parsed as JSON. Raise json.JSONDecodeError if it is not JSON."""
         return json.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)
 class RangeResult:
-    """The answer to a range. Iterating over it yields its items."""
+    """The result of a range read. Iterating over it yields its items."""
 
     items: tuple[KeyValue, ...]
     count: int
@@ -45,8 +69,9 @@ class RangeResult:
     revision: int
     """The store's revision when this was read."""
     age: float = field(default=0.0, compare=False, repr=False)
-    """The answer has every write that was acknowledged this many seconds before the call began. It is 0 for a
-    linearizable read, and infinite if it is not known, as for a serializable one."""
+    """An upper bound on staleness, in seconds. With an age of 5, the result reflects all writes made more than 5
+    seconds before the call. The age is 0 for a linearizable read. It is infinite if unknown, as for a serializable
+    read."""
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.items)
@@ -64,11 +89,11 @@ class Event:
 
     kind: Literal["put", "delete"]
     item: KeyValue
-    """The key after the change. After a delete, only `key` and `mod_revision` have a meaning."""
+    """The key after the change. After a delete, only `key` and `mod_revision` are meaningful."""
     previous: KeyValue | None = None
-    """The key before the change, if requested (`prev=True`), and if it existed and has not been compacted away."""
+    """The key before the change, if the watch has `prev=True`. None if the key was new or its history is compacted."""
     expired: bool = False
-    """Whether the key was deleted because its lease ran out. Only raftkv reports this, etcd does not."""
+    """Whether the key was deleted because its lease expired. Only raftkv reports this; etcd does not."""
 
     @property
     def key(self) -> bytes:
@@ -88,7 +113,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class WatchBatch:
-    """Events that arrived together; those of one revision are never split. A batch without events reports progress."""
+    """Events that arrived together. A revision is never split across batches. An empty batch reports progress."""
 
     events: tuple[Event, ...]
     revision: int
@@ -103,7 +128,7 @@ class WatchBatch:
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """The answer to a put."""
+    """The result of a put."""
 
     revision: int
     """The revision of this put, which is the key's new `mod_revision`."""
@@ -113,7 +138,7 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The answer to a delete."""
+    """The result of a delete."""
 
     deleted: int
     """How many keys were deleted."""
@@ -125,14 +150,14 @@ class DeleteResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """The answer to a transaction."""
+    """The result of a transaction."""
 
     succeeded: bool
-    """Whether all comparisons held, so that the `then` branch was carried out."""
+    """Whether all comparisons held, so that the `then` branch was executed."""
     revision: int
-    """The store's revision afterwards; if the transaction changed anything, it is the revision of that change."""
+    """The store's revision after the transaction. Any changes that the transaction made have this revision."""
     results: tuple[OpResult, ...] = ()
-    """One result for each operation of the branch, in order."""
+    """One result for each operation of the executed branch, in order."""
 
     def __bool__(self) -> bool:
         return self.succeeded
@@ -143,10 +168,10 @@ OpResult: TypeAlias = RangeResult | PutResult | DeleteResult | TxnResult
 
 @dataclass(frozen=True, slots=True)
 class CompactResult:
-    """The answer to a compaction."""
+    """The result of a compaction."""
 
     revision: int
-    """The store's latest revision at that time, not the revision that was compacted."""
+    """The store's current revision, not the revision that was compacted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,9 +187,9 @@ class Member:
     """Where the member listens for clients."""
     is_learner: bool = False
     standing: str = ""
-    """Why the member's votes and acknowledgements are not counted; empty if they are. etcd does not report this."""
+    """Why the cluster ignores this member's votes and acknowledgements. Normally empty, and always empty with etcd."""
     joining: bool = False
-    """Whether it is a learner that will become a voter by itself once it has caught up."""
+    """Whether this member is a learner that is promoted automatically after catching up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +199,7 @@ class Status:
     member_id: int
     cluster_id: int
     version: str
-    """The etcd version whose behaviour the node shows."""
+    """The etcd version that the node is compatible with."""
     leader: int
     """The id of the leader, as far as this node knows; 0 for none."""
     raft_term: int
@@ -186,22 +211,22 @@ class Status:
     db_size: int
     """The size of the node's store on disk, in bytes."""
     db_size_in_use: int
-    """About how many bytes of `db_size` a defragmentation would leave."""
+    """Approximately how large `db_size` would be after a defragmentation."""
     is_learner: bool
     errors: tuple[str, ...] = ()
-    """What is wrong with the node or its cluster, for instance a missing leader or an active alarm."""
+    """What is wrong with the node or its cluster, for example a missing leader or an active alarm."""
     exposure: str = ""
     """A warning if the node listens beyond loopback without TLS or authentication."""
 
     @property
     def is_leader(self) -> bool:
-        """Whether this node leads."""
+        """Whether this node is the leader."""
         return self.leader != 0 and self.leader == self.member_id
 
 
 @dataclass(frozen=True, slots=True)
 class EndpointStatus:
-    """One endpoint's status, or why there is none."""
+    """The status of one endpoint, or the error that prevented reading it."""
 
     endpoint: str
     status: Status | None
@@ -219,7 +244,7 @@ class HashKV:
     endpoint: str
     hash: int
     hash_revision: int
-    """The revision of the hash; 0 if the server does not say (etcd before 3.6)."""
+    """The revision at which the store was hashed; 0 if the server does not report it (etcd before 3.6)."""
     compact_revision: int
     """The revision up to which the node has discarded its history; the hash leaves that history out."""
 
@@ -235,7 +260,7 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class SavedSnapshot:
-    """A snapshot file that was saved, and whose checksum was correct."""
+    """A saved snapshot file with a verified checksum."""
 
     path: str
     size_bytes: int

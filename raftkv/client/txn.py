@@ -1,9 +1,10 @@
-"""Transactions: comparisons, and the operations to carry out if they hold or do not hold.
+"""The transaction builder.
 
     await client.txn().when(Key("stock").value == b"1").then(Put("stock", "0")).otherwise(Get("stock")).commit()
 
-`Key(...).version == 0` is a `Comparison`, not a bool. `bool(comparison)` raises an error, so that a comparison is not
-used as a bool by mistake.
+`Key(...).version == 0` is a `Comparison`, not a bool. Using it as a bool raises TypeError.
+
+A `Namespace` is a prefix that a client adds to the keys in its requests and strips from the keys in responses.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from typing import Final, Generic, NoReturn, Self, TypeAlias, TypeVar
 
 from raftkv._pb import kv_pb2
 from raftkv.client.errors import InvalidRequest
-from raftkv.client.keys import Namespace, Text, to_bytes
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult, TxnResult
 
 Compare = kv_pb2.Compare
@@ -27,17 +28,17 @@ class Comparison:
     """One condition of a transaction, created by comparing a field of a `Key`."""
 
     key: Text
-    end: Text | None
-    prefix: bool
-    field: str  # a property of `Key`
+    end: Text | None  # the exclusive end of a range that starts at `key`
+    prefix: bool  # whether to compare all keys that start with `key`
+    field: str  # the name of a property of `Key`, such as "version"
     operator: str  # "==", "!=", "<" or ">"
     operand: int | bytes
 
     def __bool__(self) -> NoReturn:
-        raise TypeError("a comparison of raftkv.Key is a condition for txn().when(...), it has no truth value here")
+        raise TypeError("a raftkv.Key comparison has no truth value; pass it to txn().when(...)")
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.Compare:
-        """As a protobuf message."""
+        """Convert to a protobuf message."""
         key, range_end = namespace.span(self.key, self.end, self.prefix)
         message = Compare(result=_OPERATORS[self.operator], key=key, range_end=range_end)
         operand = self.operand
@@ -72,12 +73,12 @@ class _Field:
         key = self._key
         if self._name == "value":
             if not isinstance(operand, (str, bytes)):
-                raise TypeError(f"a value is compared with str or bytes, not {type(operand).__name__}")
+                raise TypeError(f"a value must be compared with str or bytes, not {type(operand).__name__}")
             return Comparison(key.key, key.end, key.prefix, self._name, operator, to_bytes(operand, "value"))
         if not isinstance(operand, int) or isinstance(operand, bool):
-            raise TypeError(f"{self._name} is compared with an int, not {type(operand).__name__}")
+            raise TypeError(f"{self._name} must be compared with an int, not {type(operand).__name__}")
         if not -(2**63) <= operand < 2**63:
-            raise InvalidRequest(f"{self._name}: {operand} is not a 64-bit number", code="INVALID_COMPARE")
+            raise InvalidRequest(f"{self._name}: {operand} is not a signed 64-bit integer", code="INVALID_COMPARE")
         return Comparison(key.key, key.end, key.prefix, self._name, operator, operand)
 
     def __eq__(self, other: object) -> Comparison:  # type: ignore[override]
@@ -105,7 +106,7 @@ class Key:
 
     @property
     def version(self) -> _Field:
-        """How often the key was put since it was created; 0 if it does not exist."""
+        """How many times the key was put since it was created; 0 if it does not exist."""
         return _Field(self, "version")
 
     @property
@@ -139,11 +140,11 @@ class Guard:
     """The lock's fencing token, which is the create revision of its key."""
 
     def to_pb(self) -> kv_pb2.Guard:
-        """As a guard of a request, which only raftkv understands."""
+        """Convert to a request's `guards` entry, which only raftkv supports."""
         return kv_pb2.Guard(key=self.key, token=self.token)
 
     def compare(self) -> kv_pb2.Compare:
-        """As a condition of a transaction, which etcd understands as well."""
+        """Convert to a transaction condition, which etcd supports too."""
         return Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
 
 
@@ -154,12 +155,12 @@ class Put:
     key: Text
     value: Text = b""
     lease: int = 0
-    prev: bool = False
+    prev: bool = False  # whether to return the previous key-value pair
     ignore_value: bool = False
     ignore_lease: bool = False
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.PutRequest:
-        """As a protobuf message."""
+        """Convert to a protobuf message."""
         return kv_pb2.PutRequest(
             key=namespace.key(self.key),
             value=to_bytes(self.value, "value"),
@@ -183,7 +184,7 @@ class Get:
     revision: int = 0
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.RangeRequest:
-        """As a protobuf message."""
+        """Convert to a protobuf message."""
         key, range_end = namespace.span(self.key, self.end, self.prefix)
         return kv_pb2.RangeRequest(
             key=key,
@@ -202,10 +203,10 @@ class Delete:
     key: Text
     end: Text | None = None
     prefix: bool = False
-    prev: bool = False
+    prev: bool = False  # whether to return the deleted key-value pairs
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.DeleteRangeRequest:
-        """As a protobuf message."""
+        """Convert to a protobuf message."""
         key, range_end = namespace.span(self.key, self.end, self.prefix)
         return kv_pb2.DeleteRangeRequest(key=key, range_end=range_end, prev_kv=self.prev)
 
@@ -219,13 +220,13 @@ class Branches:
     otherwise: tuple[Op, ...] = ()
 
     def writes(self) -> bool:
-        """Whether any branch changes anything. If none does, the transaction is a read and may be repeated freely."""
+        """Return whether any branch writes. A transaction without writes is a read and is safe to retry."""
         return any(
             op.writes() if isinstance(op, Branches) else not isinstance(op, Get) for op in self.then + self.otherwise
         )
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.TxnRequest:
-        """As a protobuf message."""
+        """Convert to a protobuf message."""
         return kv_pb2.TxnRequest(
             compare=[comparison.to_pb(namespace) for comparison in self.when],
             success=[_op_to_pb(op, namespace) for op in self.then],
@@ -260,11 +261,11 @@ class TxnBuilder(Generic[_CommitResult]):
 
     @property
     def branches(self) -> Branches:
-        """The transaction so far, to nest it in another one."""
+        """The transaction built so far, which can be nested in another transaction."""
         return self._branches
 
     def when(self, *comparisons: Comparison) -> Self:
-        """Add conditions, all of which must hold. Without conditions, the `then` branch is always carried out."""
+        """Add conditions, all of which must hold. Without conditions, the `then` branch is always executed."""
         for comparison in comparisons:
             if not isinstance(comparison, Comparison):
                 raise TypeError(f"when() takes comparisons of Key(...), not {comparison!r}")
@@ -273,31 +274,31 @@ class TxnBuilder(Generic[_CommitResult]):
         return self
 
     def then(self, *ops: Op | TxnBuilder[_CommitResult]) -> Self:
-        """Add operations to carry out if all conditions hold."""
+        """Add operations to execute if all conditions hold."""
         old = self._branches
-        self._branches = Branches(old.when, old.then + _ops("then", ops), old.otherwise)
+        self._branches = Branches(old.when, old.then + _to_ops("then", ops), old.otherwise)
         return self
 
     def otherwise(self, *ops: Op | TxnBuilder[_CommitResult]) -> Self:
-        """Add operations to carry out if some condition does not hold."""
+        """Add operations to execute if some condition does not hold."""
         old = self._branches
-        self._branches = Branches(old.when, old.then, old.otherwise + _ops("otherwise", ops))
+        self._branches = Branches(old.when, old.then, old.otherwise + _to_ops("otherwise", ops))
         return self
 
     def commit(self, *, timeout: TimeoutArg = DEFAULT) -> _CommitResult:
-        """Send the transaction. It is atomic: all operations of one branch are carried out in one revision, or none.
+        """Send the transaction. The operations of the chosen branch are executed atomically, in one revision.
 
         Args:
-            timeout: as in every call.
+            timeout: overrides the client's timeout for this call.
         Raises:
             InvalidRequest: too many operations, a key put twice, ...
-            OutcomeUnknown: the transaction contains writes, and its answer did not arrive.
-            Unavailable: nothing was carried out.
+            OutcomeUnknown: the transaction contains writes, and its response did not arrive.
+            Unavailable: nothing was executed.
         """
         return self._send(self._branches, timeout)
 
 
-def _ops(where: str, ops: tuple[object, ...]) -> tuple[Op, ...]:
+def _to_ops(method_name: str, ops: tuple[object, ...]) -> tuple[Op, ...]:
     converted: list[Op] = []
     for op in ops:
         if isinstance(op, TxnBuilder):
@@ -305,7 +306,7 @@ def _ops(where: str, ops: tuple[object, ...]) -> tuple[Op, ...]:
         elif isinstance(op, (Put, Get, Delete, Branches)):
             converted.append(op)
         else:
-            raise TypeError(f"{where}() takes Put, Get, Delete or a transaction, not {op!r}")
+            raise TypeError(f"{method_name}() takes Put, Get, Delete or a transaction, not {op!r}")
     return tuple(converted)
 
 
@@ -314,9 +315,9 @@ Txn: TypeAlias = TxnBuilder[Awaitable[TxnResult]]
 
 
 def wrap_in_guards(request: kv_pb2.TxnRequest, guards: Sequence[Guard]) -> kv_pb2.TxnRequest:
-    """A transaction that carries out `request` only if all guards hold.
+    """Return a transaction that executes `request` only if all guards hold.
 
-    The guards become conditions, because etcd would ignore the field that raftkv's requests have for guards.
+    The guards are expressed as conditions, because etcd would silently ignore raftkv's `guards` field.
     """
     guarded = kv_pb2.TxnRequest(compare=[guard.compare() for guard in guards])
     if _must_nest(request):
@@ -327,21 +328,24 @@ def wrap_in_guards(request: kv_pb2.TxnRequest, guards: Sequence[Guard]) -> kv_pb
 
 
 def unwrap_guarded(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> kv_pb2.TxnResponse:
-    """The answer to `request`, taken from the answer to `wrap_in_guards(request, ...)`, which must have succeeded."""
+    """Undo `wrap_in_guards`: return the part of `response` that answers the original `request`.
+
+    Call this only if all guards held.
+    """
     if not _must_nest(request):
         return response
-    answer = response.responses[0].response_txn
-    answer.header.CopyFrom(response.header)
-    return answer
+    nested_response = response.responses[0].response_txn
+    nested_response.header.CopyFrom(response.header)
+    return nested_response
 
 
 def _must_nest(request: kv_pb2.TxnRequest) -> bool:
-    """Whether `request` has conditions of its own and so must be an operation of the transaction that checks guards."""
+    """Return whether `request` has its own conditions or a failure branch."""
     return bool(request.compare or request.failure)
 
 
 def range_result(response: kv_pb2.RangeResponse, namespace: Namespace, revision: int, age: float = 0.0) -> RangeResult:
-    """Convert a RangeResponse."""
+    """Convert a RangeResponse. `age` is an upper bound on the staleness of its data, in seconds."""
     return RangeResult(tuple(map(namespace.item, response.kvs)), response.count, response.more, revision, age)
 
 
@@ -356,7 +360,10 @@ def delete_result(response: kv_pb2.DeleteRangeResponse, namespace: Namespace, re
 
 
 def txn_result(response: kv_pb2.TxnResponse, namespace: Namespace, revision: int) -> TxnResult:
-    """Convert a TxnResponse. Nested transactions have the same revision, which only the outermost header contains."""
+    """Convert a TxnResponse.
+
+    Only the outermost response has the revision in its header, so `revision` is passed down to nested responses.
+    """
     results: list[OpResult] = []
     for op in response.responses:
         kind = op.WhichOneof("response")

@@ -1,10 +1,12 @@
 """The web page of `raftkv dashboard` and `raftkv sim`, and the process that serves it.
 
-No node serves the page, so it goes on working whichever node dies. The way of an event to the screen:
+The CLI process serves the page, so the page keeps working when any node dies. Data passes through these modules:
 
-    node_feed      follows the reports of one node
-    cluster_view   joins the reports of all nodes; `failover` makes stories of them, and `rates` sums up the requests
-    live           keeps all of this running, and sends what has changed to each open page
-    routes         the HTTP API, behind `access`, served by `server`
-    static/        the page itself: ES modules, without a build step
+    node_feed       receives one node's *feed*, a stream of reports on what the node is doing
+    cluster_view    merges the reports of all nodes
+    live            runs the feeds, and sends the changes to each open page
+    sampled_lists   updates a page's list of keys, locks or leases
+    routes          defines the HTTP API
+    server          serves the API, and uses `access` to decide which requests are allowed
+    static/         is the page itself: ES modules, without a build step
 """

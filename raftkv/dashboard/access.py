@@ -1,8 +1,10 @@
-"""Decides which HTTP requests are served.
+"""Decides which HTTP requests the dashboard serves.
 
-The page's own files are public. Everything under /api/ needs the token, in a header: a browser never adds that by
-itself, as it would a cookie. A request that names another origin is refused, and so is one to a loopback server under a
-foreign host name (DNS rebinding). A POST, which changes the cluster, must come from this machine.
+- The static files are public. Every request under /api/ needs the server's random token in a header. A cookie would be
+  unsafe, because browsers also send cookies with requests that other pages make.
+- Requests from another origin are rejected.
+- A loopback server accepts only loopback names and addresses in the Host header. This prevents DNS rebinding.
+- POST requests change the cluster, so they must come from this machine.
 """
 
 from __future__ import annotations
@@ -13,38 +15,38 @@ from collections.abc import Mapping
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host name or IP address means this machine."""
+    """Return whether a host name or IP address refers to this machine."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:
         return host.lower() == "localhost"
 
 
-class Access:
+class PageAccess:
     """The secrets of one server, which listens on `host`."""
 
     def __init__(self, host: str) -> None:
         self.token = secrets.token_urlsafe(18)
         self.ticket = secrets.token_urlsafe(18)
-        """Counts as the token for one request, with which the page fetches the token. The browser is started with the
-        ticket, because other users of the machine can read a program's arguments."""
+        """A single-use secret that the page exchanges for the token at /api/hello. The browser is started with the
+        ticket, because other local users could read the token in its command line."""
         self._only_loopback = is_loopback(host)
 
     def refusal(self, method: str, path: str, headers: Mapping[str, str], client: str) -> str:
-        """Why a request from the address `client` is refused; empty if it is not. Header names are lower-case."""
+        """Return why a request from the address `client` is rejected, or "". Header names must be lower-case."""
         host = headers.get("host", "")
-        name = host if host.endswith("]") else host.rsplit(":", 1)[0]
-        if self._only_loopback and not is_loopback(name):
-            return "This server answers only under a loopback address, such as 127.0.0.1."
+        host_name = host if host.endswith("]") else host.rsplit(":", 1)[0]
+        if self._only_loopback and not is_loopback(host_name):
+            return "This server is only available at a loopback address, such as 127.0.0.1."
         if headers.get("origin", f"http://{host}") != f"http://{host}":
             return "Requests from other pages are refused."
         if not path.startswith("/api/"):
             return ""
-        given = headers.get("authorization", "").removeprefix("Bearer ").encode()
-        if path == "/api/hello" and secrets.compare_digest(given, self.ticket.encode()):
+        credential = headers.get("authorization", "").removeprefix("Bearer ").encode()
+        if path == "/api/hello" and secrets.compare_digest(credential, self.ticket.encode()):
             self.ticket = secrets.token_urlsafe(18)
-        elif not secrets.compare_digest(given, self.token.encode()):
-            return "Open the whole address that the command has printed. It ends with this page's token."
+        elif not secrets.compare_digest(credential, self.token.encode()):
+            return "Open the whole address that the command printed. It ends with this page's token."
         if method == "POST" and not is_loopback(client):
-            return "Only a page on the machine that runs the command may change the cluster."
+            return "Only a page on the machine running the command may change the cluster."
         return ""

@@ -1,4 +1,4 @@
-"""What callers saw during a failover: how long they waited, and which errors they got."""
+"""Describes what clients experienced during a failover: how long they waited, and which errors they received."""
 
 from __future__ import annotations
 
@@ -7,51 +7,55 @@ from typing import NamedTuple
 
 from raftkv._pb.activity_pb2 import ActivityReport
 
-KEPT_MAX = 20_000
-"""How many calls, and how many reports, are kept. A story needs those of some seconds."""
+RECORDS_MAX = 20_000
+"""The maximum length of each deque in `CallStatistics`. Only the last few seconds of records are needed."""
 
 
 class _Call(NamedTuple):
-    began: float
-    ended: float
+    started_at: float
+    ended_at: float
     error: str
 
 
-class _Answered(NamedTuple):
-    at: float
-    failed: int
-    slowest: tuple[float, float]  # the bounds of the slowest request's bucket
+class _RequestStats(NamedTuple):
+    """The request statistics from one activity report of a node."""
+
+    at: float  # the time of the report
+    failure_count: int  # writes that timed out, or whose outcome is unknown
+    slowest: tuple[float, float]  # the bounds of the slowest request's histogram bucket, in seconds
 
 
-class Callers:
-    """Recent calls of the test load, and what the nodes have reported about the calls of all clients."""
+class CallStatistics:
+    """Recent calls of the dashboard's own test load, and the nodes' statistics about all clients."""
 
     def __init__(self) -> None:
-        self._calls: deque[_Call] = deque(maxlen=KEPT_MAX)
-        self._answered: deque[_Answered] = deque(maxlen=KEPT_MAX)
+        self._calls: deque[_Call] = deque(maxlen=RECORDS_MAX)
+        self._request_stats: deque[_RequestStats] = deque(maxlen=RECORDS_MAX)
 
-    def add_call(self, began: float, ended: float, error: str) -> None:
-        """A call of the test load has ended; `error` is the name of its exception, or empty."""
-        self._calls.append(_Call(began, ended, error))
+    def add_call(self, started_at: float, ended_at: float, error: str) -> None:
+        """Record a finished call of the test load. `error` is the name of its exception, or empty."""
+        self._calls.append(_Call(started_at, ended_at, error))
 
     def add_report(self, at: float, report: ActivityReport) -> None:
-        """A node has reported."""
+        """Record the request statistics in a node's report."""
+        # `writes` and `reads` are latency histograms.
         bounds = [(bucket.low, bucket.high) for bucket in (*report.writes, *report.reads)]
         if bounds or report.failed:
-            self._answered.append(_Answered(at, report.failed, max(bounds, default=(0.0, 0.0))))
+            self._request_stats.append(_RequestStats(at, report.failed, max(bounds, default=(0.0, 0.0))))
 
     def sentences(self, since: float, until: float) -> list[str]:
-        """What callers saw between these times; empty if no call is known."""
-        told = []
-        if calls := [call for call in self._calls if call.ended >= since and call.began <= until]:
+        """Return sentences about the calls between these times. The list is empty if no call was recorded."""
+        sentences = []
+        if calls := [call for call in self._calls if call.ended_at >= since and call.started_at <= until]:
             errors = Counter(call.error for call in calls if call.error)
-            seen = ", ".join(f"{count} {name}" for name, count in errors.most_common()) or "no error"
-            longest_ms = 1000 * max(call.ended - call.began for call in calls)
-            told.append(f"The test load saw {seen}. Its slowest call took {longest_ms:,.0f} ms.")
-        if answered := [each for each in self._answered if since <= each.at <= until]:
-            failed = sum(each.failed for each in answered)
-            low, high = max(each.slowest for each in answered)
-            took = f"at most {1000 * high:,g} ms" if low < high else f"over {1000 * low:,g} ms"
-            slowest = f" The slowest answer took {took}." if high else ""
-            told.append(f"At the nodes that stayed, {failed or 'none'} of the writes failed.{slowest}")
-        return told
+            error_text = ", ".join(f"{count} {name}" for name, count in errors.most_common()) or "no errors"
+            longest_ms = 1000 * max(call.ended_at - call.started_at for call in calls)
+            sentences.append(f"The test load saw {error_text}. Its slowest call took {longest_ms:,.0f} ms.")
+        if stats := [sample for sample in self._request_stats if since <= sample.at <= until]:
+            failure_count = sum(sample.failure_count for sample in stats)
+            low, high = max(sample.slowest for sample in stats)
+            # The last bucket has no upper bound, and is reported with `low == high`.
+            latency_text = f"at most {1000 * high:,g} ms" if low < high else f"over {1000 * low:,g} ms"
+            slowest = f" The slowest response took {latency_text}." if high else ""
+            sentences.append(f"On the surviving nodes, {failure_count or 'none'} of the writes failed.{slowest}")
+        return sentences

@@ -1,19 +1,32 @@
-"""Makes the story of a failover from the events of all nodes."""
+"""Builds the *story* of a failover from the events of all nodes.
+
+A story is a `Recording`: a timeline that the dashboard's web page can replay. It consists of node states, faults,
+messages (*flights*), and sentences that describe events (*steps*).
+
+Each event has a time (`at`) and a `node`. Its `peer` is the other node involved: the candidate in "vote_granted", or
+the previous leader in "leader_changed".
+
+`raftkv.dashboard.event_descriptions` describes the kinds of events. These three report a loss of contact:
+
+    leader_gone      the leader's port refuses connections
+    leader_silent    no heartbeat came in time
+    unreachable      a node no longer answers the dashboard
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from raftkv.dashboard.recording import Fault, Flight, NodeState, Recording, Step
-from raftkv.dashboard.sentences import MAJOR_KINDS, Event, sentence, step_of
+from raftkv.dashboard.event_descriptions import MAJOR_KINDS, NodeEvent, sentence, step_of
+from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording
 
-CAUSE_S = 3.0
-"""A fault belongs to the story if it came at most this long before a node noticed something."""
+CAUSE_WINDOW_S = 3.0
+"""A fault belongs to the story if it occurred at most this long before a node noticed the leader's failure."""
 AFTERMATH_S = 2.0
 """The story ends at most this long after the election."""
 IDLE_S = 1.0
-"""If the last write is this much older than the trouble, the cluster was idle, and the pause says nothing about it."""
+"""If the last write is this much older than the failure, the cluster was idle, so no gap in writes is reported."""
 
 _ROLE_AFTER = {
     "pre_campaign": "pre-candidate",
@@ -27,170 +40,206 @@ _ROLE_AFTER = {
 
 
 class Story(Recording):
-    """A failover. Time 0 is its cause or, if that is not known, the moment at which it was noticed."""
+    """A failover. Time 0 is the time of the cause. If the cause is unknown, time 0 is the first node's reaction."""
 
     term: int
     began: float  # time 0, in seconds since 1970
-    elected: float
-    gap: float | None  # milliseconds between the last write before and the first after; None if one is missing
-    summary: list[Step]  # the steps that decided it
-    callers: list[str]  # what callers saw
+    elected: float  # milliseconds from time 0 until there was a new leader
+    gap: float | None  # milliseconds from the old leader's last write to the new leader's first, if both are known
+    summary: list[RecordedStep]  # the decisive steps
+    callers: list[str]  # sentences about the errors and latency that clients experienced
 
 
-def elections(events: Iterable[Event]) -> dict[int, Event]:
-    """For each term with a leader, the first event that names the leader. `events` are in the order of time."""
-    first: dict[int, Event] = {}
+def elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
+    """Return, by term, the first event that names the term's leader. `events` must be sorted by time."""
+    first_events: dict[int, NodeEvent] = {}
     for event in events:
         if event.kind == "leader_changed" and event.leader:
-            first.setdefault(event.term, event)
-    return first
+            first_events.setdefault(event.term, event)
+    return first_events
 
 
-def story_of(term: int, events: Sequence[Event], processes: Mapping[str, str], faults: list[Fault]) -> Story | None:
-    """How the leader of `term` came to lead; None if no leader before it is known.
+def story_of(
+    term: int, events: Sequence[NodeEvent], processes: Mapping[str, str], faults: list[RecordedFault]
+) -> Story | None:
+    """Return the story of the election in `term`, or None if no earlier leader is known.
 
     Args:
-        events: of all nodes, in the order of time.
-        processes: `NodeState.process` of each node at the time of the election.
-        faults: those that were in force then.
+        events: the events of all nodes, sorted by time.
+        processes: the state of each node's process at the time of the election, such as "up" or "down", by node name.
+        faults: the faults that were active during the election.
     """
-    known = elections(events)
-    earlier = [each for each in known if each < term]
-    if term not in known or not earlier:
+    elections_by_term = elections(events)
+    earlier_terms = [each for each in elections_by_term if each < term]
+    if term not in elections_by_term or not earlier_terms:
         return None
-    old, new = known[max(earlier)], known[term]
-    noticed = _first_notice(events, old, new)
-    # If all nodes were stopped together, none has given up the leader, and the cause may lie far back.
-    was_given_up = any(each.kind == "leader_changed" and each.peer and noticed <= each.at <= new.at for each in events)
-    earliest = max(old.at, noticed - CAUSE_S) if was_given_up else old.at
+    old_election, new_election = elections_by_term[max(earlier_terms)], elections_by_term[term]
+    noticed_at = _leader_lost_at(events, old_election, new_election)
+    # If all nodes were stopped together, no node reported losing the leader, and the cause may be much older.
+    was_leader_lost = any(
+        each.kind == "leader_changed" and each.peer and noticed_at <= each.at <= new_election.at for each in events
+    )
+    earliest_cause_at = max(old_election.at, noticed_at - CAUSE_WINDOW_S) if was_leader_lost else old_election.at
     causes = [
         event
         for event in events
-        if earliest < event.at <= noticed and event.kind in ("fault", "unreachable") and event.node in ("", old.leader)
+        if earliest_cause_at < event.at <= noticed_at
+        and event.kind in ("fault", "unreachable")
+        and event.node in ("", old_election.leader)  # "" marks a fault event that names no node
     ]
+    # Prefer the latest injected fault to the latest loss of contact.
     cause = [event for event in causes if event.kind == "fault"][-1:] or causes[-1:]
-    began = cause[0].at if cause else noticed
-    end = min([new.at + AFTERMATH_S, *(event.at for each, event in known.items() if each > term)])
-    lasts = [event for event in events if event.kind == "last_write" and event.term == old.term and event.at < new.at]
-    # Each node knows a last write. The highest revision is the last one, and the first node to apply it dates it best.
-    last = max(lasts, key=lambda event: (event.revision, -event.at), default=None)
-    first = next((each for each in events if each.kind == "first_write" and each.term == term and each.at < end), None)
-    writes = [event for event in (last, first) if event is not None and event.at > began - IDLE_S]
-    middle = _told([event for event in events if noticed <= event.at < end and event.term <= term], old, new)
-    told = sorted([*cause, *writes, *middle], key=lambda event: event.at)
-    told = [replace(event, at=round((event.at - began) * 1000, 3)) for event in told]
-    if not told:
+    began = cause[0].at if cause else noticed_at
+    end = min([new_election.at + AFTERMATH_S, *(event.at for each, event in elections_by_term.items() if each > term)])
+    last_writes = [
+        event
+        for event in events
+        if event.kind == "last_write" and event.term == old_election.term and event.at < new_election.at
+    ]
+    # Each node reports its own last write. Take the earliest report of the highest revision.
+    last_write = max(last_writes, key=lambda event: (event.revision, -event.at), default=None)
+    first_write = next(
+        (each for each in events if each.kind == "first_write" and each.term == term and each.at < end), None
+    )
+    writes = [event for event in (last_write, first_write) if event is not None and event.at > began - IDLE_S]
+    election_events = _select_events(
+        [event for event in events if noticed_at <= event.at < end and event.term <= term], old_election, new_election
+    )
+    story_events = sorted([*cause, *writes, *election_events], key=lambda event: event.at)
+    story_events = [replace(event, at=round((event.at - began) * 1000, 3)) for event in story_events]
+    if not story_events:
         return None
-    start = min(told[0].at, 0) - 1
+    start = min(story_events[0].at, 0) - 1
     return Story(
-        title=f"{new.leader} leads again" if new.leader == old.leader else f"{new.leader} took over from {old.leader}",
+        title=f"{new_election.leader} leads again"
+        if new_election.leader == old_election.leader
+        else f"{new_election.leader} took over from {old_election.leader}",
         term=term,
         began=began,
-        elected=round((new.at - began) * 1000, 3),
+        elected=round((new_election.at - began) * 1000, 3),
         gap=round((writes[1].at - writes[0].at) * 1000, 3) if len(writes) == 2 else None,
         callers=[],
         start=start,
-        end=told[-1].at,
-        states=_states(told, start, old, processes),
+        end=story_events[-1].at,
+        states=_states(story_events, start, old_election, processes),
         faults=[(0, faults)],
-        flights=_flights(told),
-        steps=[step_of(event) for event in told],
-        summary=_summary(told, new),
+        flights=_flights(story_events),
+        steps=[step_of(event) for event in story_events],
+        summary=_summary(story_events, new_election),
     )
 
 
-def _first_notice(events: Sequence[Event], old: Event, new: Event) -> float:
-    """When the first node gave up the old leader for good.
+def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> float:
+    """Return the earliest time at which a node lost the old leader for good.
 
-    Only the old leader, the new one and its voters count: another node may have been cut off long before.
+    Only the old leader, the new leader and its voters count. Other nodes may have been partitioned long before.
     """
-    voters = {each.node for each in events if each.kind == "vote_granted" and each.term == new.term}
-    since: dict[str, float] = {}
+    voters = {each.node for each in events if each.kind == "vote_granted" and each.term == new_election.term}
+    lost_at_by_node: dict[str, float] = {}
     for event in events:
-        if not old.at < event.at <= new.at or event.node not in {old.leader, new.leader, *voters}:
+        if not old_election.at < event.at <= new_election.at or event.node not in {
+            old_election.leader,
+            new_election.leader,
+            *voters,
+        }:
             continue
         if event.kind == "transfer_aborted" or (
-            event.kind == "leader_changed" and event.leader and event.term < new.term
+            event.kind == "leader_changed" and event.leader and event.term < new_election.term
         ):
-            since.pop(event.node, None)  # it was a false alarm
+            lost_at_by_node.pop(event.node, None)  # it was a false alarm
         elif event.kind in ("leader_changed", "leader_gone", "transfer_started", "quorum_lost", "pre_campaign"):
-            since.setdefault(event.node, event.at)
-    return min(since.values(), default=new.at)
+            lost_at_by_node.setdefault(event.node, event.at)
+    return min(lost_at_by_node.values(), default=new_election.at)
 
 
-def _told(events: Sequence[Event], old: Event, new: Event) -> list[Event]:
-    """The events that the story tells, each once."""
-    told: dict[tuple[str, int], Event] = {}
-    has_reason = {event.node for event in events if event.kind == "leader_gone"}
-    has_reason |= {event.peer for event in events if event.kind == "transfer_started"}
+def _select_events(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> list[NodeEvent]:
+    """Return the events that belong in the story, without duplicates."""
+    story_events: dict[tuple[str, int], NodeEvent] = {}
+    nodes_with_known_cause = {event.node for event in events if event.kind == "leader_gone"}
+    nodes_with_known_cause |= {event.peer for event in events if event.kind == "transfer_started"}
     for event in events:
-        gave_up = event.kind == "leader_changed" and not event.leader and event.term == old.term
-        if gave_up and event.node not in {old.leader, *has_reason}:
+        has_lost_leader = event.kind == "leader_changed" and not event.leader and event.term == old_election.term
+        if has_lost_leader and event.node not in {old_election.leader, *nodes_with_known_cause}:
             event = replace(event, kind="leader_silent")
         if event.kind in ("last_write", "first_write", "unreachable"):
             continue
-        if event.at > new.at and event.kind not in {"leader_changed", "became_leader", "vote_granted", "quorum_lost"}:
+        if event.at > new_election.at and event.kind not in {
+            "leader_changed",
+            "became_leader",
+            "vote_granted",
+            "quorum_lost",
+        }:
             continue
-        if text := sentence(event):
-            told.setdefault((text, event.term), event)
-    return list(told.values())
+        if text := sentence(event):  # empty for events that the page does not show
+            story_events.setdefault((text, event.term), event)
+    return list(story_events.values())
 
 
-def _summary(told: Sequence[Event], new: Event) -> list[Step]:
-    noticed = next((each for each in told if each.kind in ("leader_gone", "leader_silent", "transfer_started")), None)
-    winning = {("campaign", new.leader, new.term), ("vote_granted", new.leader, new.term)}
+def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list[RecordedStep]:
+    first_reaction = next(
+        (each for each in story_events if each.kind in ("leader_gone", "leader_silent", "transfer_started")), None
+    )
+    winning_events = {
+        ("campaign", new_election.leader, new_election.term),
+        ("vote_granted", new_election.leader, new_election.term),
+    }
     return [
         step_of(event)
-        for event in told
-        if event is noticed
-        or event.kind in {*MAJOR_KINDS, "unreachable"}
-        or (event.kind, event.peer or event.node, event.term) in winning
+        for event in story_events
+        if event is first_reaction
+        or event.kind in {*MAJOR_KINDS, "unreachable"}  # the major kinds are those that the page highlights
+        or (event.kind, event.peer or event.node, event.term) in winning_events
     ]
 
 
 def _states(
-    told: Sequence[Event], start: float, old: Event, processes: Mapping[str, str]
+    story_events: Sequence[NodeEvent], start: float, old_election: NodeEvent, processes: Mapping[str, str]
 ) -> list[tuple[float, NodeState]]:
-    """The role and term of each node over time, as its events show them."""
-    active = {old.leader, *(event.node for event in told)}
+    """Return the role and term of each node over time, as its events show them."""
+    active_nodes = {old_election.leader, *(event.node for event in story_events)}
     states = []
     for name, process in processes.items():
-        role = "leader" if name == old.leader else "follower"
-        state = NodeState(name=name, process="up" if name in active else process, role=role, term=old.term)
+        role = "leader" if name == old_election.leader else "follower"
+        state = NodeState(
+            name=name, process="up" if name in active_nodes else process, role=role, term=old_election.term
+        )
         states.append((start, state))
-        if name == old.leader:
+        if name == old_election.leader:
             states.append((0, {**state, "process": process}))
     states.extend(
         (event.at, NodeState(name=event.node, process="up", role=_ROLE_AFTER[event.kind], term=event.term))
-        for event in told
+        for event in story_events
         if event.kind in _ROLE_AFTER and event.node in processes
     )
     return sorted(states, key=lambda each: each[0])
 
 
-def _flights(told: Sequence[Event]) -> list[Flight]:
-    """The messages that the events prove, each from the event that sent it to the event that it caused."""
-    latest: dict[tuple[str, str], float] = {}  # by node and kind
-    votes: list[Event] = []
+def _flights(story_events: Sequence[NodeEvent]) -> list[Flight]:
+    """Infer each message from a pair of events: one on the sender and one on the receiver."""
+    latest_times: dict[tuple[str, str], float] = {}  # by node and kind
+    votes: list[NodeEvent] = []
     flights = []
 
     def add(sender: str, receiver: str, kind: str, sent: float | None, arrived: float) -> None:
         if sent is not None:
             flights.append(Flight(sender=sender, receiver=receiver, kind=kind, sent=sent, arrived=arrived))
 
-    for event in told:
-        latest[event.node, event.kind] = event.at
-        if event.kind == "pre_vote_won" and (asked := latest.get((event.node, "pre_campaign"))) is not None:
-            halfway = (asked + event.at) / 2  # a voter notes no pre-vote, so only the round trip is known
-            add(event.node, event.peer, "vote", asked, halfway)
+    for event in story_events:
+        latest_times[event.node, event.kind] = event.at
+        if (
+            event.kind == "pre_vote_won"
+            and (requested_at := latest_times.get((event.node, "pre_campaign"))) is not None
+        ):
+            halfway = (requested_at + event.at) / 2  # voters do not record pre-votes, so only the round trip is known
+            add(event.node, event.peer, "vote", requested_at, halfway)
             add(event.peer, event.node, "vote-reply", halfway, event.at)
         elif event.kind == "vote_granted":
-            add(event.peer, event.node, "vote", latest.get((event.peer, "campaign")), event.at)
+            add(event.peer, event.node, "vote", latest_times.get((event.peer, "campaign")), event.at)
             votes.append(event)
         elif event.kind == "became_leader":
             for vote in votes:
                 if (vote.peer, vote.term) == (event.node, event.term):
                     add(vote.node, event.node, "vote-reply", vote.at, event.at)
         elif event.kind == "leader_changed":
-            add(event.leader, event.node, "entries", latest.get((event.leader, "became_leader")), event.at)
+            add(event.leader, event.node, "entries", latest_times.get((event.leader, "became_leader")), event.at)
     return sorted(flights, key=lambda flight: flight["sent"])

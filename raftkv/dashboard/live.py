@@ -1,4 +1,10 @@
-"""Follows a cluster for the open pages: finds its nodes, makes the frames, and runs the test load."""
+"""Follows a cluster for the open browser pages: discovers its nodes, publishes frames, and runs the test load.
+
+A *frame* is a dict of sections. It holds the current data for the Cluster, Failovers and Members views.
+
+Each node sends *reports* of its state. A `NodeFeed` holds one node's latest report, and `ClusterView` combines the
+feeds into a frame. The *test load* reads and writes a key, so that an idle cluster shows some activity.
+"""
 
 from __future__ import annotations
 
@@ -15,32 +21,34 @@ from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.local_faults import LocalFaults
 from raftkv.dashboard.node_feed import NodeFeed
 
-GATHER_S = 0.02
-"""A frame is made this long after a report, so that it has those of the other nodes too."""
-FRAME_S_MAX = 0.15
-MEMBERS_EVERY_S = 5.0
-"""The members are also read whenever a node reports that they have changed."""
-MEMBERS_SOON_S = 0.3
+BATCH_DELAY_S = 0.02
+"""A frame is built this long after a node's report, so that it includes the reports of the other nodes."""
+FRAME_INTERVAL_MAX_S = 0.15
+MEMBERS_INTERVAL_S = 5.0
+"""How often the member list is read. It is also read whenever a node reports a membership change."""
+MEMBERS_INTERVAL_MIN_S = 0.3
 
 Connect = Callable[[Sequence[str]], AsyncClient]
-"""Makes a client for some endpoints, with the user's certificates and password."""
+"""Creates a client for some endpoints, with the user's certificates and password."""
 
 
 class LiveCluster:
-    """The cluster at `endpoints`. `directory` is where its supervisor is, if it is a local cluster."""
+    """The cluster at `endpoints`. For a local cluster, `directory` locates the process that supervises the nodes."""
 
     def __init__(self, connect: Connect, endpoints: Sequence[str], directory: Path, load_rate: int = 0) -> None:
         self.client = connect(endpoints)
         self.view = ClusterView()
         self.faults = LocalFaults(directory, self.client.endpoints, self.view)
-        self.load_rate = load_rate  # writes a second, while a page is open
+        self.load_rate = load_rate  # writes per second, while a page is open
+        self.open_list_count = 0  # how many of the open pages show keys, locks or leases
         self._connect = connect
         self._frame: dict[str, Any] = {}
         self._pages: set[asyncio.Event] = set()  # one for each open page; set when there is a new frame
-        self._reported = asyncio.Event()
+        self._report_arrived = asyncio.Event()
         self._members_changed = asyncio.Event()
-        self._followed: dict[str, asyncio.Task[None]] = {}  # by address
-        self._problem = ""
+        self._feed_tasks: dict[str, asyncio.Task[None]] = {}  # by node address
+        self._node_clients: dict[str, AsyncClient] = {}  # by node address
+        self._problem = ""  # an error message for the page
 
     async def run(self) -> None:
         """Follow the cluster until cancelled."""
@@ -48,31 +56,46 @@ class LiveCluster:
             async with self.client, asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._follow_members(tasks))
                 tasks.create_task(self.faults.follow())
-                tasks.create_task(self._make_frames())
+                tasks.create_task(self._publish_frames())
+                # `view.callers` collects the latencies and errors of the load.
                 await load.run_load(self.client, lambda: self.load_rate if self._pages else 0, self.view.callers)
         finally:
-            self._publish({"error": "The command no longer follows the cluster."})
+            self._publish({"error": "The command has stopped monitoring the cluster."})
 
     async def updates(self) -> AsyncGenerator[dict[str, Any], None]:
-        """The sections of each frame that differ from what this page has. A slow page skips frames."""
-        sent: dict[str, Any] = {}
+        """Yield the sections that have changed since the previous update. A slow page skips frames."""
+        frame: dict[str, Any] = {}
         self._pages.add(has_frame := asyncio.Event())
         try:
             while True:
                 has_frame.clear()
-                before, sent = sent, self._frame
-                yield {name: value for name, value in sent.items() if name not in before or before[name] != value}
+                old_frame, frame = frame, self._frame
+                yield {
+                    name: value for name, value in frame.items() if name not in old_frame or old_frame[name] != value
+                }
                 await has_frame.wait()
         finally:
             self._pages.remove(has_frame)
 
-    async def _make_frames(self) -> None:
+    def best_node_client(self) -> AsyncClient | None:
+        """Return a client for the leader with the highest term, or else for any responding node, or else None."""
+        feeds = [feed for feed in self.view.feeds.values() if feed.is_responding and feed.address in self._node_clients]
+        if not feeds:
+            return None
+        best_feed = max(feeds, key=lambda feed: feed.report.header.raft_term if feed.report.role == "leader" else 0)
+        return self._node_clients[best_feed.address]
+
+    def _shows_only_lists(self) -> bool:
+        """Return whether all open pages show keys, locks or leases. The nodes can then report less often."""
+        return self.open_list_count >= max(1, len(self._pages))
+
+    async def _publish_frames(self) -> None:
         while True:
-            await _wait(self._reported, FRAME_S_MAX)
-            await asyncio.sleep(GATHER_S)
-            self._reported.clear()
-            offered = {"actions": self.faults.actions, "load": {"rate": self.load_rate, "rates": load.RATES}}
-            self._publish({**self.view.frame(), **offered, "problem": self._problem})
+            await _wait(self._report_arrived, FRAME_INTERVAL_MAX_S)
+            await asyncio.sleep(BATCH_DELAY_S)
+            self._report_arrived.clear()
+            controls = {"actions": self.faults.actions, "load": {"rate": self.load_rate, "rates": load.RATES}}
+            self._publish({**self.view.frame(), **controls, "problem": self._problem})
 
     def _publish(self, frame: dict[str, Any]) -> None:
         self._frame = frame
@@ -81,41 +104,46 @@ class LiveCluster:
 
     def _on_change(self, feed: NodeFeed) -> None:
         self.view.update(feed)
-        self._reported.set()
+        self._report_arrived.set()
         if any(event.kind == "conf_changed" for event in feed.report.events):
             self._members_changed.set()
 
     async def _follow_members(self, tasks: asyncio.TaskGroup) -> None:
         while True:
             self._members_changed.clear()
-            is_first = not self._followed
+            is_first_read = not self._feed_tasks
             try:
                 members = await self.client.cluster.members(linearizable=False)
             except RaftkvError as error:
-                self._problem = f"The endpoints do not answer: {error.message}"
+                self._problem = f"The endpoints are not responding: {error.message}"
             else:
                 self.view.members, self._problem = {member.id: member for member in members}, ""
-                self._follow({*self.client.endpoints, *(() if is_first else self._member_addresses())}, tasks)
-            await asyncio.sleep(MEMBERS_SOON_S)
-            if not (is_first or self._problem):
-                await _wait(self._members_changed, MEMBERS_EVERY_S)
+                self._set_feeds({*self.client.endpoints, *(() if is_first_read else self._member_addresses())}, tasks)
+            await asyncio.sleep(MEMBERS_INTERVAL_MIN_S)
+            if not (is_first_read or self._problem):
+                await _wait(self._members_changed, MEMBERS_INTERVAL_S)
 
     def _member_addresses(self) -> list[str]:
-        """The advertised addresses of members to which no endpoint leads.
+        """Return the advertised addresses of the members that are not among the user's endpoints.
 
-        The endpoints come first, because what a node in a container advertises is often out of reach.
+        Endpoints are preferred, because a node in a container often advertises an unreachable address.
         """
-        reached = {member for member, feed in self.view.feeds.items() if feed.address in self.client.endpoints}
-        others = [member for member in self.view.members.values() if member.id not in reached]
-        return [urlsplit(url).netloc for member in others for url in member.client_urls[:1]]
+        endpoint_member_ids = {
+            member for member, feed in self.view.feeds.items() if feed.address in self.client.endpoints
+        }
+        other_members = [member for member in self.view.members.values() if member.id not in endpoint_member_ids]
+        return [urlsplit(url).netloc for member in other_members for url in member.client_urls[:1]]
 
-    def _follow(self, addresses: set[str], tasks: asyncio.TaskGroup) -> None:
-        for address in self._followed.keys() - addresses:
-            self._followed.pop(address).cancel()
-        for address in addresses - self._followed.keys():
+    def _set_feeds(self, addresses: set[str], tasks: asyncio.TaskGroup) -> None:
+        for address in self._feed_tasks.keys() - addresses:
+            self._feed_tasks.pop(address).cancel()
+            del self._node_clients[address]
+        for address in addresses - self._feed_tasks.keys():
             with contextlib.suppress(ConfigError):  # a member with an unusable address is shown as silent
-                client = self._connect([address])
-                self._followed[address] = tasks.create_task(NodeFeed(address).follow(client, self._on_change))
+                client = self._node_clients[address] = self._connect([address])
+                feed = NodeFeed(address)
+                feed.wants_slow_reports = self._shows_only_lists
+                self._feed_tasks[address] = tasks.create_task(feed.follow(client, self._on_change))
 
 
 async def _wait(event: asyncio.Event, timeout_s: float) -> None:

@@ -1,4 +1,7 @@
-"""Faults at a click: passes the page's actions to the supervisor of a local cluster, and asks what is in force."""
+"""Injects faults into a local cluster at the request of the dashboard page, and polls for active faults.
+
+All requests go to the *supervisor*, the process that runs the cluster's nodes.
+"""
 
 from __future__ import annotations
 
@@ -10,74 +13,82 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.dashboard.cluster_view import ClusterView
+from raftkv.dashboard.event_descriptions import NodeEvent
 from raftkv.dashboard.node_feed import now
-from raftkv.dashboard.sentences import Event
+from raftkv.dashboard.recording import RecordedFault
 from raftkv.local.control import ask
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.kinds import KINDS
 
 POLL_S = 0.15
+# Process action -> (kind, text) of the event that the page shows.
 _PROCESS_EVENTS = {
     "kill": ("fault", "{} is killed"),
     "pause": ("fault", "{} is paused"),
-    "restart": ("repair", "{} is started again"),
-    "resume": ("repair", "{} goes on"),
+    "restart": ("repair", "{} is restarted"),
+    "resume": ("repair", "{} resumes"),
 }
-_PROCESS_STATES = {"running": "up", "paused": "paused"}
+_PROCESS_STATES = {"running": "up", "paused": "paused"}  # the supervisor's name for a state -> the page's name
 
 
 class LocalFaults:
-    """The supervisor in `directory`. It is used only while it runs the nodes at `endpoints`, and no others."""
+    """A client of the supervisor in `directory`. It acts only if all `endpoints` belong to that supervisor's nodes."""
 
     def __init__(self, directory: Path, endpoints: Sequence[str], view: ClusterView) -> None:
-        self.actions: tuple[str, ...] = ()  # what the page may ask for now
-        self.is_allowed: Callable[[], bool] = lambda: True
+        self.actions: tuple[str, ...] = ()  # the actions that the page may currently request
+        self.is_allowed: Callable[[], bool] = lambda: True  # while this returns False, no actions are offered
         self._directory = directory
         self._endpoints = {each.replace("localhost:", "127.0.0.1:") for each in endpoints}
         self._view = view
+        self._announced_faults: list[RecordedFault] = []  # faults with a start event but no repair event yet
 
     async def follow(self) -> None:
-        """Keep the view's processes and faults up to date, whoever causes them."""
+        """Keep the view's processes and faults up to date, including faults injected with the CLI."""
         while True:
             overview: dict[str, Any] = {"nodes": [], "faults": []}
             with contextlib.suppress(LocalClusterError, OSError):
-                answer = await self._ask("overview", timeout_s=5.0)
-                if self._endpoints <= {node["client"] for node in answer["nodes"]}:
-                    overview = answer
-            self._take(overview)
+                response = await self._call_supervisor("overview", timeout_s=5.0)
+                if self._endpoints <= {node["client"] for node in response["nodes"]}:  # the nodes' client addresses
+                    overview = response
+            self._apply_overview(overview)
             await asyncio.sleep(POLL_S if overview["nodes"] else 10 * POLL_S)
 
-    def _take(self, overview: dict[str, Any]) -> None:
+    def _apply_overview(self, overview: dict[str, Any]) -> None:
         view = self._view
         self.actions = (*_PROCESS_EVENTS, *KINDS, "heal") if overview["nodes"] and self.is_allowed() else ()
         view.processes = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
+        view.faults = overview["faults"]
+        if not overview["nodes"]:
+            return  # the supervisor did not respond, but its faults may still be active
         for fault in overview["faults"]:
             fault["text"] = fault["text"][:1].upper() + fault["text"][1:]
-            if fault not in view.faults:
-                view.add_event(Event(now() - (time.time() - fault["since"]), "", "fault", detail=fault["text"]))
-        for fault in view.faults:
+            if fault not in self._announced_faults:
+                # Convert the fault's start from the wall clock to `now`, the dashboard's monotonic clock.
+                # The event belongs to no single node, so its node name is "".
+                view.add_event(NodeEvent(now() - (time.time() - fault["since"]), "", "fault", detail=fault["text"]))
+        for fault in self._announced_faults:
             if fault not in overview["faults"]:
-                view.add_event(Event(now(), "", "repair", detail=f"Healed: {fault['text']}"))
-        view.faults = overview["faults"]
+                view.add_event(NodeEvent(now(), "", "repair", detail=f"Healed: {fault['text']}"))
+        self._announced_faults = overview["faults"]
 
     async def act(self, action: str, target: str) -> None:
         """Carry out one of `actions`. The target of "heal" is the id of a fault, or empty for all.
 
         Raises:
-            LocalClusterError: it is refused; the text says why.
+            LocalClusterError: the action was rejected.
         """
         if not self.actions:
             raise LocalClusterError("faults work only on a cluster that `raftkv cluster up` runs on this machine")
         if action not in self.actions:
             raise LocalClusterError(f"action: {action!r} is not one of {', '.join(self.actions)}")
         if action in KINDS:
-            await self._ask("inject", kind=action, target=target)
+            await self._call_supervisor("inject", kind=action, target=target)
         elif action == "heal":
-            await self._ask("heal", id=int(target) if target else None)
+            await self._call_supervisor("heal", id=int(target) if target else None)
         else:
-            began, (kind, text) = now(), _PROCESS_EVENTS[action]
-            for name in await self._ask(action, target=target, wait=False):
-                self._view.add_event(Event(began, name, kind, detail=text.format(name)))
+            requested_at, (kind, text) = now(), _PROCESS_EVENTS[action]
+            for name in await self._call_supervisor(action, target=target, wait=False):
+                self._view.add_event(NodeEvent(requested_at, name, kind, detail=text.format(name)))
 
-    async def _ask(self, operation: str, **arguments: Any) -> Any:
+    async def _call_supervisor(self, operation: str, **arguments: Any) -> Any:
         return await asyncio.to_thread(ask, self._directory, operation, **arguments)

@@ -1,4 +1,7 @@
-"""Follows the reports of one node, and comes back to it when it was away."""
+"""Receives the activity reports of one node, and reconnects whenever the stream fails.
+
+The node's Activity service streams these reports, which describe its Raft state and its recent requests.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +19,24 @@ from raftkv.client.methods import STATUS, Method
 from raftkv.dashboard.access import is_loopback
 
 FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
-RETRY_S = 0.1
+RETRY_S = 0.1  # the pause before reconnecting
 STATUS_EVERY_S = 0.15
-"""How often a node is asked for its status if it lacks the Activity service, or the user may not follow it."""
+"""The interval for polling etcd's Status call when the Activity service is missing or forbidden."""
+SLOW_INTERVAL_S = 0.5
+"""The interval between reports while the dashboard shows nothing that needs frequent updates."""
 SILENT_S = 0.7
 """A node counts as silent if no report has come for this long."""
 SAME_CLOCK_S = 1.0
-"""A node on loopback shares our clock if its reports seem to take less than this. Otherwise it is behind a tunnel."""
+"""A node on loopback is assumed to share our clock if its timestamps lag by less than this.
 
-_EPOCH = time.time() - time.perf_counter()
+A larger difference means that the loopback address is a tunnel to another machine.
+"""
+
+_EPOCH = time.time() - time.perf_counter()  # converts a `perf_counter` value to Unix time
 
 
 def now() -> float:
-    """The dashboard's clock: seconds since 1970, but it never jumps."""
+    """Return the time on the dashboard's clock, which counts seconds since 1970 but is monotonic."""
     return _EPOCH + time.perf_counter()
 
 
@@ -39,59 +47,69 @@ class NodeFeed:
         self.address = address
         self.report = ActivityReport()
         self.reported_at = 0.0
-        self.error = ""  # why the node cannot be followed now
-        self._delays: deque[float] = deque(maxlen=100)  # our clock at the arrival of a report, minus the node's in it
+        self.wants_slow_reports: Callable[[], bool] = lambda: False  # whether two reports per second are enough
+        self._is_slow_stream = False
+        self.error = ""  # why no reports can be received now
+        # Each delay is a report's arrival time (our clock) minus its send time (the node's clock).
+        self._delays: deque[float] = deque(maxlen=100)
 
     @property
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         """Whether `report` is fresh."""
-        return not self.error and now() - self.reported_at < SILENT_S
+        timeout_s = SILENT_S + (SLOW_INTERVAL_S if self._is_slow_stream else 0)
+        return not self.error and now() - self.reported_at < timeout_s
 
-    def our_time(self, at: float) -> float:
-        """A time of the node on the dashboard's clock.
+    def to_dashboard_time(self, at: float) -> float:
+        """Convert a time on the node's clock to the dashboard's clock.
 
-        For another machine it is late by the time that the fastest recent report has travelled.
+        For a node on another machine, the result includes the smallest recent network delay.
         """
         delay = min(self._delays)
         same_clock = 0 <= delay < SAME_CLOCK_S and is_loopback(self.address.rpartition(":")[0])
         return _EPOCH + at + (0 if same_clock else delay)
 
-    def take(self, report: ActivityReport) -> None:
-        """A report has arrived."""
-        if report.incarnation != self.report.incarnation:
-            self._delays.clear()  # the machine may have booted again
+    def add_report(self, report: ActivityReport) -> None:
+        """Store a report that has just arrived."""
+        if report.incarnation != self.report.incarnation:  # this id changes whenever the node restarts
+            self._delays.clear()  # if the machine rebooted, the node's clock was reset
         self._delays.append(time.perf_counter() - report.at)
         self.report, self.reported_at, self.error = report, now(), ""
 
     async def follow(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
-        """Call `on_change` after each report, and when the node is lost. `client` has only this node's address."""
+        """Call `on_change` after each report, and when the stream fails. `client` has only this node's address."""
         async with client:
             while True:
                 try:
                     await self._read(client, on_change)
                 except RaftkvError as error:
-                    is_news, self.error = not self.error, error.message or error.code
-                    if is_news:
+                    was_connected, self.error = not self.error, error.message or error.code
+                    if was_connected:
                         on_change(self)
-                await asyncio.sleep(RETRY_S)
+                    await asyncio.sleep(RETRY_S)
 
     async def _read(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
+        """Read one stream. Return when `wants_slow_reports` changes, because a new interval needs a new stream."""
+        self._is_slow_stream = self.wants_slow_reports()
         try:
-            async with contextlib.aclosing(client.stream(FOLLOW, FollowRequest())) as reports:
+            async with contextlib.aclosing(client.stream(FOLLOW, FollowRequest(slow=self._is_slow_stream))) as reports:
                 async for report in reports:
-                    self.take(report)
+                    self.add_report(report)
                     on_change(self)
+                    # Closing a stream loses the request counts since its last report, so switch right after a report.
+                    if self._is_slow_stream != self.wants_slow_reports():
+                        return
         except RaftkvError as error:
             if error.code != "UNIMPLEMENTED" and not isinstance(error, PermissionDenied | Unauthenticated):
                 raise
             while True:
-                self.take(await _report_from_status(client))
+                self.add_report(await _report_from_status(client))
                 on_change(self)
-                await asyncio.sleep(STATUS_EVERY_S)
+                self._is_slow_stream = self.wants_slow_reports()
+                await asyncio.sleep(SLOW_INTERVAL_S if self._is_slow_stream else STATUS_EVERY_S)
 
 
 async def _report_from_status(client: AsyncClient) -> ActivityReport:
-    """As much of a report as etcd's Status tells. It has no incarnation."""
+    """Return a partial report built from etcd's Status call. Its `incarnation` is 0, which marks it as partial."""
     status = await client.with_options(retry=None).call(STATUS, StatusRequest(), Purpose.STALE_READ)
     status.header.raft_term = status.raftTerm
     return ActivityReport(

@@ -1,4 +1,4 @@
-"""Requests a second and their latency, summed up from the reports of all nodes."""
+"""Computes request rates and latencies from the latency histograms that the nodes report to the dashboard."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ WINDOW_S = 1.0
 
 
 class Summary(TypedDict):
-    """The requests of the last second. Latencies are milliseconds; None if there was no request."""
+    """The requests of the last second. Latencies are in milliseconds, or None if there was no request."""
 
-    rate: int
+    rate: int  # requests per second
     p50: float | None
     p99: float | None
 
 
 class Rate:
-    """The recent requests of one kind."""
+    """The recent requests of one kind: either reads or writes."""
 
     def __init__(self) -> None:
-        self._buckets: deque[tuple[float, LatencyBucket]] = deque()
+        self._buckets: deque[tuple[float, LatencyBucket]] = deque()  # (arrival time, bucket)
 
     def add(self, at: float, buckets: Iterable[LatencyBucket]) -> None:
-        """A node has reported requests."""
+        """Record the histogram buckets of a report that arrived at the time `at`."""
         self._buckets.extend((at, bucket) for bucket in buckets)
 
     def summary(self, at: float) -> Summary:
-        """Sum up the second before `at`, and forget what is older."""
+        """Summarize the one-second window that ends at the time `at`, and discard older buckets."""
         while self._buckets and self._buckets[0][0] <= at - WINDOW_S:
             self._buckets.popleft()
         counts: Counter[tuple[float, float]] = Counter()
@@ -42,7 +42,10 @@ class Rate:
 
 
 def _quantile_ms(counts: Counter[tuple[float, float]], share: float) -> float | None:
-    """Assumes that latencies are spread evenly within a bucket, as Prometheus does."""
+    """Estimate a quantile by linear interpolation within a bucket, as Prometheus does. `share` is 0.99 for p99.
+
+    `counts` maps (low, high) bucket bounds to request counts. The bounds are in seconds.
+    """
     rank = counts.total() * share
     for (low, high), count in sorted(counts.items()):
         if rank <= count:

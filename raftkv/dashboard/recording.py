@@ -1,7 +1,7 @@
-"""What the page draws, in the form in which it is sent as JSON.
+"""The JSON types for the nodes, faults and messages that the dashboard's web page draws.
 
-A *recording* is a stretch of time that the page can play forwards and backwards: the story of a real failover, or a run
-of the simulator. Its times are milliseconds. Nodes are given by name.
+A *recording* is a stretch of time that the page can play forwards and backwards: a real failover, or a run of the
+simulator. Times are in milliseconds. Nodes are identified by name.
 """
 
 from __future__ import annotations
@@ -19,64 +19,64 @@ MESSAGE_KINDS = {
     "VoteReply": "vote-reply",
     "TimeoutNow": "vote",
 }
-"""How the page draws a message, by the name of its class. Other messages are not drawn."""
+"""Maps a Raft message's class name to the style in which the page draws the message. Other messages are not drawn."""
 
 
 class NodeState(TypedDict, total=False):
     """One node at one moment. Fields that are not known are left out."""
 
     name: str
-    process: str  # "up", "down", "paused", or "silent": it does not answer, and the reason is not known
+    process: str  # "up", "down", "paused", or "silent" (not responding, for an unknown reason)
     role: str
     term: int
-    last: int
+    last: int  # the index of the last log entry
     commit: int
     applied: int
-    lag: int  # committed entries that the node has not applied
+    lag: int  # the number of committed entries that the node has not applied
     log: list[int]  # the terms of the last entries, up to `last`
-    notes: list[str]
-    caption: str  # stands in the place of the term, for Paxos
-    timer: tuple[float, float]  # when the election timer began, and when it runs out
+    notes: list[str]  # remarks to show with the node, such as why it is not serving requests
+    caption: str  # shown instead of the term, for Paxos
+    timer: tuple[float, float]  # when the election timer started, and when it expires
 
 
-class Fault(TypedDict):
-    """A fault that is in force."""
+class RecordedFault(TypedDict):
+    """An active fault."""
 
     id: int
     kind: str
-    text: str
+    text: str  # a description for the user
     nodes: list[str]
-    links: list[tuple[str, str]]  # sender and receiver
+    links: list[tuple[str, str]]  # (sender, receiver) for each affected network link
 
 
 class Flight(TypedDict):
-    """The way of one message."""
+    """One message, with the times at which it was sent and received."""
 
     sender: str
     receiver: str
-    kind: str  # a value of MESSAGE_KINDS, or "refusal"
+    kind: str  # a value of MESSAGE_KINDS, or "refusal" for a reply that rejects a request
     sent: float
     arrived: float
     lost: NotRequired[bool]
-    text: NotRequired[str]
+    text: NotRequired[str]  # a short label for the message
 
 
-class Step(TypedDict):
-    """Something that happened, as a sentence."""
+class RecordedStep(TypedDict):
+    """A sentence that describes one event."""
 
     at: float
     node: str
     text: str
-    major: bool  # whether a reader in a hurry should see it
+    major: bool  # whether the page highlights the step
 
 
 class Recording(TypedDict):
-    """A stretch of time. Each list is in the order of time."""
+    """A stretch of time. Each list is sorted by time."""
 
     title: str
     start: float
     end: float
-    states: list[tuple[float, NodeState]]  # the first state of each node is at `start`
-    faults: list[tuple[float, list[Fault]]]
+    states: list[tuple[float, NodeState]]  # (time, state); the first state of each node is at `start`
+    faults: list[tuple[float, list[RecordedFault]]]  # (time, the faults that are active from then on)
     flights: list[Flight]
-    steps: list[Step]
+    steps: list[RecordedStep]

@@ -1,10 +1,11 @@
-"""The HTTP API that the page uses. Answers are JSON; a stream has one line of JSON for each update."""
+"""The dashboard's HTTP API. Responses are JSON. A streaming response has one line of JSON for each update."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import orjson
@@ -14,36 +15,42 @@ from starlette.responses import HTMLResponse, JSONResponse, Response
 from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
+from raftkv._pb.samples_pb2 import SampleRequest
 from raftkv.client import RaftkvError
-from raftkv.dashboard import keys, leases, load
+from raftkv.dashboard import keys, load, sampled_lists
 from raftkv.dashboard.live import LiveCluster
 from raftkv.dashboard.story_file import story_file
 from raftkv.local.errors import LocalClusterError
 
 Play = Callable[[str, int, Sequence[tuple[float, str, str]], float], dict[str, Any]]
-"""Makes a recording from a lesson, a seed, actions and a length; see `raftkv.sim.playground.play`."""
+"""Runs the simulator, and returns a recording for the browser to replay.
+
+The arguments are (lesson name, seed, user actions, duration). A lesson is a scripted scenario. Each user action is a
+(time, action, target) tuple.
+"""
 
 
 def live_routes(live: LiveCluster) -> list[Route]:
-    """The API for a real cluster."""
+    """Return the routes for a real cluster."""
 
     async def follow_cluster(_: Request) -> Response:
         return _Stream(live.updates())
 
-    async def follow_keys(request: Request) -> Response:
-        return _Stream(keys.follow_keys(live.client, request.query_params.get("prefix", "").encode()))
-
-    async def follow_leases(_: Request) -> Response:
-        return _Stream(leases.follow_leases(live.client, lambda: live.view.commit))
+    async def follow_list(subject: SampleRequest.Subject.ValueType, request: Request) -> Response:
+        """Stream samples of the `subject`: keys, locks or leases. A *sample* holds only the rows that are on screen."""
+        query = request.query_params
+        sample_request = sampled_lists.request_for(subject, query.get("prefix", ""), query.get("cursor", ""))
+        return _Stream(sampled_lists.follow_list(live, sample_request))
 
     async def history(request: Request) -> Response:
         return JSONResponse(await keys.history(live.client, bytes.fromhex(request.query_params["key"])))
 
     async def story(request: Request) -> Response:
-        found = live.view.stories.get(request.path_params["term"])
-        if found is None:
-            raise HTTPException(404, "No story of this term is kept.")
-        return HTMLResponse(await asyncio.to_thread(story_file, found))
+        """Return a story as a self-contained HTML file. A *story* is the recording of one failover."""
+        stored_story = live.view.stories.get(request.path_params["term"])
+        if stored_story is None:
+            raise HTTPException(404, "No failover recording is available for this term.")
+        return HTMLResponse(await asyncio.to_thread(story_file, stored_story))
 
     async def fault(request: Request) -> Response:
         body = await request.json()
@@ -51,7 +58,7 @@ def live_routes(live: LiveCluster) -> list[Route]:
         return JSONResponse({})
 
     async def set_load(request: Request) -> Response:
-        rate = (await request.json())["rate"]
+        rate = (await request.json())["rate"]  # writes per second of the dashboard's test load
         if rate not in load.RATES:
             raise ValueError(f"rate: {rate!r} is not one of {load.RATES}")
         live.load_rate = rate
@@ -59,8 +66,9 @@ def live_routes(live: LiveCluster) -> list[Route]:
 
     return [
         _route("GET", "cluster", follow_cluster),
-        _route("GET", "keys", follow_keys),
-        _route("GET", "leases", follow_leases),
+        _route("GET", "keys", partial(follow_list, SampleRequest.KEYS)),
+        _route("GET", "locks", partial(follow_list, SampleRequest.LOCKS)),
+        _route("GET", "leases", partial(follow_list, SampleRequest.LEASES)),
         _route("GET", "history", history),
         _route("GET", "stories/{term:int}", story),
         _route("POST", "faults", fault),
@@ -69,12 +77,12 @@ def live_routes(live: LiveCluster) -> list[Route]:
 
 
 def simulator_routes(play: Play) -> list[Route]:
-    """The API for the simulator. It keeps no state: each request names a whole run."""
+    """Return the routes for the simulator. They are stateless, because each request describes a whole run."""
 
     async def run(request: Request) -> Response:
         query = request.query_params
         if not query["seed"].isdecimal():
-            raise ValueError(f"seed: {query['seed']!r} is not a whole number from 0 on")
+            raise ValueError(f"seed: {query['seed']!r} is not a non-negative integer")
         actions = [(float(at), str(action), str(target)) for at, action, target in orjson.loads(query["actions"])]
         recording = await asyncio.to_thread(play, query["lesson"], int(query["seed"]), actions, float(query["length"]))
         return JSONResponse(recording)
@@ -83,7 +91,7 @@ def simulator_routes(play: Play) -> list[Route]:
 
 
 def _route(method: str, path: str, handle: Callable[[Request], Awaitable[Response]]) -> Route:
-    async def answer(request: Request) -> Response:
+    async def endpoint(request: Request) -> Response:
         try:
             return await handle(request)
         except RaftkvError as error:
@@ -93,13 +101,14 @@ def _route(method: str, path: str, handle: Callable[[Request], Awaitable[Respons
         except (LocalClusterError, ValueError, TypeError) as error:
             raise HTTPException(400, str(error)) from error
 
-    return Route(f"/api/{path}", answer, methods=[method])
+    return Route(f"/api/{path}", endpoint, methods=[method])
 
 
 class _Stream(Response):
-    """Sends updates until the page leaves. An error of the cluster is the last update.
+    """Sends updates until the browser disconnects. An error from the cluster is sent as a final update.
 
-    Starlette's `StreamingResponse` cancels its generator again at every await, so a watch in it could not be closed.
+    Starlette's `StreamingResponse` does not work here. It cancels every await after a disconnect, so `updates` could
+    not close its watch.
     """
 
     def __init__(self, updates: AsyncGenerator[dict[str, Any], None]) -> None:
@@ -109,7 +118,7 @@ class _Stream(Response):
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         async with asyncio.TaskGroup() as tasks:
             sending = tasks.create_task(self._send_all(send))
-            while (await receive())["type"] != "http.disconnect":  # which also comes when the response is complete
+            while (await receive())["type"] != "http.disconnect":  # also received when the response is complete
                 pass
             sending.cancel()
 

@@ -1,4 +1,4 @@
-"""Serves the page's files and an API over HTTP, on the event loop of the command."""
+"""Serves the dashboard's web page and its API over HTTP, on the event loop of the calling CLI command."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from raftkv.dashboard.access import Access, is_loopback
+from raftkv.dashboard.access import PageAccess, is_loopback
 
 STATIC = Path(__file__).with_name("static")
 _HEADERS = [
-    # The browser itself refuses every request to the outside, every script in a key, and every foreign frame.
+    # The browser blocks external requests and inline scripts, and does not let other sites embed the page.
     ("content-security-policy", "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"),
     ("x-content-type-options", "nosniff"),
     ("referrer-policy", "same-origin"),
@@ -34,18 +34,18 @@ _HEADERS = [
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Where a served page is."""
+    """The addresses of the page."""
 
     url: str
-    """With the token, for the user."""
+    """The URL that the command prints. It contains the access token."""
     ticket_url: str
-    """Works once, for the browser that the command starts."""
+    """The URL that the command opens in a browser. The page exchanges this URL's single-use ticket for the token."""
 
 
 class _Server(uvicorn.Server):
     @contextlib.contextmanager
     def capture_signals(self) -> Iterator[None]:
-        yield  # signals belong to the command, which may have nodes to stop
+        yield  # the command handles signals itself, because it may have to stop nodes
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         for listener in self.servers:
@@ -61,20 +61,23 @@ async def serve(routes: Sequence[Route], hello: Mapping[str, Any], listener: soc
 
     Args:
         routes: the API.
-        hello: what the page is told first.
-        listener: a socket that listens. It is closed at the end.
+        hello: the settings that the page fetches when it starts.
+        listener: a listening socket, which is closed when the block exits.
     """
     host, port = listener.getsockname()[:2]
-    access = Access(host)
+    access = PageAccess(host)
 
     async def greet(request: Request) -> Response:
+        # Only a browser on this machine may change the cluster.
         is_local = request.client is not None and is_loopback(request.client.host)
         return JSONResponse({**hello, "token": access.token, "mayChange": is_local})
 
     files = Mount("/", StaticFiles(directory=STATIC, html=True))
-    app = Starlette(routes=[Route("/api/hello", greet), *routes, files], exception_handlers={HTTPException: _error})
+    app = Starlette(
+        routes=[Route("/api/hello", greet), *routes, files], exception_handlers={HTTPException: _error_response}
+    )
     config = uvicorn.Config(
-        _guarded(app, access),
+        _with_access_check(app, access),
         lifespan="off",
         ws="none",
         log_config=None,
@@ -84,16 +87,16 @@ async def serve(routes: Sequence[Route], hello: Mapping[str, Any], listener: soc
         timeout_graceful_shutdown=2,
     )
     server = _Server(config)
-    serving = asyncio.create_task(server.serve([listener]))
-    shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
+    server_task = asyncio.create_task(server.serve([listener]))
+    url_host = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
     try:
-        yield Page(*(f"http://{shown}:{port}/#token={secret}" for secret in (access.token, access.ticket)))
+        yield Page(*(f"http://{url_host}:{port}/#token={secret}" for secret in (access.token, access.ticket)))
     finally:
         server.should_exit = True
-        await serving
+        await server_task
 
 
-def _guarded(app: ASGIApp, access: Access) -> ASGIApp:
+def _with_access_check(app: ASGIApp, access: PageAccess) -> ASGIApp:
     async def guard(scope: Scope, receive: Receive, send: Send) -> None:
         client, _ = scope["client"] or ("", 0)
         refusal = access.refusal(scope["method"], scope["path"], Headers(scope=scope), client)
@@ -102,6 +105,6 @@ def _guarded(app: ASGIApp, access: Access) -> ASGIApp:
     return guard
 
 
-async def _error(_: Request, error: Exception) -> Response:
+async def _error_response(_: Request, error: Exception) -> Response:
     assert isinstance(error, HTTPException)
     return JSONResponse({"error": error.detail}, error.status_code)

@@ -1,4 +1,4 @@
-"""Packs a story and the page's own player into one HTML file, which needs neither a server nor a network."""
+"""Packs a recorded failover (a *story*) and the JavaScript that replays it into one offline HTML file."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ _PAGE = """<!doctype html>
 
 
 def story_file(story: Story) -> str:
-    """The text of the file."""
+    """Return the contents of the HTML file."""
     modules: dict[str, str] = {}
-    _add_module("saved.js", modules)
+    _add_module("saved.js", modules)  # the page's entry point
     styles = "".join(path.read_text("utf-8") for path in sorted(STATIC.glob("styles/*.css")))
     return _PAGE.format(
         title=html.escape(story["title"]),
-        story=json.dumps(story).replace("<", "\\u003c"),  # a node's name must not end the element
+        story=json.dumps(story).replace("<", "\\u003c"),  # a node's name could contain "</script>"
         styles=styles.replace(f"../{_FONT}", _data_url("font/woff2", (STATIC / _FONT).read_bytes())),
         imports=json.dumps({"imports": modules}),
         licences=html.escape((STATIC / "vendor/LICENSES.txt").read_text("utf-8")),
@@ -43,15 +43,18 @@ def story_file(story: Story) -> str:
 
 
 def _add_module(name: str, modules: dict[str, str]) -> None:
-    """Add a module and all that it imports to an import map. A data URL has no folder, so paths become names."""
+    """Add a module and its dependencies to the import map `modules`, as data URLs.
 
-    def by_name(found: re.Match[str]) -> str:
-        imported = posixpath.normpath(posixpath.join(posixpath.dirname(name), found[1]))
+    Relative imports do not work in a data URL, so they are rewritten to names in the import map.
+    """
+
+    def rewrite_import(match: re.Match[str]) -> str:
+        imported = posixpath.normpath(posixpath.join(posixpath.dirname(name), match[1]))
         _add_module(imported, modules)
         return f'from "{imported}"'
 
     if name not in modules:
-        source = _IMPORT.sub(by_name, (STATIC / name).read_text("utf-8"))
+        source = _IMPORT.sub(rewrite_import, (STATIC / name).read_text("utf-8"))
         modules[name] = _data_url("text/javascript", source.encode())
 
 

@@ -1,11 +1,14 @@
-"""The library that a local cluster injects into its nodes, to give them faults without root or a compiler.
+"""Fault injection code that runs inside the node processes of a local cluster.
 
-`python -m raftkv` loads it only if a supervisor has passed a socket for it (`raftkv.local.faults.channel`). So no other
-node contains this code, and no port leads to it. It replaces the functions through which a node reaches its peers, its
-disk and its clocks. The server knows nothing of it.
+This package monkey-patches the functions that a node uses to access the network, the disk and the clocks, so the server
+code needs no hooks. This approach requires neither root privileges nor a compiler.
 
-Each line from the socket is a JSON object with all settings that are not at their default. The library answers each
-line with one byte when the settings are in force. A supervisor of another version may send other settings.
+`python -m raftkv` loads the package only if the parent process (the cluster's supervisor) has passed it a control
+socket. Only local clusters pass such a socket. The package opens no network port.
+
+The supervisor sends one JSON object per line (see `raftkv.local.faults.channel`). Each object replaces all fault
+settings, and omitted settings revert to their defaults. Unknown settings are ignored, because the supervisor may run a
+different raftkv version. The node applies each line and then replies with one byte.
 """
 
 from __future__ import annotations
@@ -18,33 +21,37 @@ from typing import Any
 
 
 def attach(descriptor: int) -> None:
-    """Apply the first settings now, before the node starts, and later ones from a thread."""
+    """Install the patches and take fault settings from the control socket `descriptor`.
+
+    The initial settings are applied before this function returns. A background thread applies later updates.
+    """
     try:
         from raftkv.injected.clock import Clock
         from raftkv.injected.disk import Disk
         from raftkv.injected.routes import Routes
     except ImportError:
-        return  # the extra `server` is missing, which the node is about to explain
+        return  # the optional `raftkv[server]` dependencies are not installed; `raftkv node` will report that
     clock, disk, routes = Clock(), Disk(), Routes()
-    ballast = b""
+    ballast = b""  # memory allocated only to simulate memory pressure
     channel = socket.socket(fileno=descriptor)
     channel.set_inheritable(False)
     lines = channel.makefile("rb")
 
-    def apply(line: bytes) -> None:
+    def apply_settings(line: bytes) -> None:
         nonlocal ballast
         settings: dict[str, Any] = json.loads(line)
-        routes.set(dict(settings.get("routes", ())))
+        routes.set(dict(settings.get("routes", ())))  # routes divert peer connections to fault-injecting proxies
+        # `sync_s` is an extra delay per fsync. `sync_journal` names a file that records the fsyncs.
         disk.set(settings.get("sync_s", 0.0), settings.get("disk_is_full", False), settings.get("sync_journal"))
         clock.set(settings.get("clock_rate", 1.0), settings.get("clock_offset_s", 0.0))
         if len(ballast) != (size := settings.get("ballast_bytes", 0)):
-            ballast = b"\1" * size  # zeros would get no pages
+            ballast = b"\1" * size  # non-zero bytes force the OS to allocate physical pages
         channel.sendall(b".")
 
-    def follow() -> None:
+    def apply_updates() -> None:
         with channel, lines, contextlib.suppress(ConnectionError):
             for line in lines:
-                apply(line)
+                apply_settings(line)
 
-    apply(lines.readline())
-    threading.Thread(target=follow, name="faults", daemon=True).start()
+    apply_settings(lines.readline())
+    threading.Thread(target=apply_updates, name="faults", daemon=True).start()

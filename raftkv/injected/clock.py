@@ -1,4 +1,4 @@
-"""Lets the clocks of this process run at another rate, or show another time of day."""
+"""Injects clock faults into this process: a monotonic clock that runs fast or slow, or a shifted wall clock."""
 
 from __future__ import annotations
 
@@ -7,44 +7,47 @@ from typing import Any
 
 import uvloop
 
-_monotonic, _time = time.monotonic, time.time
+_real_monotonic, _real_time = time.monotonic, time.time
 
 
 class Clock:
-    """Replaces `time.monotonic`, `time.time`, and the event loop's clock and timers."""
+    """Monkey-patches `time.monotonic`, `time.time`, and the event loop's clock and timers."""
 
     def __init__(self) -> None:
-        # Since when (by the true clock) which rate holds, and how far ahead the clock was then. One tuple, because
-        # other threads read it. None until the first fault.
+        # This is None until the rate first changes. A tuple lets threads read all three values atomically:
+        #   rate_changed_at   the real time of the last rate change
+        #   rate              the faulty clock's speed, relative to real time
+        #   earlier_drift_s   how far ahead the faulty clock was at the last rate change
         self._drift: tuple[float, float, float] | None = None
         self._offset_s = 0.0
-        # Parts of a node keep these functions from their start on, so they cannot be replaced later.
-        time.monotonic = lambda: _monotonic() if self._drift is None else self._shown(_monotonic())
-        time.time = lambda: _time() + self._offset_s
+        # Patch before any fault is injected, because server code saves references to these functions at startup.
+        time.monotonic = lambda: _real_monotonic() if self._drift is None else self._drifted_time(_real_monotonic())
+        time.time = lambda: _real_time() + self._offset_s
 
     def set(self, rate: float, offset_s: float) -> None:
-        """Run at `rate` from now on, without a jump. The time of day is wrong by `offset_s`."""
+        """Run the monotonic clock at `rate` times real speed, without a jump. Shift the wall clock by `offset_s`."""
         self._offset_s = offset_s
         if rate == self._rate():
             return
         if self._drift is None:
-            self._replace_in_loop()
-        now = _monotonic()
-        self._drift = (now, rate, self._shown(now) - now)
+            self._patch_event_loop()
+        real_now = _real_monotonic()
+        self._drift = (real_now, rate, self._drifted_time(real_now) - real_now)
 
     def _rate(self) -> float:
         return 1.0 if self._drift is None else self._drift[1]
 
-    def _shown(self, now: float) -> float:
-        since, rate, ahead_s = self._drift or (now, 1.0, 0.0)
-        return now + ahead_s + (now - since) * (rate - 1)
+    def _drifted_time(self, real_now: float) -> float:
+        """Convert a real monotonic time to the time that the faulty clock reports."""
+        rate_changed_at, rate, earlier_drift_s = self._drift or (real_now, 1.0, 0.0)
+        return real_now + earlier_drift_s + (real_now - rate_changed_at) * (rate - 1)
 
-    def _replace_in_loop(self) -> None:
+    def _patch_event_loop(self) -> None:
         loop_type: Any = uvloop.Loop
         loop_time, call_later = loop_type.time, loop_type.call_later
-        # The loop's clock may count from another moment than `time.monotonic`.
-        loop_type.time = lambda loop: loop_time(loop) + self._shown(now := _monotonic()) - now
-        # uvloop's `call_at` uses these two methods.
-        loop_type.call_later = lambda loop, delay, *rest, **named: call_later(
-            loop, delay / self._rate(), *rest, **named
+        # The loop's clock may have a different epoch than `time.monotonic`. So add only the drift.
+        loop_type.time = lambda loop: loop_time(loop) + self._drifted_time(real_now := _real_monotonic()) - real_now
+        # `call_at` needs no patch, because uvloop implements it with `time` and `call_later`.
+        loop_type.call_later = lambda loop, delay, *args, **kwargs: call_later(
+            loop, delay / self._rate(), *args, **kwargs
         )

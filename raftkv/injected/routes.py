@@ -1,4 +1,4 @@
-"""Leads the connections from this process to its peers through proxies."""
+"""Redirects this node's outgoing peer connections through fault-injecting proxies."""
 
 from __future__ import annotations
 
@@ -12,33 +12,38 @@ import uvloop
 
 
 class Routes:
-    """Replaces the event loop's `create_connection`. The host stays the same, so TLS checks the same name."""
+    """Patches the event loop's `create_connection` to replace peer ports with proxy ports.
+
+    The host is not changed, so TLS host name verification still passes.
+    """
 
     def __init__(self) -> None:
-        self._ports: dict[int, int] = {}
+        self._proxy_ports: dict[int, int] = {}  # peer port -> proxy port
         loop_type: Any = uvloop.Loop
         connect = loop_type.create_connection
 
-        async def create_connection(loop: Any, factory: Any, host: Any = None, port: Any = None, **named: Any) -> Any:
-            return await connect(loop, factory, host, self._ports.get(port, port), **named)
+        async def create_connection(loop: Any, factory: Any, host: Any = None, port: Any = None, **kwargs: Any) -> Any:
+            return await connect(loop, factory, host, self._proxy_ports.get(port, port), **kwargs)
 
         loop_type.create_connection = create_connection
 
-    def set(self, ports: dict[int, int]) -> None:
-        """`ports` has the port of a proxy for a peer's port. Direct connections to these peers end."""
-        self._ports = ports
-        # Also for old routes: a connection that was being made during the last call may have passed the proxy by.
-        if ports:
-            _end_connections(ports)
+    def set(self, proxy_ports: dict[int, int]) -> None:
+        """Set the mapping from peer port to proxy port, and shut down direct connections to those peers."""
+        self._proxy_ports = proxy_ports
+        # Check every peer, not just the newly redirected peers. The previous `set` call may have missed a direct
+        # connection that was still being established.
+        if proxy_ports:
+            _shut_down_connections_to(proxy_ports)
 
 
-def _end_connections(ports: Collection[int]) -> None:
+def _shut_down_connections_to(ports: Collection[int]) -> None:
     for path in Path("/dev/fd").iterdir():
-        with contextlib.suppress(OSError):  # no socket, or not connected
-            # No copy of the descriptor: closing a copy of LevelDB's lock file would release the lock.
-            borrowed = socket.socket(fileno=int(path.name))
+        with contextlib.suppress(OSError):  # the descriptor is not a connected socket
+            # Do not duplicate the descriptor, because it might belong to LevelDB's lock file. Closing the duplicate
+            # would release the POSIX lock.
+            borrowed_socket = socket.socket(fileno=int(path.name))
             try:
-                if borrowed.family != socket.AF_UNIX and borrowed.getpeername()[1] in ports:
-                    borrowed.shutdown(socket.SHUT_RDWR)
+                if borrowed_socket.family != socket.AF_UNIX and borrowed_socket.getpeername()[1] in ports:
+                    borrowed_socket.shutdown(socket.SHUT_RDWR)
             finally:
-                borrowed.detach()
+                borrowed_socket.detach()

@@ -1,9 +1,9 @@
-"""A local cluster: node processes on this machine, supervised, for demos, development and tests.
+"""Runs and supervises a cluster of node processes on this machine, for demos, development and tests.
 
-Nodes always run as processes. `LocalCluster` is `AsyncLocalCluster` for programs that do not use asyncio.
+Use `AsyncLocalCluster` from asyncio code and `LocalCluster` from synchronous code.
 
-Names are imported on first use. Each node process imports this package too, and must start fast. A node needs only
-`raftkv.local.lifeline`, which ends the node when its supervisor ends.
+The public names are imported lazily to keep node startup fast. Every node imports this package, but needs only
+`raftkv.local.lifeline`.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ __all__ = [
     "UpgradeStep",
 ]
 
-# The modules that define these names. `errors` defines all others.
+# Public name -> submodule that defines it. Names not listed here are defined in `errors`.
 _MODULES = {
     "AsyncLocalCluster": "supervisor",
     "Fault": "faults.kinds",
@@ -59,8 +59,8 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
         module = import_module(f"{__name__}.{_MODULES.get(name, 'errors')}")
-    except ModuleNotFoundError as fault:
-        if fault.name != "fcntl":
+    except ModuleNotFoundError as error:
+        if error.name != "fcntl":
             raise
-        raise ImportError("the nodes of raftkv need Linux or macOS; on Windows, run them in WSL or Docker") from fault
+        raise ImportError("the nodes of raftkv need Linux or macOS; on Windows, run them in WSL or Docker") from error
     return getattr(module, name)

@@ -1,10 +1,10 @@
-"""`LocalCluster`: a local cluster for plain scripts, tests and the Python prompt, which do not use asyncio.
+"""`LocalCluster`: a local cluster for code without asyncio, such as plain scripts, tests and the Python prompt.
 
     with LocalCluster(3) as cluster:
         client = raftkv.Client(cluster.endpoints)
 
-Each method calls the method of the same name of an `AsyncLocalCluster`, in an event loop that runs in its own thread.
-The thread lives as long as the cluster, because on Linux a node dies with the thread that started it.
+Each method delegates to an `AsyncLocalCluster`, whose event loop runs in a background thread. That thread spawns the
+nodes and must outlive them. Linux kills the nodes when the thread exits (PR_SET_PDEATHSIG).
 """
 
 from __future__ import annotations
@@ -31,7 +31,12 @@ T = TypeVar("T")
 
 
 class LocalCluster:
-    """A cluster of node processes on this machine, used without asyncio. It takes `AsyncLocalCluster`'s arguments."""
+    """A synchronous wrapper around `AsyncLocalCluster`, with the same constructor arguments.
+
+    `nodes` is the cluster's size. Each node is started with `command`, plus the extra `arguments` and `environment`.
+
+    Methods that take a `target` accept a node name, a comma-separated list of names, "leader", "followers" or "all".
+    """
 
     def __init__(
         self,
@@ -55,8 +60,8 @@ class LocalCluster:
             command=command,
             tls=tls,
         )
-        self._loop: asyncio.AbstractEventLoop | None = None  # in which the calls run; None before the first call
-        self._thread: threading.Thread | None = None  # in which `_loop` runs
+        self._loop: asyncio.AbstractEventLoop | None = None  # created on first use
+        self._thread: threading.Thread | None = None  # runs `_loop`
 
     def __enter__(self) -> Self:
         self.start()
@@ -66,17 +71,20 @@ class LocalCluster:
         self.close()
 
     def start(self, *, timeout_s: float = 30.0) -> None:
-        """Start all nodes and wait until they follow one leader. Raises as `AsyncLocalCluster.start`."""
-        is_running = self._cluster._layout is not None
+        """Start all nodes and wait until they agree on a leader. See `AsyncLocalCluster.start` for the errors."""
+        was_running = self._cluster._layout is not None
         try:
             self._run(self._cluster.start(timeout_s=timeout_s))
         except BaseException:
-            if not is_running:  # otherwise the nodes of an earlier start would end with the loop's thread
-                self._end_loop()
+            # Stopping the background thread would kill the nodes of a running cluster.
+            if not was_running:
+                self._stop_loop()
             raise
 
     def close(self, *, grace_s: float | None = None) -> None:
-        """Stop all nodes as `AsyncLocalCluster.close` does. May be called twice.
+        """Stop all nodes as `AsyncLocalCluster.close` does. Safe to call more than once.
+
+        `grace_s` is the time between SIGTERM and SIGKILL.
 
         In a child of os.fork(), this does nothing: the nodes belong to the parent process.
         """
@@ -85,7 +93,7 @@ class LocalCluster:
         try:
             self._run(self._cluster.close(grace_s=grace_s))
         finally:
-            self._end_loop()
+            self._stop_loop()
 
     @property
     def layout(self) -> Layout:
@@ -99,12 +107,12 @@ class LocalCluster:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """host:port of every node for clients."""
+        """The client address (host:port) of every node."""
         return self._cluster.endpoints
 
     @property
     def tls(self) -> TLS | None:
-        """For `Client(cluster.endpoints, tls=cluster.tls)`. None if the cluster has no TLS."""
+        """The TLS settings to pass to `Client(..., tls=...)`, or None if TLS is disabled."""
         return self.layout.client_tls()
 
     @property
@@ -113,27 +121,27 @@ class LocalCluster:
         return self._cluster.directory
 
     def endpoint(self, name: str) -> str:
-        """host:port of one node for clients."""
+        """Return a node's client address (host:port)."""
         return self._cluster.endpoint(name)
 
     def log(self, name: str) -> Path:
-        """One node's log file."""
+        """Return the path of a node's log file."""
         return self._cluster.log(name)
 
     def process(self, name: str) -> NodeProcess:
-        """One node's process."""
+        """Return a node's process handle."""
         return self._cluster.process(name)
 
     def status(self, *, timeout_s: float = 0.5) -> list[NodeRow]:
-        """The status of each node. A node that does not answer within `timeout_s` is shown as silent."""
+        """Return the status of each node. Nodes that do not respond within `timeout_s` get the role "silent"."""
         return self._run(self._cluster.status(timeout_s=timeout_s))
 
     def leader(self, *, timeout_s: float = 0.5) -> str | None:
-        """The name of the leader, or None if no node says within `timeout_s` that it leads."""
+        """Return the leader's name, or None if no node claims leadership within `timeout_s`."""
         return self._run(self._cluster.leader(timeout_s=timeout_s))
 
     def wait_leader(self, *, timeout_s: float = 10.0, other_than: str | None = None) -> str:
-        """Wait until a node other than `other_than` leads, and return its name."""
+        """Wait for a leader and return its name. The node named `other_than` does not count as a leader."""
         return self._run(self._cluster.wait_leader(timeout_s=timeout_s, other_than=other_than))
 
     def wait_healthy(self, *, timeout_s: float = 30.0) -> None:
@@ -141,28 +149,27 @@ class LocalCluster:
         self._run(self._cluster.wait_healthy(timeout_s=timeout_s))
 
     def kill(self, target: str) -> list[str]:
-        """Send SIGKILL. `target` is a node's name, several names with commas, `leader`, `followers` or `all`."""
+        """Kill the target nodes with SIGKILL, and return the names of the killed nodes."""
         return self._run(self._cluster.kill(target))
 
     def stop(self, target: str, *, grace_s: float = 10.0) -> list[str]:
-        """Send SIGTERM, and SIGKILL to nodes that still run after `grace_s`. `target` is as in `kill`."""
+        """Like `kill`, but send SIGTERM first, and SIGKILL only to nodes still running after `grace_s`."""
         return self._run(self._cluster.stop(target, grace_s=grace_s))
 
     def pause(self, target: str) -> list[str]:
-        """Send SIGSTOP. `target` is as in `kill`."""
+        """Pause the target nodes with SIGSTOP, and return their names."""
         return self._run(self._cluster.pause(target))
 
     def resume(self, target: str) -> list[str]:
-        """Send SIGCONT. `target` is as in `kill`."""
+        """Resume the target nodes with SIGCONT, and return their names."""
         return self._run(self._cluster.resume(target))
 
     def restart(
         self, target: str, *, wait: bool = True, timeout_s: float = 30.0, command: Sequence[str] | None = None
     ) -> list[str]:
-        """Stop the named nodes if they run, and start them with the data they have.
+        """Restart the target nodes with their existing data, and return their names.
 
-        `target` is as in `kill`. With `wait`, this returns when the nodes follow a leader. If `command` is given, the
-        nodes run it from now on.
+        With `wait`, block until the nodes follow a leader. If `command` is given, it replaces the nodes' start command.
         """
         return self._run(self._cluster.restart(target, wait=wait, timeout_s=timeout_s, command=command))
 
@@ -172,15 +179,21 @@ class LocalCluster:
         return self._cluster.faults
 
     def inject(self, kind: str, target: str, amount: str | float | None = None) -> Fault:
-        """Begin a fault, such as `inject("delay", "leader", "200ms")`. See `AsyncLocalCluster.inject`."""
+        """Inject a fault, such as `inject("delay", "leader", "200ms")`. See `AsyncLocalCluster.inject`."""
         return self._run(self._cluster.inject(kind, target, amount))
 
     def heal(self, id: int | None = None) -> list[Fault]:
-        """End the fault with this id, or all faults, and return them. Killed and paused nodes stay as they are."""
+        """Remove the fault with this id, or all faults if `id` is None. Return the removed faults.
+
+        Killed and paused nodes are not affected.
+        """
         return self._run(self._cluster.heal(id))
 
     def power_cut(self, target: str) -> list[str]:
-        """Kill nodes a second from now, and undo what they wrote in that second without a sync."""
+        """Simulate a power cut: let the nodes run for one second, then kill them.
+
+        Writes made during that second are discarded unless they were synced to disk.
+        """
         return self._run(self._cluster.power_cut(target))
 
     def upgrade(
@@ -190,46 +203,46 @@ class LocalCluster:
         gate_s: float = NODE_TIMEOUT_S,
         report: StepCallback = lambda step: None,
     ) -> None:
-        """Restart all nodes with another command, one by one, the leader last. Raises as `AsyncLocalCluster.upgrade`.
+        """Perform a rolling upgrade, restarting the leader last. See `AsyncLocalCluster.upgrade` for the errors.
 
         Args:
-            command: what the nodes run from now on.
-            gate_s: how long a node may take until it serves and has caught up.
-            report: called with each step when it is done, in the cluster's own thread.
+            command: the new command that starts a node.
+            gate_s: the timeout for each restarted node to serve requests and catch up.
+            report: called from the background thread after each step.
         """
         self._run(self._cluster.upgrade(command, gate_s=gate_s, report=report))
 
-    def _run(self, call: Coroutine[Any, Any, T]) -> T:
-        """Run a call of `AsyncLocalCluster` in the loop's thread, and wait for its result."""
+    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine in the background thread's event loop, and return its result."""
         if self._loop is not None and self._cluster.owner_pid != os.getpid():
-            call.close()
-            # The loop's thread runs only in the parent process.
+            coroutine.close()
+            # This is a forked child process, in which the background thread does not exist.
             raise LocalClusterError(f"this cluster belongs to process {self._cluster.owner_pid}, which started it")
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
             self._thread = threading.Thread(target=self._loop.run_forever, name="local-cluster", daemon=True)
             self._thread.start()
-        future = asyncio.run_coroutine_threadsafe(call, self._loop)
+        future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
         try:
             return future.result()
         except BaseException:
-            # KeyboardInterrupt is raised here, in the caller's thread, while the loop's thread is still working.
+            # Ctrl-C interrupts only the calling thread, so the coroutine must be cancelled explicitly.
             future.cancel()
             raise
 
-    def _end_loop(self) -> None:
+    def _stop_loop(self) -> None:
         loop, thread, self._loop, self._thread = self._loop, self._thread, None, None
         if loop is None or thread is None:
             return
 
-        async def end_tasks() -> None:
-            # A cancelled task (Ctrl-C during start) may still have to kill processes and remove files.
+        async def cancel_tasks() -> None:
+            # Let the cancelled tasks clean up. An interrupted `start` must still kill processes and remove files.
             tasks = [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-        asyncio.run_coroutine_threadsafe(end_tasks(), loop).result()
+        asyncio.run_coroutine_threadsafe(cancel_tasks(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()

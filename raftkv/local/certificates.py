@@ -17,7 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 VALID_FOR: Final = timedelta(days=3650)
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 NODE_NAME: Final = "raftkv-node"
-"""The common name of the nodes. Peers accept no other, so a client's certificate cannot pass for a node's."""
+"""The common name in node certificates. Peers require this name, so a client cannot impersonate a node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,18 +30,21 @@ class CertificateFiles:
 
     @classmethod
     def named(cls, directory: Path, name: str) -> CertificateFiles:
-        """Where `Authority.issue` puts them."""
+        """Return the paths that `Authority.issue` uses for the common name `name`."""
         return cls(directory / "ca.pem", directory / f"{name}.pem", directory / f"{name}-key.pem")
 
     def node_arguments(self) -> list[str]:
-        """The flags for mutual TLS on both ports of a node."""
+        """Return the flags for mutual TLS on a node's client port and peer port."""
         files = {"cert": self.cert, "key": self.key, "trusted-ca": self.ca}
-        flags = [f"--{port}{name}-file={path}" for port in ("", "peer-") for name, path in files.items()]
+        flags = [f"--{flag_prefix}{name}-file={path}" for flag_prefix in ("", "peer-") for name, path in files.items()]
         return [*flags, "--client-cert-auth", f"--peer-cert-allowed-cn={NODE_NAME}"]
 
 
 def cluster_certificates(directory: Path, host: str) -> tuple[CertificateFiles, CertificateFiles]:
-    """The files for the nodes at `host`, and for a client with the common name root. Missing ones are made."""
+    """Return (node files, client files). If any file is missing, regenerate all files.
+
+    All nodes share one certificate, which is valid for `host`. The client certificate identifies the user "root".
+    """
     node, client = CertificateFiles.named(directory, NODE_NAME), CertificateFiles.named(directory, "root")
     if not all(path.exists() for path in (node.ca, node.cert, node.key, client.cert, client.key)):
         authority = Authority(directory)
@@ -51,14 +54,14 @@ def cluster_certificates(directory: Path, host: str) -> tuple[CertificateFiles, 
 
 
 class Authority:
-    """Writes `ca.pem` to a directory, and issues certificates beside it. Its own key is never stored."""
+    """A CA that saves `ca.pem` and all issued certificates in a directory. Its private key stays in memory."""
 
     def __init__(self, directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._directory = directory
         self._key = ec.generate_private_key(ec.SECP256R1())
         self._name = f"raftkv throw-away authority {x509.random_serial_number() % (1 << 32):08x}"
-        signs_certificates = x509.KeyUsage(
+        ca_key_usage = x509.KeyUsage(
             digital_signature=False,
             content_commitment=False,
             key_encipherment=False,
@@ -69,29 +72,36 @@ class Authority:
             encipher_only=False,
             decipher_only=False,
         )
-        draft = self._draft(self._name, self._key, VALID_FOR).add_extension(signs_certificates, critical=True)
-        self._sign(draft.add_extension(x509.BasicConstraints(True, 0), critical=True), directory / "ca.pem")
+        builder = self._new_builder(self._name, self._key, VALID_FOR).add_extension(ca_key_usage, critical=True)
+        self._sign_and_save(
+            builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True), directory / "ca.pem"
+        )
 
     def issue(
         self, name: str, *, hosts: Sequence[str] = LOOPBACK, valid_for: timedelta = VALID_FOR
     ) -> CertificateFiles:
-        """Issue a certificate with the common name `name`, for a client, and for a server at `hosts`."""
+        """Issue a certificate with the common name `name`.
+
+        The certificate is valid for a client, and for a server at any of `hosts`.
+        """
         files = CertificateFiles.named(self._directory, name)
         key = ec.generate_private_key(ec.SECP256R1())
-        uses = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH])
-        draft = self._draft(name, key, valid_for).add_extension(uses, critical=False)
+        extended_key_usage = x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH])
+        builder = self._new_builder(name, key, valid_for).add_extension(extended_key_usage, critical=False)
         if hosts:
-            draft = draft.add_extension(x509.SubjectAlternativeName(map(_host, dict.fromkeys(hosts))), critical=False)
+            builder = builder.add_extension(
+                x509.SubjectAlternativeName(map(_subject_alt_name, dict.fromkeys(hosts))), critical=False
+            )
         files.key.touch(mode=0o600)
         files.key.write_bytes(
             key.private_bytes(
                 serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
             )
         )
-        self._sign(draft, files.cert)
+        self._sign_and_save(builder, files.cert)
         return files
 
-    def _draft(self, name: str, key: ec.EllipticCurvePrivateKey, valid_for: timedelta) -> x509.CertificateBuilder:
+    def _new_builder(self, name: str, key: ec.EllipticCurvePrivateKey, valid_for: timedelta) -> x509.CertificateBuilder:
         now = datetime.now(UTC)
         return (
             x509.CertificateBuilder()
@@ -99,17 +109,17 @@ class Authority:
             .issuer_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, self._name)]))
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - timedelta(days=365))  # a node's clock may be set back on purpose
+            .not_valid_before(now - timedelta(days=365))  # fault injection may set a node's clock back
             .not_valid_after(now + valid_for)
             .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
             .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()), critical=False)
         )
 
-    def _sign(self, draft: x509.CertificateBuilder, path: Path) -> None:
-        path.write_bytes(draft.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    def _sign_and_save(self, builder: x509.CertificateBuilder, path: Path) -> None:
+        path.write_bytes(builder.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
 
 
-def _host(host: str) -> x509.GeneralName:
+def _subject_alt_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

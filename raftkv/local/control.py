@@ -1,12 +1,17 @@
-"""The control socket of a cluster's supervisor, for commands such as `raftkv cluster kill`.
+"""The server and client sides of a local cluster's control socket.
 
-Request and answer are one line of JSON each:
+Commands such as `raftkv cluster kill` use this Unix socket to reach the *supervisor*, the parent process of the nodes.
+A request and its response are each one line of JSON:
 
     {"op": "kill", "target": "leader"}   ->   {"ok": true, "result": ["n3"]}
                                               {"ok": false, "error": "'n9': no such node; the nodes are n1, n2, n3"}
 
-The state file in the cluster's directory contains the path of the socket. Only the supervisor's user can open the
-socket.
+A "target" is a node's name, `leader`, `followers`, `all`, or a comma-separated list of these.
+
+The *state file* in the cluster's directory has two parts. The *layout* lists the nodes and their ports. The
+*supervisor record* holds the supervisor's pid and socket path.
+
+Only the user who runs the supervisor can open the socket.
 """
 
 from __future__ import annotations
@@ -27,8 +32,8 @@ from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClus
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import AsyncLocalCluster
 
-_LINE_BYTES_MAX = 1 << 20  # of a request; a longer one is refused
-_SOCKET_PATH_MAX = 100  # bytes; the address of a Unix socket has room for 104 on macOS, 108 on Linux
+_LINE_BYTES_MAX = 1 << 20  # maximum request size
+_SOCKET_PATH_MAX = 100  # in bytes; Unix socket paths are limited to 104 bytes on macOS and 108 on Linux
 SOCKET_FILE = "cluster.sock"
 
 
@@ -37,22 +42,22 @@ class ControlServer:
 
     Args:
         cluster: the cluster to control.
-        socket_file: the socket's name in the cluster's directory. If that path is too long for a socket, the socket is
-            created in a new temporary directory instead.
+        socket_file: the socket's name in the cluster's directory. If the full path is too long, the server uses a new
+            temporary directory instead.
     """
 
     def __init__(self, cluster: AsyncLocalCluster, socket_file: str = SOCKET_FILE) -> None:
         self.cluster = cluster
         self.down_requested: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        """Resolved when a client asks to end the cluster. The result says whether to remove the cluster's data too."""
+        """Resolves when a client requests shutdown. The result is True if the data should be deleted too."""
         self.successor: int | None = None
-        """The pid of the supervisor that has taken the nodes over, if it asked this one to end. None otherwise."""
+        """The pid of the new supervisor, if one has taken over during a version upgrade."""
         self._socket_file = socket_file
         self._server: asyncio.Server | None = None
         self._path: Path | None = None
-        self._handlers: set[asyncio.Task[None]] = set()  # each answers one connection
+        self._handlers: set[asyncio.Task[None]] = set()  # one task per connection
         self._operation_lock = asyncio.Lock()  # two restarts of one node must not overlap
-        self._down_clients: list[asyncio.StreamWriter] = []  # they asked for the cluster's end; see `confirm_down`
+        self._down_clients: list[asyncio.StreamWriter] = []  # clients waiting for `confirm_down`
 
     async def __aenter__(self) -> Self:
         directory = self.cluster.directory
@@ -60,12 +65,12 @@ class ControlServer:
         if len(os.fsencode(self._path)) > _SOCKET_PATH_MAX:
             self._path = Path(tempfile.mkdtemp(prefix="raftkv-control-")) / self._socket_file
         self._path.unlink(missing_ok=True)
-        umask = os.umask(0o177)
+        previous_umask = os.umask(0o177)
         try:
             self._server = await asyncio.start_unix_server(self._serve, self._path, limit=_LINE_BYTES_MAX)
         finally:
-            os.umask(umask)
-        self.cluster.announce(str(self._path))  # writes the path into the state file
+            os.umask(previous_umask)
+        self.cluster.announce(str(self._path))  # the state file now holds the path
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -82,7 +87,7 @@ class ControlServer:
         return str(self._path)
 
     async def confirm_down(self) -> None:
-        """Answer the clients that asked to end the cluster. Call this when the cluster has ended."""
+        """Respond to the clients that requested shutdown. Call this after the cluster has stopped."""
         for writer in self._down_clients:
             writer.write(b'{"ok": true, "result": null}\n')
             with contextlib.suppress(OSError):
@@ -96,7 +101,7 @@ class ControlServer:
                 shutil.rmtree(self._path.parent, ignore_errors=True)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Answer the request of a new connection. Each connection has only one."""
+        """Handle a connection, which carries exactly one request."""
         task = asyncio.current_task()
         assert task is not None
         self._handlers.add(task)
@@ -109,12 +114,12 @@ class ControlServer:
                     if not self.down_requested.done():
                         self.down_requested.set_result(bool(request.get("remove", False)))
                     return
-                answer = {"ok": True, "result": await self._execute(request)}
+                response = {"ok": True, "result": await self._execute(request)}
             except LocalClusterError as error:
-                answer = {"ok": False, "error": str(error)}
+                response = {"ok": False, "error": str(error)}
             except (ValueError, KeyError, TypeError) as error:
-                answer = {"ok": False, "error": f"not a request that this version understands: {error}"}
-            writer.write(json.dumps(answer).encode() + b"\n")
+                response = {"ok": False, "error": f"this version does not understand the request: {error}"}
+            writer.write(json.dumps(response).encode() + b"\n")
             with contextlib.suppress(OSError):
                 await writer.drain()
             writer.close()
@@ -127,19 +132,22 @@ class ControlServer:
         if operation == "status":
             return [row.as_dict() for row in await cluster.status()]
         if operation == "overview":
+            # The overview has the process states and the injected faults. Unlike "status", it calls no node.
             return cluster.overview()
         if operation == "faults":
             return [fault.as_dict() for fault in cluster.faults]
         if operation == "cancel-upgrade":
             return cluster.cancel_upgrade()
         if cluster.upgrading:
-            raise LocalClusterError(f"an upgrade is under way: {operation} when it is done, or end it with Ctrl-C")
+            raise LocalClusterError(
+                f"an upgrade is in progress; wait for it to finish or cancel it with Ctrl-C, then retry `{operation}`"
+            )
         async with self._operation_lock:
             return await operate(cluster, request)
 
 
 async def operate(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
-    """Carry out a request that changes processes or faults. The result is made of plain values."""
+    """Execute a request that controls node processes or faults, and return a JSON-serializable result."""
     operation, target = request["op"], str(request.get("target", ""))
     match operation:
         case "kill":
@@ -154,7 +162,7 @@ async def operate(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
             return await cluster.restart(target, wait=request.get("wait", True))
         case "power-cut":
             return await cluster.power_cut(target)
-        case "inject":
+        case "inject":  # for example, a fault of kind "delay" with the amount "200ms"
             return (await cluster.inject(request["kind"], target, request.get("amount"))).as_dict()
         case "heal":
             return [fault.as_dict() for fault in await cluster.heal(request.get("id"))]
@@ -162,44 +170,44 @@ async def operate(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
 
 
 def ask(directory: Path, operation: str, *, timeout_s: float = 60.0, **arguments: Any) -> Any:
-    """Ask the supervisor of the cluster in `directory` for an operation, such as "kill", and return its result.
+    """Run an operation, such as "kill", on the cluster in `directory`, and return the supervisor's result.
 
-    During an upgrade there are two supervisors. The one that does the upgrade is asked first, and the other one only if
-    the first does not run.
+    During an upgrade, two supervisors exist. If connecting to the new one fails, the request goes to the old one.
 
     Raises:
-        ClusterNotRunning: no supervisor runs.
+        ClusterNotRunning: no supervisor is running.
         ClusterUnreachable: the supervisor runs, but does not listen on a control socket.
-        LocalClusterError: the supervisor refused, with its reason.
+        LocalClusterError: the supervisor rejected the request.
     """
     for supervisor in supervisors(directory):
         try:
             return ask_supervisor(supervisor, operation, timeout_s=timeout_s, **arguments)
         except ConnectionError:
             continue
-    _, silent_supervisor = layouts.read_state_file(directory)
-    if silent_supervisor and supervisor_record.is_alive(silent_supervisor):
-        raise ClusterUnreachable(directory, silent_supervisor["pid"])
+    _, recorded_supervisor = layouts.read_state_file(directory)
+    if recorded_supervisor and supervisor_record.is_alive(recorded_supervisor):
+        raise ClusterUnreachable(directory, recorded_supervisor["pid"])
     raise ClusterNotRunning(directory)
 
 
 def supervisors(directory: Path) -> list[dict[str, Any]]:
-    """The supervisors that the state file of `directory` names. A successor comes before its predecessor."""
+    """Return the supervisor records from the state file, newest first. Skip records without a socket."""
     _, supervisor = layouts.read_state_file(directory)
-    found: list[dict[str, Any]] = []
+    records: list[dict[str, Any]] = []
     while supervisor:
         if supervisor.get("socket"):
-            found.insert(0, supervisor)
+            records.insert(0, supervisor)
+        # During an upgrade, the new supervisor's record is nested in the old supervisor's record.
         supervisor = supervisor.get("successor")
-    return found
+    return records
 
 
 def ask_supervisor(supervisor: dict[str, Any], operation: str, *, timeout_s: float = 60.0, **arguments: Any) -> Any:
-    """Ask one supervisor, given by its record in the state file, for an operation.
+    """Send a request and return the result. `supervisor` is a supervisor record.
 
     Raises:
-        ConnectionError: the supervisor does not run.
-        LocalClusterError: the supervisor refused, with its reason, or gave no answer.
+        ConnectionError: the supervisor is not running.
+        LocalClusterError: the supervisor rejected the request or did not respond.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(timeout_s)
@@ -212,30 +220,30 @@ def ask_supervisor(supervisor: dict[str, Any], operation: str, *, timeout_s: flo
             with connection.makefile("rb") as lines:
                 line = lines.readline()
         except TimeoutError:
-            raise LocalClusterError(f"the supervisor gave no answer to {operation} in {timeout_s:g} s") from None
+            raise LocalClusterError(f"the supervisor did not respond to `{operation}` within {timeout_s:g} s") from None
         except OSError:
             line = b""
     if not line:
-        raise LocalClusterError(f"the supervisor (pid {supervisor['pid']}) ended while it worked on {operation}")
-    answer = json.loads(line)
-    if not answer["ok"]:
-        raise LocalClusterError(answer["error"])
-    return answer["result"]
+        raise LocalClusterError(f"the supervisor (pid {supervisor['pid']}) exited while handling `{operation}`")
+    response = json.loads(line)
+    if not response["ok"]:
+        raise LocalClusterError(response["error"])
+    return response["result"]
 
 
 def fetch_status(directory: Path) -> list[NodeRow]:
-    """The status of each node of the cluster that runs in `directory`. Raises as `ask`."""
-    return [NodeRow.from_dict(each) for each in ask(directory, "status")]
+    """Return the status of each node of the cluster in `directory`. Raise the same errors as `ask`."""
+    return [NodeRow.from_dict(row) for row in ask(directory, "status")]
 
 
 def running_endpoints() -> list[str]:
-    """Client addresses of the cluster in the default directory; empty if none runs there. Never raises."""
+    """Return the client addresses of the cluster running in the default directory, or []. Never raises."""
     layout = running_layout()
     return [] if layout is None else [layout.client(node) for node in layout.nodes]
 
 
 def running_layout() -> layouts.Layout | None:
-    """The cluster in the default directory, if it runs. Never raises."""
+    """Return the nodes and ports of the cluster running in the default directory, or None. Never raises."""
     try:
         layout, supervisor = layouts.read_state_file(layouts.default_directory())
         if layout is None or not supervisor or not supervisor_record.is_alive(supervisor):

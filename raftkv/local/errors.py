@@ -1,4 +1,7 @@
-"""Errors of a local cluster. The text of each error is one line. If the user can do something, the text says what."""
+"""Exceptions raised by local clusters. Each message is a single line and suggests a fix where possible.
+
+The "supervisor" is the process that starts and controls a local cluster's nodes.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ class LocalClusterError(Exception):
 
 
 class PortInUse(LocalClusterError):
-    """A port on which a node should listen is in use. `use` says what the node needs the port for."""
+    """A node's port is already taken. `use` is the port's purpose, such as "n1, clients"."""
 
     def __init__(self, port: int, use: str, host: str) -> None:
         self.port = port
@@ -18,24 +21,24 @@ class PortInUse(LocalClusterError):
         self.host = host
         super().__init__(
             f"port {port} on {host} ({use}) is already in use: "
-            f"stop what listens there, or choose other ports with --base-port (0 takes free ones)"
+            f"stop the process that is using it, or choose other ports with --base-port (0 picks free ports)"
         )
 
 
 class NodeExited(LocalClusterError):
-    """A node's process ended when it should have run. `last_line` is the last line of its log."""
+    """A node's process exited unexpectedly. `last_line` is the last line of its log."""
 
     def __init__(self, name: str, exit_code: int, last_line: str, log: Path) -> None:
         self.name = name
         self.exit_code = exit_code
         self.last_line = last_line
         self.log = log
-        how = f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with code {exit_code}"
-        super().__init__(f"node {name} {how}: {last_line or 'it said nothing'} (log: {log})")
+        exit_description = f"was killed by signal {-exit_code}" if exit_code < 0 else f"exited with code {exit_code}"
+        super().__init__(f"node {name} {exit_description}: {last_line or 'no output'} (log: {log})")
 
 
 class NotReady(LocalClusterError):
-    """The cluster did not reach the `wanted` state in time. `seen` describes its last state."""
+    """A wait timed out. `wanted` is the expected cluster state. `seen` is the last observed state."""
 
     def __init__(self, wanted: str, timeout_s: float, seen: str) -> None:
         self.wanted = wanted
@@ -45,7 +48,7 @@ class NotReady(LocalClusterError):
 
 
 class UnknownNode(LocalClusterError):
-    """A target (a node's name, or a word such as `leader`) means no node of this cluster. `reason` says why."""
+    """A target, such as "n2" or "leader", does not match any node of the cluster."""
 
     def __init__(self, target: str, names: tuple[str, ...], reason: str = "no such node") -> None:
         self.target = target
@@ -59,35 +62,38 @@ class ClusterRunning(LocalClusterError):
     def __init__(self, directory: Path, pid: int | None) -> None:
         self.directory = directory
         self.pid = pid
-        who = f" (pid {pid})" if pid else ""
+        pid_suffix = f" (pid {pid})" if pid else ""
         super().__init__(
-            f"a cluster is already running in {directory}{who}: use it, stop it with 'raftkv cluster down', "
+            f"a cluster is already running in {directory}{pid_suffix}: use it, stop it with 'raftkv cluster down', "
             f"or choose another --dir"
         )
 
 
 class ClusterNotRunning(LocalClusterError):
-    """No supervisor answers for this directory."""
+    """No supervisor is running for this directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        super().__init__(f"no cluster is running in {directory}: start one with 'raftkv cluster up', or give its --dir")
+        super().__init__(
+            f"no cluster is running in {directory}: start one with 'raftkv cluster up', or specify its --dir"
+        )
 
 
 class ClusterUnreachable(LocalClusterError):
-    """The supervisor of this directory's cluster runs, but takes no commands."""
+    """The cluster's supervisor is running but is not accepting commands."""
 
     def __init__(self, directory: Path, pid: int | None) -> None:
         self.directory = directory
         self.pid = pid
-        who = f"process {pid}" if pid else "a process"
+        process_description = f"process {pid}" if pid else "a process"
         super().__init__(
-            f"{who} is just starting or stopping the cluster in {directory}, or runs it from Python: try again later"
+            f"{process_description} is just starting or stopping the cluster in {directory}, "
+            "or is running it from Python: try again later"
         )
 
 
 class UpgradeFailed(LocalClusterError):
-    """A node did not serve after it was upgraded. `outcome` says what the nodes run now."""
+    """A node failed to serve requests after its upgrade. `outcome` describes which version the nodes now run."""
 
     def __init__(self, node: str, reason: str, outcome: str) -> None:
         self.node = node
@@ -97,9 +103,9 @@ class UpgradeFailed(LocalClusterError):
 
 
 class TopologyMismatch(LocalClusterError):
-    """The directory holds a cluster with another number of nodes, or another base port, than the one asked for.
+    """The cluster stored in the directory does not match the requested node count or base port.
 
-    `field` says which of the two differs: "nodes" or "base port".
+    `field` identifies the mismatch: "nodes" or "base port".
     """
 
     def __init__(self, directory: Path, field: str, stored: int, wanted: int) -> None:
@@ -108,13 +114,15 @@ class TopologyMismatch(LocalClusterError):
         self.stored = stored
         self.wanted = wanted
         super().__init__(
-            f"{directory} holds a cluster with {field} {stored}, not {wanted}: leave the option out to go on with it, "
+            f"{directory} holds a cluster with {field} {stored}, not {wanted}: omit the option to reuse it, "
             f"choose another --dir, or remove it with 'raftkv cluster down --remove'"
         )
 
 
 class FaultsActive(LocalClusterError):
-    """An upgrade was asked for while the cluster has faults. `remedy` is the command that ends them."""
+    """An upgrade was requested while injected faults are active. `remedy` is the command that removes them."""
 
     def __init__(self, remedy: str) -> None:
-        super().__init__(f"the cluster has faults, and an upgrade needs every node in order; `{remedy}` first")
+        super().__init__(
+            f"the cluster has faults, and an upgrade requires every node to be healthy; run `{remedy}` first"
+        )

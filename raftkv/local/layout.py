@@ -1,12 +1,16 @@
-"""The nodes of a local cluster, their ports, and their files on disk.
+"""Describes a local cluster's nodes, ports and files, and reads and writes its state file.
 
-DIR/cluster.json    the state file: the nodes, and while a supervisor runs, its process and control socket
+The "supervisor" is the process that starts and controls the nodes. It accepts commands on its control socket.
+
+A cluster directory DIR contains:
+
+DIR/cluster.json    the state file: the node list, plus the running supervisor's pid and control socket
 DIR/cluster.lock    locked by the supervisor
-DIR/upgrade.lock    locked by a new supervisor while it upgrades the nodes and takes them over
-DIR/supervisor.log  what a detached supervisor wrote to stdout and stderr
-DIR/code/           a copy of the code that the nodes run (node_code.py)
-DIR/cluster-tls/    with TLS: the certificates of the nodes and of a client (certificates.py)
-DIR/n1/node.log     what the node wrote to stderr, one JSON object a line
+DIR/upgrade.lock    locked by a new supervisor while it takes over the nodes during an upgrade
+DIR/supervisor.log  stdout and stderr of a supervisor that runs in the background
+DIR/code/           a copy of the code that the nodes run (see node_code.py)
+DIR/cluster-tls/    with TLS: the certificates of the nodes and of a client (see certificates.py)
+DIR/n1/node.log     the node's log, one JSON object per line
 DIR/n1/data/        the node's data directory
 """
 
@@ -28,16 +32,17 @@ from raftkv.user_text import read_toml, variable
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
-TLS_FOLDER = "cluster-tls"  # not "tls", which may be a folder of the user: this one is deleted with the cluster
+# This folder is deleted with the cluster, so its name must not clash with a user's own "tls" folder.
+TLS_FOLDER = "cluster-tls"
 STATE_FILE = "cluster.json"
 LOCK_FILE = "cluster.lock"
 UPGRADE_LOCK_FILE = "upgrade.lock"
 SUPERVISOR_LOG_FILE = "supervisor.log"
-VERSION = 1  # of the state file's format
-# The end of each error message about a directory that cannot be used.
-_CHOOSE_DIRECTORY = "say with --dir or RAFTKV_CLUSTER_DIR where the cluster is to live"
+VERSION = 1  # format version of the state file
+# Hint appended to error messages about an unusable cluster directory.
+_CHOOSE_DIRECTORY = "choose a cluster directory with --dir or RAFTKV_CLUSTER_DIR"
 DEFAULT_BASE_PORT = 2379
-"""etcd's client port, so that clients find the first node without being told."""
+"""etcd's default client port, so that clients reach the first node without any configuration."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,7 +56,7 @@ class NodeSpec:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Layout:
-    """Directory, host, names and ports of a cluster: all that a supervisor needs to start it again."""
+    """The directory, host and nodes of a cluster. The layout is saved for restarts."""
 
     directory: Path
     host: str
@@ -65,47 +70,48 @@ class Layout:
         return tuple(node.name for node in self.nodes)
 
     def client(self, node: NodeSpec) -> str:
-        """The node's host:port for clients."""
+        """Return the node's client address (host:port)."""
         return address(self.host, node.client_port)
 
     def peer(self, node: NodeSpec) -> str:
-        """The node's host:port for the other nodes."""
+        """Return the node's peer address (host:port)."""
         return address(self.host, node.peer_port)
 
     def log(self, name: str) -> Path:
-        """The node's log file."""
+        """Return the node's log file."""
         return self.directory / name / "node.log"
 
     def data(self, name: str) -> Path:
-        """The node's data directory."""
+        """Return the node's data directory."""
         return self.directory / name / "data"
 
     def arguments(self, node: NodeSpec) -> list[str]:
-        """The arguments of `raftkv node` that this node needs in this cluster."""
-        cluster = ",".join(f"{each.name}={self.peer(each)}" for each in self.nodes)
+        """Return the arguments of `raftkv node` that this node needs in this cluster."""
+        initial_cluster = ",".join(f"{member.name}={self.peer(member)}" for member in self.nodes)
         return [
             *("--name", node.name),
             *("--data-dir", str(self.data(node.name))),
             *("--listen-client", self.client(node)),
             *("--listen-peer", self.peer(node)),
-            *("--initial-cluster", cluster),
+            *("--initial-cluster", initial_cluster),
         ]
 
     def tls_arguments(self) -> list[str]:
-        """The arguments of `raftkv node` for TLS, if the cluster has it. Missing certificates are made."""
+        """Return the TLS flags for `raftkv node`, or [] without TLS. Generate the certificates if they are missing."""
         if not self.tls:
             return []
         from raftkv.local.certificates import cluster_certificates
 
-        return cluster_certificates(self.directory / TLS_FOLDER, self.host)[0].node_arguments()
+        node_files, _ = cluster_certificates(self.directory / TLS_FOLDER, self.host)
+        return node_files.node_arguments()
 
     def client_files(self) -> dict[str, str]:
-        """The files that a client needs, by the names of their options: cacert, cert, key. Empty without TLS."""
+        """Return the client's TLS file paths, keyed by "cacert", "cert" and "key". Return {} without TLS."""
         names = {"cacert": "ca.pem", "cert": "root.pem", "key": "root-key.pem"} if self.tls else {}
         return {option: str(self.directory / TLS_FOLDER / name) for option, name in names.items()}
 
     def client_tls(self) -> TLS | None:
-        """The option `tls` for a client of the SDK. The certificate's common name is root."""
+        """Return SDK TLS settings that authenticate as the user root, or None without TLS."""
         if not (files := self.client_files()):
             return None
         from raftkv.client.connections.tls import TLS
@@ -113,14 +119,14 @@ class Layout:
         return TLS(ca=files["cacert"], cert=files["cert"], key=files["key"])
 
     def client_environment(self) -> dict[str, str]:
-        """The variables with which commands and the SDK reach this cluster."""
+        """Return the environment variables that point the CLI and the SDK at this cluster."""
         endpoints = ",".join(("https://" if self.tls else "") + self.client(node) for node in self.nodes)
         return {
             f"RAFTKV_{name.upper()}": text for name, text in {"endpoints": endpoints, **self.client_files()}.items()
         }
 
     def save(self, supervisor: dict[str, Any] | None) -> None:
-        """Write the state file. `supervisor` is its record (see supervisor_record.py), or None if none runs."""
+        """Write the state file atomically. `supervisor` holds the running supervisor's pid and socket, or is None."""
         content = {
             "version": VERSION,
             "host": self.host,
@@ -138,7 +144,7 @@ class Layout:
         }
         target = self.directory / STATE_FILE
         temporary = target.with_suffix(".json.new")
-        with open(temporary, "w", opener=opener) as file:
+        with open(temporary, "w", opener=opener) as file:  # `opener` restricts the file to its owner
             file.write(json.dumps(content, indent=2) + "\n")
             file.flush()
             os.fsync(file.fileno())  # otherwise a power failure could leave an empty file
@@ -149,7 +155,7 @@ class Layout:
 class Topology:
     """Settings of a new cluster. None means that a setting is not given.
 
-    They come from the command line, or from a topology file: the TOML file of `raftkv cluster up --config`.
+    The settings come from the options of `raftkv cluster up`, or from its --config file, the *topology file*.
     """
 
     nodes: int | None = None
@@ -158,11 +164,11 @@ class Topology:
     """The first port: see `nodes_from_port`."""
     host: str = "127.0.0.1"
     arguments: tuple[str, ...] = ()
-    """More arguments for every `raftkv node`."""
+    """Extra arguments for every `raftkv node`."""
     tls: bool | None = None
 
     def with_options(self, nodes: int | None, base_port: int | None, tls: bool | None = None) -> Topology:
-        """A copy in which each option that is given (not None) replaces the topology's own setting."""
+        """Return a copy with these settings overridden. Arguments that are None are ignored."""
         return dataclasses.replace(
             self,
             nodes=self.nodes if nodes is None else nodes,
@@ -171,9 +177,9 @@ class Topology:
         )
 
 
-# The keys of a topology file. The table `node` contains further options of `raftkv node`.
+# The keys of a topology file. The TOML table `[node]` contains further options of `raftkv node`.
 _TOPOLOGY_TYPES: dict[str, type] = {"nodes": int, "base_port": int, "host": str, "tls": bool, "node": dict}
-# The supervisor sets these options for each node, so the table must not contain them.
+# The supervisor sets these options for each node, so the `node` table must not contain them.
 _SET_BY_SUPERVISOR = ("name", "data_dir", "listen_client", "listen_peer", "initial_cluster")
 
 
@@ -181,7 +187,7 @@ def read_topology(path: Path) -> Topology:
     """Read a topology file.
 
     Raises:
-        LocalClusterError: the file cannot be read, or a key is wrong. The message names the key.
+        LocalClusterError: the file cannot be read, or a key is invalid. The message names the key.
     """
     try:
         content = read_toml(path)
@@ -190,8 +196,8 @@ def read_topology(path: Path) -> Topology:
     for key, value in content.items():
         expected_type = _TOPOLOGY_TYPES.get(key)
         if expected_type is None:
-            nearest = difflib.get_close_matches(key, _TOPOLOGY_TYPES, 1) or [", ".join(_TOPOLOGY_TYPES)]
-            raise LocalClusterError(f"{path}: unknown key {key!r} (known: {nearest[0]})")
+            suggestions = difflib.get_close_matches(key, _TOPOLOGY_TYPES, 1) or [", ".join(_TOPOLOGY_TYPES)]
+            raise LocalClusterError(f"{path}: unknown key {key!r} (known: {suggestions[0]})")
         if type(value) is not expected_type:
             type_name = "a table" if expected_type is dict else expected_type.__name__
             raise LocalClusterError(f"{path}: {key}: {value!r} is not {type_name}")
@@ -201,75 +207,77 @@ def read_topology(path: Path) -> Topology:
             raise LocalClusterError(f"{path}: node.{key}: the supervisor sets it for each node; leave it out")
         flag = f"--{key.replace('_', '-')}"
         if isinstance(value, bool):
-            arguments += [flag] if value else []  # such a flag takes no value
+            arguments += [flag] if value else []  # boolean flags take no value
         else:
             arguments += [flag, str(value)]
     return Topology(**content, arguments=tuple(arguments))
 
 
 def address(host: str, port: int) -> str:
-    """host:port. An IPv6 host is put in brackets."""
+    """Format an address as host:port, with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def nodes_from_port(base_port: int, count: int) -> tuple[NodeSpec, ...]:
-    """Nodes n1, n2, … with consecutive ports: each takes one for clients and the next one for peers."""
+    """Return nodes n1, n2, … on consecutive ports. Each node uses a client port followed by a peer port."""
     return tuple(NodeSpec(f"n{i + 1}", base_port + 2 * i, base_port + 2 * i + 1) for i in range(count))
 
 
 def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | None]:
-    """The cluster's layout, and the record of its supervisor if one runs. Both are None if there is no cluster here.
+    """Return (layout, supervisor record) from the state file, or (None, None) if the file does not exist.
+
+    The supervisor record holds the supervisor's pid and control socket. It is None if the cluster was stopped.
 
     Raises:
-        LocalClusterError: the state file is damaged, or another version of raftkv has written it.
+        LocalClusterError: the state file is damaged, or has an unsupported format version.
     """
     path = directory / STATE_FILE
     try:
         content = json.loads(path.read_text())
         if content["version"] != VERSION:
-            raise LocalClusterError(f"{path}: version {content['version']} is not {VERSION}, which this raftkv writes")
-        nodes = tuple(NodeSpec(each["name"], each["client_port"], each["peer_port"]) for each in content["nodes"])
+            raise LocalClusterError(f"{path}: unsupported version {content['version']} (expected {VERSION})")
+        nodes = tuple(NodeSpec(node["name"], node["client_port"], node["peer_port"]) for node in content["nodes"])
         return Layout(directory, content["host"], nodes, content.get("tls", False)), content["supervisor"]
     except FileNotFoundError:
         return None, None
     except (ValueError, KeyError, TypeError) as error:
         raise LocalClusterError(
-            f"{path} is damaged or not raftkv's ({error}): remove the directory, or choose another with --dir"
+            f"{path} is damaged or is not a raftkv file ({error}): remove the directory, or choose another with --dir"
         ) from error
 
 
-def command_text(words: str, directory: Path) -> str:
-    """A command such as `raftkv cluster down` for the cluster in `directory`, as the user has to type it."""
+def command_text(subcommand: str, directory: Path) -> str:
+    """Return the command line `raftkv cluster SUBCOMMAND` for use in hints, adding --dir if it is needed."""
     with contextlib.suppress(LocalClusterError):  # a user without a home directory has no default directory
         if directory == default_directory().absolute():
-            return f"raftkv cluster {words}"
-    return f"raftkv cluster {words} --dir {shlex.quote(str(directory))}"
+            return f"raftkv cluster {subcommand}"
+    return f"raftkv cluster {subcommand} --dir {shlex.quote(str(directory))}"
 
 
 def create_directory(directory: Path) -> None:
     """Create a cluster's directory if it is missing, accessible to its owner only.
 
     Raises:
-        LocalClusterError: the directory cannot be created or written to. The message says what to set.
+        LocalClusterError: the directory cannot be created or written to.
     """
     try:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        usable = os.access(directory, os.W_OK | os.X_OK)
+        is_writable = os.access(directory, os.W_OK | os.X_OK)
     except OSError as error:
-        raise LocalClusterError(f"{directory} cannot be made ({error.strerror}): {_CHOOSE_DIRECTORY}") from error
-    if not usable:
+        raise LocalClusterError(f"{directory} cannot be created ({error.strerror}): {_CHOOSE_DIRECTORY}") from error
+    if not is_writable:
         raise LocalClusterError(f"{directory} cannot be written to: {_CHOOSE_DIRECTORY}")
 
 
 def default_directory() -> Path:
-    """Where `raftkv cluster` keeps its cluster: $RAFTKV_CLUSTER_DIR, else raftkv/cluster under XDG's state home.
+    """Return $RAFTKV_CLUSTER_DIR if it is set, otherwise $XDG_STATE_HOME/raftkv/cluster.
 
     Raises:
-        LocalClusterError: the user has no home directory. The message says what to set.
+        LocalClusterError: the user has no home directory.
     """
     try:
-        if chosen := variable("RAFTKV_CLUSTER_DIR"):
-            return Path(chosen).expanduser()
+        if configured_directory := variable("RAFTKV_CLUSTER_DIR"):
+            return Path(configured_directory).expanduser()
         state_home = variable("XDG_STATE_HOME") or Path.home() / ".local" / "state"
         return Path(state_home).expanduser() / "raftkv" / "cluster"
     except RuntimeError:

@@ -1,11 +1,13 @@
-"""Ends a node when its supervisor ends, even if the supervisor was killed.
+"""Kills a node when its parent process dies. The parent is the local cluster's *supervisor*.
 
-On Linux the kernel sends the node SIGKILL when its parent dies (PR_SET_PDEATHSIG), even if the node is stopped.
-Elsewhere the node reads from a pipe that only the supervisor can write to, and ends when the pipe is closed.
+On Linux, the kernel sends the node SIGKILL when its parent dies (PR_SET_PDEATHSIG). This works even if the node is
+paused. On other systems, the supervisor holds the write end of a pipe, and the node kills itself when it reads EOF.
 
-The supervisor names itself in an environment variable of the node (`RAFTKV_LIFELINE=parent=PID[,fd=N]`; N is the node's
-end of the pipe). `python -m raftkv` calls `attach` before anything else. So this module must load fast, and imports the
-standard library only. The same variable names the socket for faults (`,faults=N`), which older versions ignore.
+The supervisor sets `RAFTKV_LIFELINE=parent=PID[,fd=N][,faults=M]` in the node's environment. N is the read end of the
+pipe. M is the descriptor of a socket for fault injection commands. Older raftkv versions ignore M.
+
+`python -m raftkv` calls `attach` at the very start, so this module must load fast and imports only the standard
+library.
 """
 
 from __future__ import annotations
@@ -21,40 +23,43 @@ _PR_SET_PDEATHSIG = 1  # the option's number in Linux's <sys/prctl.h>
 
 
 def variable_value(parent: int, descriptor: int | None = None, faults: int | None = None) -> str:
-    """The environment variable's value for a child of process `parent`. `descriptor` is the child's end of the pipe."""
+    """Build the RAFTKV_LIFELINE value. `parent` is a pid, `descriptor` is the pipe, and `faults` is the socket."""
     fields = {"parent": parent, "fd": descriptor, "faults": faults}
     return ",".join(f"{name}={value}" for name, value in fields.items() if value is not None)
 
 
 def fault_channel() -> int | None:
-    """The descriptor of the socket for `raftkv.injected`, if the supervisor has passed one. Call it before `attach`."""
-    descriptor = _fields(os.environ.get(ENVIRONMENT_VARIABLE, "")).get("faults")
+    """Return the descriptor of the fault injection socket, or None.
+
+    Call this before `attach`, which removes RAFTKV_LIFELINE from the environment.
+    """
+    descriptor = _parse_fields(os.environ.get(ENVIRONMENT_VARIABLE, "")).get("faults")
     return None if descriptor is None else int(descriptor)
 
 
 def attach(environment: MutableMapping[str, str] = os.environ) -> bool:
-    """Tie this process to its supervisor, if it was started by one.
+    """Arrange for this process to die with its supervisor. Return False if the process has no supervisor.
 
-    Returns:
-        Whether a supervisor started it. Does not return if the supervisor has ended already.
+    If the supervisor has already died, exit immediately.
     """
-    value = environment.pop(ENVIRONMENT_VARIABLE, "")  # removed, so that children of this process do not inherit it
+    value = environment.pop(ENVIRONMENT_VARIABLE, "")  # child processes must not inherit the variable
     if not value:
         return False
-    fields = _fields(value)
+    fields = _parse_fields(value)
     if sys.platform == "linux":
         import ctypes
 
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if "fd" in fields:
         threading.Thread(target=_kill_at_eof, args=(int(fields["fd"]),), name="lifeline", daemon=True).start()
-    # If the parent died before the signal was set, this process has another parent by now.
+    # The kernel sends no signal if the parent died before the prctl call.
     if os.getppid() != int(fields["parent"]):
         os._exit(0)
     return True
 
 
-def _fields(value: str) -> dict[str, str]:
+def _parse_fields(value: str) -> dict[str, str]:
+    """Parse "a=1,b=2" into {"a": "1", "b": "2"}."""
     return dict(part.partition("=")[::2] for part in value.split(","))
 
 

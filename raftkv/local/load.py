@@ -1,7 +1,7 @@
-"""A steady load of writes and reads on a cluster. It checks that no acknowledged write is lost.
+"""A load generator that writes and reads continuously, and verifies that no acknowledged write is lost.
 
-Each writer puts new keys, one at a time, and remembers the revision of each acknowledged write. Readers read keys of
-acknowledged writes and must find them. At the end `verify` reads all keys back.
+Each writer puts new keys, one at a time, and remembers the revision of each acknowledged write. Readers check that
+acknowledged keys exist. At the end, `verify` reads all keys back.
 """
 
 from __future__ import annotations
@@ -20,12 +20,15 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Gap:
-    """A period without an acknowledged write. Its two ends are values of time.monotonic()."""
+    """An interval in which no write was acknowledged. Both bounds are time.monotonic() timestamps.
+
+    `Load.gap` searches a given period, the *window*, for the longest such interval.
+    """
 
     before: float
-    """When the last write before the gap was acknowledged, or the start of the period if there was none."""
+    """The time of the last acknowledgement before the gap, or the start of the window if there is none."""
     after: float
-    """When the first write after the gap was acknowledged, or the end of the period if there was none."""
+    """The time of the first acknowledgement after the gap, or the end of the window if there is none."""
 
     @property
     def length_ms(self) -> float:
@@ -34,17 +37,17 @@ class Gap:
 
 
 @dataclasses.dataclass(slots=True)
-class Verdict:
+class LoadVerdict:
     """The result of `verify`."""
 
     acknowledged: int = 0
-    """Writes that were acknowledged."""
+    """The number of acknowledged writes."""
     found: int = 0
-    """Acknowledged writes that were read back with their value and revision."""
+    """The number of acknowledged writes that were read back with the correct value and revision."""
     lost: list[str] = dataclasses.field(default_factory=list)
-    """Acknowledged writes that are missing or different, and keys that were never written; a line of text for each."""
+    """One message per problem: an acknowledged write is missing or changed, or an unexpected key exists."""
     unknown: int = 0
-    """Writes with an unknown outcome; their keys may exist or not."""
+    """The number of writes with an unknown outcome. Their keys may or may not exist."""
 
     @property
     def kept(self) -> bool:
@@ -53,19 +56,19 @@ class Verdict:
 
 
 class Load:
-    """Writers and readers over one or several clients.
+    """Runs concurrent writer and reader tasks against a cluster.
 
         async with Load(client) as load:
             ...
         verdict = await load.verify(client)
 
     Args:
-        clients: writers and readers are spread over them.
-        writers: concurrent writers, each with one write in flight.
-        readers: concurrent readers.
-        pause_s: pause of a writer or reader between two calls.
-        prefix: all keys begin with this.
-        value_bytes: length of a value.
+        clients: the clients to use, assigned to the tasks round-robin.
+        writers: the number of writer tasks. Each has one write in flight at a time.
+        readers: the number of reader tasks.
+        pause_s: the delay between a task's consecutive requests.
+        prefix: the prefix of all written keys.
+        value_bytes: the size of each value.
     """
 
     def __init__(
@@ -77,78 +80,81 @@ class Load:
         prefix: str = "load/",
         value_bytes: int = 64,
     ) -> None:
-        assert clients, "a load needs a client"
+        assert clients, "Load requires at least one client"
         self.prefix = prefix
         # Times are values of time.monotonic().
-        self.writes: list[tuple[float, float]] = []  # (sent, acknowledged), in order of acknowledgement
-        self.reads: list[tuple[float, float]] = []  # (sent, answered)
-        self.errors: Counter[str] = Counter()  # such as "put: Unavailable" -> how often
-        self.error_texts: list[str] = []  # the first few, for the report
+        self.writes: list[tuple[float, float]] = []  # (sent at, acknowledged at), in order of acknowledgement
+        self.reads: list[tuple[float, float]] = []  # (sent at, completed at)
+        self.errors: Counter[str] = Counter()  # error label, such as "put: Unavailable" -> count
+        self.error_texts: list[str] = []  # full messages of the first few errors
         self._clients = clients
-        self._writers = writers
-        self._readers = readers
+        self._writer_count = writers
+        self._reader_count = readers
         self._pause_s = pause_s
         self._value_bytes = value_bytes
         self._acknowledged: dict[str, tuple[bytes, int]] = {}  # key -> (value, revision)
-        self._keys: list[str] = []  # the keys of `_acknowledged`; readers choose from them
-        self._unknown: dict[str, bytes] = {}  # key -> value, for writes under way and those with an unknown outcome
+        self._keys: list[str] = []  # readers choose from these acknowledged keys
+        self._unconfirmed_writes: dict[str, bytes] = {}  # key -> value, for writes in flight or with an unknown outcome
         self._tasks: list[asyncio.Task[None]] = []
-        self._wrote = asyncio.Event()  # set at each acknowledged write, for `wait_writes`
+        self._write_acknowledged = asyncio.Event()
         self._random = random.Random(1)  # chooses the keys to read
 
     async def __aenter__(self) -> Self:
         loop = asyncio.get_running_loop()
-        for number in range(self._writers):
-            self._tasks.append(loop.create_task(self._write(number), name=f"writer {number}"))
-        for number in range(self._readers):
-            self._tasks.append(loop.create_task(self._read(number), name=f"reader {number}"))
+        for task_index in range(self._writer_count):
+            self._tasks.append(loop.create_task(self._write(task_index), name=f"writer {task_index}"))
+        for task_index in range(self._reader_count):
+            self._tasks.append(loop.create_task(self._read(task_index), name=f"reader {task_index}"))
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.stop()
 
     async def stop(self) -> None:
-        """Stop writers and readers. Raises what ended one of them early; errors of the client are only counted."""
+        """Stop all tasks, and re-raise any exception that a task raised.
+
+        The tasks count SDK errors in `self.errors` instead of raising them.
+        """
         for task in self._tasks:
             task.cancel()
-        ended = await asyncio.gather(*self._tasks, return_exceptions=True)
+        outcomes = await asyncio.gather(*self._tasks, return_exceptions=True)
         self._tasks.clear()
-        for outcome in ended:
+        for outcome in outcomes:
             if isinstance(outcome, Exception):
                 raise outcome
 
     async def wait_writes(self, count: int, *, timeout_s: float = 10.0) -> None:
-        """Wait until `count` more writes are acknowledged. Raises TimeoutError."""
+        """Wait until `count` more writes are acknowledged. Raise TimeoutError after `timeout_s`."""
         target_count = len(self.writes) + count
         async with asyncio.timeout(timeout_s):
             while len(self.writes) < target_count:
-                self._wrote.clear()
-                await self._wrote.wait()
+                self._write_acknowledged.clear()
+                await self._write_acknowledged.wait()
 
     def gap(self, since: float, until: float) -> Gap:
-        """The longest gap between two acknowledged writes that overlaps the period from `since` to `until`."""
+        """Return the longest gap that overlaps the time window from `since` to `until`."""
         longest = Gap(since, since)
-        last = since
-        for _, done in self.writes:
-            if done <= since:
-                last = done
+        previous_ack_at = since
+        for _, ack_at in self.writes:
+            if ack_at <= since:
+                previous_ack_at = ack_at
                 continue
-            if done - last > longest.after - longest.before:
-                longest = Gap(last, done)
-            last = done
-            if done >= until:
+            if ack_at - previous_ack_at > longest.after - longest.before:
+                longest = Gap(previous_ack_at, ack_at)
+            previous_ack_at = ack_at
+            if ack_at >= until:
                 return longest
-        # No later write was acknowledged: the gap lasts until the end of the period.
-        return Gap(last, until) if until - last > longest.after - longest.before else longest
+        # No later write was acknowledged: the gap lasts until the end of the window.
+        return Gap(previous_ack_at, until) if until - previous_ack_at > longest.after - longest.before else longest
 
-    async def verify(self, client: AsyncClient) -> Verdict:
+    async def verify(self, client: AsyncClient) -> LoadVerdict:
         """Read all keys back, linearizably, and compare them with what was acknowledged. Call it after `stop`."""
-        verdict = Verdict(acknowledged=len(self._acknowledged), unknown=len(self._unknown))
-        stored = {item.key.decode(): item async for item in client.scan(self.prefix, timeout=30.0)}
+        verdict = LoadVerdict(acknowledged=len(self._acknowledged), unknown=len(self._unconfirmed_writes))
+        stored_items = {item.key.decode(): item async for item in client.scan(self.prefix, timeout=30.0)}
         for key, (value, revision) in self._acknowledged.items():
-            item = stored.get(key)
+            item = stored_items.get(key)
             if item is None:
-                verdict.lost.append(f"{key}: acknowledged with revision {revision}, not there")
+                verdict.lost.append(f"{key}: acknowledged with revision {revision}, but missing")
             elif (item.value, item.mod_revision) != (value, revision):
                 verdict.lost.append(
                     f"{key}: acknowledged {value[:16]!r} with revision {revision}, "
@@ -156,60 +162,60 @@ class Load:
                 )
             else:
                 verdict.found += 1
-        for key, item in stored.items():
-            if key not in self._acknowledged and self._unknown.get(key) != item.value:
-                verdict.lost.append(f"{key}: found, but nobody wrote that")
+        for key, item in stored_items.items():
+            if key not in self._acknowledged and self._unconfirmed_writes.get(key) != item.value:
+                verdict.lost.append(f"{key}: found, but never written with this value")
         return verdict
 
-    async def _write(self, number: int) -> None:
-        """Write new keys until cancelled. `number` is the writer's number, which is a part of its keys."""
+    async def _write(self, task_index: int) -> None:
+        """Write new keys until cancelled. The keys include `task_index`, so writers never collide."""
         from raftkv.client import OutcomeUnknown, RaftkvError
 
-        client = self._clients[number % len(self._clients)]
-        await asyncio.sleep(self._pause_s * number / max(1, self._writers))  # so that writers do not write all at once
-        serial = 0
+        client = self._clients[task_index % len(self._clients)]
+        await asyncio.sleep(self._pause_s * task_index / max(1, self._writer_count))  # stagger the writers
+        sequence_number = 0
         while True:
-            serial += 1
-            key = f"{self.prefix}{number:02d}/{serial:06d}"
-            value = f"{number}.{serial}.".encode().ljust(self._value_bytes, b"x")
-            sent = time.monotonic()
-            # If the load ends during the call, the outcome stays unknown.
-            self._unknown[key] = value
+            sequence_number += 1
+            key = f"{self.prefix}{task_index:02d}/{sequence_number:06d}"
+            value = f"{task_index}.{sequence_number}.".encode().ljust(self._value_bytes, b"x")
+            sent_at = time.monotonic()
+            # Record the write first, so that a cancelled put counts as an unknown outcome.
+            self._unconfirmed_writes[key] = value
             try:
                 result = await client.put(key, value)
             except OutcomeUnknown as error:
                 self._count_error("put", error)
             except RaftkvError as error:
-                del self._unknown[key]
+                del self._unconfirmed_writes[key]
                 self._count_error("put", error)
             else:
-                del self._unknown[key]
-                self.writes.append((sent, time.monotonic()))
+                del self._unconfirmed_writes[key]
+                self.writes.append((sent_at, time.monotonic()))
                 self._acknowledged[key] = (value, result.revision)
                 self._keys.append(key)
-                self._wrote.set()
+                self._write_acknowledged.set()
             await asyncio.sleep(self._pause_s)
 
-    async def _read(self, number: int) -> None:
-        """Read keys of acknowledged writes until cancelled. `number` is the reader's number."""
+    async def _read(self, task_index: int) -> None:
+        """Read and check randomly chosen acknowledged keys until cancelled."""
         from raftkv.client import RaftkvError
 
-        client = self._clients[number % len(self._clients)]
+        client = self._clients[task_index % len(self._clients)]
         while True:
             await asyncio.sleep(self._pause_s)
             if not self._keys:
                 continue
             key = self._random.choice(self._keys)
-            sent = time.monotonic()
+            sent_at = time.monotonic()
             try:
                 item = await client.get(key)
             except RaftkvError as error:
                 self._count_error("get", error)
                 continue
-            self.reads.append((sent, time.monotonic()))
+            self.reads.append((sent_at, time.monotonic()))
             value, revision = self._acknowledged[key]
             if item is None or (item.value, item.mod_revision) != (value, revision):
-                self.errors["get: an acknowledged write was not there"] += 1
+                self.errors["get: an acknowledged write was missing"] += 1
 
     def _count_error(self, call: str, error: Exception) -> None:
         self.errors[f"{call}: {type(error).__name__}"] += 1
@@ -218,7 +224,7 @@ class Load:
 
 
 def percentile(values: list[float], share: float) -> float:
-    """The nearest-rank percentile: the value that `share` (0 to 1) of all values do not exceed. 0.0 without values."""
+    """Return the nearest-rank percentile, such as p99 for `share=0.99`. Return 0.0 if `values` is empty."""
     if not values:
         return 0.0
     ordered = sorted(values)

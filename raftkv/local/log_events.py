@@ -1,4 +1,4 @@
-"""Reads events, such as elections, from the nodes' logs, in which each line is a JSON object."""
+"""Reads events, such as elections, from the nodes' JSON-lines logs."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-# The steps of an election. Each has the names of the events that a node may log for it.
+# The log event names that indicate each phase of an election.
 SUSPECTED = ("leader_suspected", "pre_campaign")  # the node suspects that the leader is gone, or asks for pre-votes
-CAMPAIGNED = ("campaign",)  # it asks for votes
+CAMPAIGNED = ("campaign",)  # the node requests votes
 ELECTED = ("became_leader",)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class LogEvent:
+class NodeLogEvent:
     """One line of a node's log."""
 
     at: float
-    """When the node logged the event, in seconds since 1970."""
+    """When the node logged the event, as a Unix timestamp."""
     node: str
     name: str
     """The event's name, such as "campaign"."""
@@ -29,7 +29,7 @@ class LogEvent:
 
 
 class LogMarks:
-    """Remembers where each log ends, and later reads the events that were appended after that mark."""
+    """Marks the end of each log, and later reads the events after the marks."""
 
     def __init__(self, logs: Mapping[str, Path]) -> None:
         self._logs = dict(logs)  # node name -> log file
@@ -37,26 +37,29 @@ class LogMarks:
         self.mark()
 
     def mark(self) -> None:
-        """Mark the present ends of the logs, so that `events` skips what they contain now."""
+        """Record the current end of each log. `events` returns only what is logged after this point."""
         self._offsets = {name: path.stat().st_size if path.exists() else 0 for name, path in self._logs.items()}
 
-    def events(self) -> list[LogEvent]:
-        """The events of all nodes since the mark, in order of time."""
-        events = [event for name, path in self._logs.items() for event in _read(name, path, self._offsets[name])]
+    def events(self) -> list[NodeLogEvent]:
+        """Return the events of all nodes since the mark, sorted by time."""
+        events = [event for name, path in self._logs.items() for event in _read_events(name, path, self._offsets[name])]
         return sorted(events, key=lambda event: event.at)
 
 
 def first_event(
-    events: list[LogEvent], names: tuple[str, ...], *, node: str | None = None, other_than: str = ""
-) -> LogEvent | None:
-    """The first event with one of these names, from `node` if it is given, and from a node other than `other_than`."""
+    events: list[NodeLogEvent], names: tuple[str, ...], *, node: str | None = None, other_than: str = ""
+) -> NodeLogEvent | None:
+    """Return the first event whose name is in `names`, or None.
+
+    If `node` is given, only that node's events are considered. Events from the node `other_than` are skipped.
+    """
     for event in events:
         if event.name in names and event.node != other_than and node in (None, event.node):
             return event
     return None
 
 
-def _read(node: str, path: Path, offset: int) -> Iterator[LogEvent]:
+def _read_events(node: str, path: Path, offset: int) -> Iterator[NodeLogEvent]:
     try:
         with path.open("rb") as log:
             log.seek(offset)
@@ -66,12 +69,12 @@ def _read(node: str, path: Path, offset: int) -> Iterator[LogEvent]:
     for line in lines:
         try:
             fields = json.loads(line)
-            yield LogEvent(_seconds(fields["ts"]), node, str(fields["event"]), fields)
+            yield NodeLogEvent(_parse_timestamp(fields["ts"]), node, str(fields["event"]), fields)
         except (ValueError, KeyError, TypeError):
-            continue  # the node was killed while it wrote this line, or Python wrote it, not the node's logger
+            continue  # a line truncated by a kill, or non-JSON output such as a traceback
 
 
-def _seconds(value: str | float) -> float:
+def _parse_timestamp(value: str | float) -> float:
     if isinstance(value, str):
         return datetime.fromisoformat(value).timestamp()
     return float(value)

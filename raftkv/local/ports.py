@@ -3,9 +3,9 @@
 Ports are chosen outside the kernel's ephemeral range. Otherwise an outgoing connection could take a node's port while
 the node is down for a second.
 
-Other supervisors of the same user, such as parallel test runs, must not choose the same ports. So a supervisor locks
-one byte of a shared file for each port; the byte's offset is the port. The kernel drops the lock when the process ends,
-so no stale reservation is left.
+Other processes of the same user, such as parallel test runs, must not choose the same ports. To reserve port N, a
+process locks byte N of a shared file. The kernel releases the lock when the process exits, so reservations never go
+stale.
 """
 
 from __future__ import annotations
@@ -23,28 +23,30 @@ from pathlib import Path
 
 from raftkv.local.errors import LocalClusterError, PortInUse
 
-_LOWEST = 10240  # most registered services use lower ports
-_HIGHEST = 65535
+_LOWEST_PORT = 10240  # most registered services use lower ports
+_HIGHEST_PORT = 65535
 # The kernel takes the local ports of outgoing connections from this range.
 _EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _EPHEMERAL_DEFAULT = (32768, 60999)  # Linux's default, if the file cannot be read
 
-# POSIX locks belong to the process, and closing any descriptor of the file drops them all. So there is one descriptor
-# for the life of the process. A process can also lock a byte again that it has locked before. So `_locked_ports` keeps
-# two clusters in one process from taking the same port.
+# POSIX record locks belong to the process, which has two consequences:
+# - Closing any descriptor of the file releases all locks. So the file is opened once and never closed.
+# - A process can lock the same byte twice. Without `_locked_ports`, two clusters in one process could reserve the
+#   same port.
 _mutex = threading.Lock()
-_locked_ports: set[int] = set()  # those that this process has locked
-_descriptor: tuple[int, int] | None = None  # (process that opened it, descriptor); a fork does not inherit the locks
+_locked_ports: set[int] = set()  # ports locked by this process
+# The open lock file, as (pid, descriptor). A forked child has a different pid and inherits no locks.
+_descriptor: tuple[int, int] | None = None
 
 
 class PortReservation:
-    """Ports that are reserved until `release` or the end of this process."""
+    """Ports that are reserved until `release` is called or this process exits."""
 
     def __init__(self, ports: tuple[int, ...]) -> None:
         self.ports = ports
 
     def release(self) -> None:
-        """Release the ports. May be called twice."""
+        """Release the ports. Safe to call more than once."""
         ports, self.ports = self.ports, ()
         with _mutex:
             for port in ports:
@@ -59,63 +61,63 @@ def reserve_free(count: int, host: str = "127.0.0.1") -> PortReservation:
     """
     candidates = _candidates()
     random.shuffle(candidates)
-    with _unlocked_on_error() as taken:
+    with _unlocked_on_error() as reserved_ports:
         for port in candidates:
-            if len(taken) == count:
+            if len(reserved_ports) == count:
                 break
             if not _lock(port):
                 continue
-            taken.append(port)
+            reserved_ports.append(port)
             if not is_free(port, host):
-                _unlock(taken.pop())
-        if len(taken) < count:
-            raise LocalClusterError(f"only {len(taken)} of {count} free ports found on {host}")
-    return PortReservation(tuple(taken))
+                _unlock(reserved_ports.pop())
+        if len(reserved_ports) < count:
+            raise LocalClusterError(f"only {len(reserved_ports)} of {count} free ports found on {host}")
+    return PortReservation(tuple(reserved_ports))
 
 
 def reserve_fixed(ports: Iterable[tuple[int, str]], host: str = "127.0.0.1") -> PortReservation:
-    """Reserve exactly these ports, each given with its use for the error message.
+    """Reserve specific ports, given as (port, purpose) pairs. The purpose appears in error messages.
 
     Raises:
-        PortInUse: a process listens on one of them, or another cluster has reserved it. The message names the port.
+        PortInUse: a port already has a listener or is reserved by another cluster.
     """
-    with _unlocked_on_error() as taken:
-        for port, use in ports:
+    with _unlocked_on_error() as reserved_ports:
+        for port, purpose in ports:
             if not _lock(port):
-                raise PortInUse(port, use, host)
-            taken.append(port)
+                raise PortInUse(port, purpose, host)
+            reserved_ports.append(port)
             if not is_free(port, host):
-                raise PortInUse(port, use, host)
-    return PortReservation(tuple(taken))
+                raise PortInUse(port, purpose, host)
+    return PortReservation(tuple(reserved_ports))
 
 
-def reserve_own(ports: Iterable[int]) -> PortReservation:
-    """Reserve ports on which our own nodes listen already. A port that another process has reserved is left out."""
+def reserve_already_bound(ports: Iterable[int]) -> PortReservation:
+    """Reserve ports that the caller's nodes already listen on. Skip any port that is already reserved."""
     with _mutex:
         return PortReservation(tuple(port for port in ports if _lock(port)))
 
 
 @contextlib.contextmanager
 def _unlocked_on_error() -> Iterator[list[int]]:
-    """A list for the ports that the block locks. If the block raises an error, they are unlocked again."""
-    taken: list[int] = []
+    """Hold the mutex and yield a list for collecting locked ports. Unlock those ports if the block raises."""
+    reserved_ports: list[int] = []
     with _mutex:
         try:
-            yield taken
+            yield reserved_ports
         except BaseException:
-            for port in taken:
+            for port in reserved_ports:
                 _unlock(port)
             raise
 
 
 def is_free(port: int, host: str = "127.0.0.1") -> bool:
-    """Whether a server could listen on this port now.
+    """Return whether a server could listen on this port now.
 
     Raises:
         LocalClusterError: a server cannot listen on `host`, whatever the port.
     """
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # Like a server: a port in TIME_WAIT counts as free, one with a listener does not.
+        # Set SO_REUSEADDR as a server would, so that a port in TIME_WAIT counts as free.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -127,17 +129,17 @@ def is_free(port: int, host: str = "127.0.0.1") -> bool:
 
 
 def _candidates() -> list[int]:
-    """The ports outside the ephemeral range, or all ports if fewer than 1000 are outside."""
+    """Return the ports to choose from. Exclude the ephemeral range, unless that would leave fewer than 1000 ports."""
     try:
         low, high = (int(word) for word in _EPHEMERAL_RANGE.read_text().split())
     except (OSError, ValueError):
         low, high = _EPHEMERAL_DEFAULT
-    outside = [port for port in range(_LOWEST, _HIGHEST) if not low <= port <= high]
-    return outside if len(outside) >= 1000 else list(range(_LOWEST, _HIGHEST))
+    non_ephemeral_ports = [port for port in range(_LOWEST_PORT, _HIGHEST_PORT) if not low <= port <= high]
+    return non_ephemeral_ports if len(non_ephemeral_ports) >= 1000 else list(range(_LOWEST_PORT, _HIGHEST_PORT))
 
 
 def _lock_descriptor() -> int:
-    """The descriptor of the lock file. The file is opened at the first call, and again in a forked process."""
+    """Return the descriptor of the lock file. Each process opens the file once."""
     global _descriptor
     if _descriptor is None or _descriptor[0] != os.getpid():
         path = Path(tempfile.gettempdir()) / f"raftkv-ports-{os.getuid()}.lock"
@@ -147,7 +149,7 @@ def _lock_descriptor() -> int:
 
 
 def _lock(port: int) -> bool:
-    """Lock a port's byte. False if this process or another one has locked it."""
+    """Try to lock the port's byte in the shared file. Return False if any process has already locked it."""
     descriptor = _lock_descriptor()
     if port in _locked_ports:
         return False

@@ -1,10 +1,13 @@
-"""Starts the process of one node, sends it signals, and waits for its end.
+"""`NodeProcess` starts, signals and waits for the OS process of one node in a local cluster. Its transitions are:
 
-    absent --start--> running --pause--> paused --resume--> running
-                      running, paused --kill, terminate, crash--> exited --start--> running
+    from                       event                       to
+    never started or exited    start                       running
+    running                    pause                       paused
+    paused                     resume                      running
+    running or paused          kill, terminate or crash    exited
 
-These steps need only signals and `wait`, so they also work for a node that hangs. Each node has its own session, so
-Ctrl-C in the supervisor's terminal reaches only the supervisor, which then stops the nodes in order.
+These transitions rely only on signals and `wait`, so they work even if the node hangs. Each node runs in its own POSIX
+session. Ctrl-C therefore reaches only the parent process (the supervisor), which can shut the nodes down cleanly.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from raftkv.local.errors import NodeExited
 from raftkv.local.faults.channel import FaultChannel
 from raftkv.private_files import make_directory, opener
 
-_POLL_S = 0.005  # pause between two looks at a process that should end or stop
+_POLL_S = 0.005  # polling interval while waiting for a process to exit or pause
 _PROC = Path("/proc")
 _HAS_PROC = _PROC.exists()
 
@@ -35,7 +38,7 @@ class NodeProcess:
         name: the node's name.
         command: the whole command line.
         log: the file to which the process's stdout and stderr are appended.
-        environment: variables that are added to this process's own.
+        environment: extra environment variables for the node, added to os.environ.
     """
 
     def __init__(self, name: str, command: Sequence[str], log: Path, environment: dict[str, str] | None = None) -> None:
@@ -43,21 +46,23 @@ class NodeProcess:
         self.command = tuple(command)
         self.log = log
         self.environment = environment or {}
-        self.fault_channel = FaultChannel()
-        self.starts = 0  # how often `start` has started the process
-        self.paused = False  # whether `pause` has stopped the process; `is_stopped` also notices other SIGSTOPs
-        self._popen: subprocess.Popen[bytes] | None = None  # of the last start
-        self._pipe: int | None = None  # None on Linux. Elsewhere the node ends when this is closed (see `lifeline`)
-        self._log_offset = 0  # where the last start's output begins
+        self.fault_channel = FaultChannel()  # sends fault injection settings to the node
+        self.starts = 0  # number of times the process has been started
+        self.paused = False  # whether `pause` has stopped the process; see also `is_stopped`
+        self._popen: subprocess.Popen[bytes] | None = None  # the most recently started process
+        # The write end of a pipe to the node. If the supervisor dies, the node reads EOF and exits. Linux needs no
+        # pipe, because its kernel kills the node when the supervisor dies.
+        self._lifeline_pipe: int | None = None
+        self._log_offset = 0  # the log's size in bytes when the process was last started
 
     @property
     def pid(self) -> int | None:
-        """The process id, or None if the process does not run."""
+        """The process id, or None if the process is not running."""
         return self._popen.pid if self._popen is not None and self.alive else None
 
     @property
     def alive(self) -> bool:
-        """Whether the process is running or paused. Reaps it if it has ended."""
+        """Whether the process is running or paused. Reaps it if it has exited."""
         return self._popen is not None and self._popen.poll() is None
 
     @property
@@ -67,21 +72,23 @@ class NodeProcess:
 
     def start(self) -> None:
         """Start the process. It must not be running."""
-        assert not self.alive, f"{self.name} is running"
+        assert not self.alive, f"cannot start {self.name}: it is already running"
         make_directory(self.log.parent)
         read_end: int | None = None
         if sys.platform != "linux":
             self._close_descriptors()
-            read_end, self._pipe = os.pipe()
-        faults = self.fault_channel.open()
+            read_end, self._lifeline_pipe = os.pipe()
+        fault_socket = self.fault_channel.open()
         environment = {
             **os.environ,
             "PYTHONUNBUFFERED": "1",
             **self.environment,
-            lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid(), read_end, faults.fileno()),
+            # This variable makes the node die with this process, and tells the node which descriptors it inherited.
+            lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid(), read_end, fault_socket.fileno()),
         }
         try:
-            with faults, open(self.log, "ab", opener=opener) as log:
+            # `opener` makes the log accessible only to its owner.
+            with fault_socket, open(self.log, "ab", opener=opener) as log:
                 self._log_offset = log.tell()
                 self._popen = subprocess.Popen(
                     self.command,
@@ -90,7 +97,7 @@ class NodeProcess:
                     stderr=log,
                     env=environment,
                     start_new_session=True,
-                    pass_fds=[each for each in (read_end, faults.fileno()) if each is not None],
+                    pass_fds=[descriptor for descriptor in (read_end, fault_socket.fileno()) if descriptor is not None],
                 )
         finally:
             if read_end is not None:
@@ -99,15 +106,15 @@ class NodeProcess:
         self.starts += 1
 
     async def start_again(self) -> None:
-        """Start the process again after it has ended.
+        """Restart the process after it has exited.
 
-        This is a coroutine, so the event loop's thread starts the process: on Linux a node dies with the thread that
-        started it.
+        On Linux, a node is killed when the thread that spawned it exits. This method is a coroutine so that it always
+        runs in the event loop's thread, which is long-lived.
         """
         self.start()
 
     def send(self, number: int) -> bool:
-        """Send a signal. False if the process has ended already."""
+        """Send a signal. Return False if the process has already exited."""
         if not self.alive:
             return False
         assert self._popen is not None
@@ -115,28 +122,28 @@ class NodeProcess:
         return True
 
     def kill(self) -> bool:
-        """Send SIGKILL, which also ends a paused process. False if the process has ended already."""
+        """Send SIGKILL, which also works on a paused process. Return False if the process has already exited."""
         return self.send(signal.SIGKILL)
 
     def terminate(self) -> bool:
-        """Send SIGTERM. A paused process is resumed, so that it handles the signal. False if it has ended already."""
-        sent = self.send(signal.SIGTERM)
+        """Send SIGTERM, and resume the process if it is paused. Return False if the process has already exited."""
+        was_sent = self.send(signal.SIGTERM)
         if self.paused:
             self.resume()
-        return sent
+        return was_sent
 
     def pause(self) -> bool:
-        """Send SIGSTOP. False if the process has ended already."""
+        """Send SIGSTOP. Return False if the process has already exited."""
         self.paused = self.send(signal.SIGSTOP) or self.paused
         return self.alive
 
     def resume(self) -> bool:
-        """Send SIGCONT. False if the process has ended already."""
+        """Send SIGCONT. Return False if the process has already exited."""
         self.paused = False
         return self.send(signal.SIGCONT)
 
     async def wait_exit(self, timeout_s: float) -> bool:
-        """Wait for the process to end. False if it still runs after `timeout_s`."""
+        """Wait for the process to exit. Return False on timeout."""
         deadline = time.monotonic() + timeout_s
         while self.alive:
             if time.monotonic() >= deadline:
@@ -146,16 +153,16 @@ class NodeProcess:
         return True
 
     def check_alive(self) -> None:
-        """Raise NodeExited, with the last line of its log, if the process has ended."""
+        """Raise NodeExited if the process has exited. The error quotes the last log line."""
         if not self.alive:
             code = self.exit_code
             assert code is not None, f"{self.name} was never started"
             raise NodeExited(self.name, code, self.last_line(), self.log)
 
     async def end(self, grace_s: float = 10.0) -> None:
-        """End the process and wait for its end.
+        """Shut down the process and wait for it to exit.
 
-        A paused process gets SIGKILL. Any other one gets SIGTERM, and SIGKILL if it still runs after `grace_s`.
+        A running process gets SIGTERM, followed by SIGKILL after `grace_s`. A paused process gets SIGKILL immediately.
         """
         self.kill() if self.is_stopped() else self.terminate()
         if not await self.wait_exit(grace_s):
@@ -163,20 +170,20 @@ class NodeProcess:
             await self.wait_exit(5.0)
 
     def kill_now(self) -> None:
-        """Kill the process and reap it. This needs no event loop, so the supervisor can call it while it exits."""
+        """Kill the process and reap it. This needs no event loop, so it works while the supervisor exits."""
         if self.kill():
             assert self._popen is not None
             self._popen.wait()
         self._close_descriptors()
 
     def is_stopped(self) -> bool:
-        """Whether the process is stopped by SIGSTOP, from the supervisor or from another process."""
+        """Return whether the process is stopped by SIGSTOP, from the supervisor or from another process."""
         return self.alive and (self.paused or self._is_stopped_in_proc())
 
     async def wait_stopped(self, timeout_s: float) -> bool:
         """Wait until SIGSTOP has taken effect, which takes a moment on a busy machine.
 
-        False if the process has ended, or still runs after `timeout_s`.
+        Return False on timeout, or if the process has exited.
         """
         deadline = time.monotonic() + timeout_s
         while self.alive and _HAS_PROC and not self._is_stopped_in_proc():
@@ -193,7 +200,7 @@ class NodeProcess:
         return stat.rpartition(")")[2].split()[0] in ("T", "t")  # `state` in proc(5): stopped by a signal or a debugger
 
     def rss_bytes(self) -> int | None:
-        """Resident memory, or None if the process does not run or the system does not tell."""
+        """Return the resident memory size, or None if the process is not running or the size is unavailable."""
         pid = self.pid
         if pid is None:
             return None
@@ -206,11 +213,11 @@ class NodeProcess:
             return None
 
     def last_line(self, length_max: int = 400) -> str:
-        """The last line that the process has logged since its last start: usually the reason why it ended."""
+        """Return the last line logged since the most recent start. After a crash, this usually gives the reason."""
         try:
             with self.log.open("rb") as log:
-                end = log.seek(0, os.SEEK_END)
-                log.seek(max(self._log_offset, end - 16384))
+                log_size = log.seek(0, os.SEEK_END)
+                log.seek(max(self._log_offset, log_size - 16384))
                 lines = [line for line in log.read().decode("utf-8", "replace").splitlines() if line.strip()]
         except OSError:
             return ""
@@ -218,6 +225,6 @@ class NodeProcess:
 
     def _close_descriptors(self) -> None:
         self.fault_channel.close()
-        if self._pipe is not None:
-            os.close(self._pipe)
-            self._pipe = None
+        if self._lifeline_pipe is not None:
+            os.close(self._lifeline_pipe)
+            self._lifeline_pipe = None

@@ -1,4 +1,7 @@
-"""The status of each node: the state of its process, and the node's answer to a Status call."""
+"""Collects the status of each node of a local cluster: the state of its process, and its Status RPC response.
+
+This code runs in the supervisor, the process that starts and controls the nodes.
+"""
 
 from __future__ import annotations
 
@@ -18,72 +21,85 @@ if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
 _CHANNEL_OPTIONS = (
-    # Reconnect to a restarted node at once, not after gRPC's default backoff of seconds.
+    # gRPC's default backoff would take seconds to reconnect to a restarted node.
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.min_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 200),
     ("grpc.enable_http_proxy", 0),
     ("grpc.enable_retries", 0),
 )
-_NEEDS_USER = ("UNAUTHENTICATED", "PERMISSION_DENIED")
-_TEST_LEASE_TTL_S = 10  # of the lease that `Probe.write` grants; it expires if the revocation fails
+_AUTH_ERROR_CODES = ("UNAUTHENTICATED", "PERMISSION_DENIED")
+# `Probe.write` grants a test lease and then revokes it. If the revocation fails, the lease expires after this time.
+_TEST_LEASE_TTL_S = 10
 
 M = TypeVar("M", bound="Message")
 
 
 class NoAnswer(LocalClusterError):
-    """A node did not answer, or refused; the text is the reason."""
+    """A call to a node got no successful response. The message gives the reason."""
 
 
 class NotAllowed(NoAnswer):
-    """A node refused because authentication is enabled. Without TLS, the supervisor is no user."""
+    """A node rejected a call because authentication is enabled.
+
+    The supervisor has no password. It can authenticate only with a client certificate, which requires TLS.
+    """
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeRow:
-    """The status of one node. If the node did not answer, the fields from `member_id` to `lag` are None."""
+    """The status of one node. If the node did not respond, the fields from `member_id` to `lag` are None."""
 
     name: str
     process: str
-    """running, paused or exited."""
+    """The process state: "running", "paused" or "exited"."""
     role: str
-    """One of these: leader, follower, learner, deposed (it claims to lead, but a later term has another leader),
-    no leader (it knows of none), silent (it did not answer)."""
+    """The node's role: "leader", "follower", "learner", or one of the following.
+
+    - "deposed": the node claims to be the leader, but another node leads in a later term.
+    - "no leader": the node does not know of a leader.
+    - "silent": the node did not respond.
+    """
     client: str
-    """host:port for clients."""
+    """The client address (host:port)."""
     peer: str
-    """host:port for the other nodes."""
+    """The peer address (host:port)."""
     pid: int | None = None
     exit_code: int | None = None
-    """Exit code of a process that has ended; negative for a signal. None if another supervisor started the process."""
+    """The exit code, or -N if signal N killed the process.
+
+    The value is None while the process runs. It is also None if another supervisor started the process, as happens
+    during an upgrade.
+    """
     starts: int = 0
-    """How often the supervisor has started the node."""
+    """How many times the supervisor has started the node."""
     member_id: int | None = None
     leader_id: int | None = None
-    """The member id of the node's leader; None if it knows of none."""
+    """The leader's member id, or None if this node knows no leader."""
     term: int | None = None
     commit: int | None = None
     """The node's commit index."""
     applied: int | None = None
     """The index of the last entry that the node has applied."""
     lag: int | None = None
-    """Entries that the leader has committed and this node has not applied; None without a leader."""
+    """The number of committed entries that this node has not applied yet. None if there is no leader."""
     rss_bytes: int | None = None
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields as plain values, for JSON."""
+        """Return the fields as a JSON-serializable dict."""
         return dataclasses.asdict(self)
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> NodeRow:
-        """The inverse of `as_dict`. Ignores fields that a supervisor of a later version adds."""
+        """Build a row from the output of `as_dict`. Ignore unknown fields, which newer versions may add."""
         return cls(**{field.name: values[field.name] for field in dataclasses.fields(cls) if field.name in values})
 
 
 class Probe:
-    """Calls one node. It uses gRPC's API for threads, not the one for asyncio, so it works in any event loop.
+    """A minimal gRPC client for one node.
 
-    The gRPC methods have etcd's names, so that the supervisor can run etcd too, as the benchmarks do.
+    It uses gRPC's thread-based API rather than grpc.aio, so it is not tied to one event loop. It uses etcd's gRPC
+    service names, so it also works with the etcd clusters that the benchmarks start.
     """
 
     def __init__(self, address: str, tls: TLS | None = None) -> None:
@@ -92,7 +108,7 @@ class Probe:
         self._channel: grpc.Channel | None = None
 
     async def status(self, timeout_s: float) -> maintenance_pb2.StatusResponse | None:
-        """The node's status, or None if it did not answer in time."""
+        """Return the node's status, or None if it did not respond in time."""
         from raftkv._pb import maintenance_pb2
 
         try:
@@ -106,7 +122,7 @@ class Probe:
         """Make this node, which must be the leader, transfer leadership to another member.
 
         Raises:
-            NoAnswer: the node did not transfer leadership. The text is the node's reason.
+            NoAnswer: the transfer failed.
         """
         from raftkv._pb import maintenance_pb2
 
@@ -114,34 +130,36 @@ class Probe:
         await self._call("Maintenance/MoveLeader", request, maintenance_pb2.MoveLeaderResponse, timeout_s)
 
     async def write(self, timeout_s: float) -> None:
-        """Make the cluster commit a write through this node. It grants and revokes a lease, so no key changes.
+        """Check that this node can commit writes, by granting and revoking a lease. No keys are changed.
 
         Raises:
-            NoAnswer: the write failed. The text is the node's reason.
+            NoAnswer: the write failed.
         """
         from raftkv._pb import lease_pb2
 
-        granted = await self._call(
+        grant_response = await self._call(
             "Lease/LeaseGrant",
             lease_pb2.LeaseGrantRequest(TTL=_TEST_LEASE_TTL_S),
             lease_pb2.LeaseGrantResponse,
             timeout_s,
         )
-        revoked = lease_pb2.LeaseRevokeRequest(ID=granted.ID)
-        await self._call("Lease/LeaseRevoke", revoked, lease_pb2.LeaseRevokeResponse, timeout_s)
+        revoke_request = lease_pb2.LeaseRevokeRequest(ID=grant_response.ID)
+        await self._call("Lease/LeaseRevoke", revoke_request, lease_pb2.LeaseRevokeResponse, timeout_s)
 
     async def clear_space_alarms(self, timeout_s: float) -> None:
-        """Deactivate the alarm NOSPACE of every member. Raises NoAnswer."""
+        """Deactivate every member's NOSPACE alarm. Raise NoAnswer on failure."""
         from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest, AlarmResponse
 
-        active = await self._call("Maintenance/Alarm", AlarmRequest(action=AlarmRequest.GET), AlarmResponse, timeout_s)
-        for each in active.alarms:
-            if each.alarm == NOSPACE:
-                request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=each.memberID, alarm=NOSPACE)
+        alarm_response = await self._call(
+            "Maintenance/Alarm", AlarmRequest(action=AlarmRequest.GET), AlarmResponse, timeout_s
+        )
+        for member_alarm in alarm_response.alarms:
+            if member_alarm.alarm == NOSPACE:
+                request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member_alarm.memberID, alarm=NOSPACE)
                 await self._call("Maintenance/Alarm", request, AlarmResponse, timeout_s)
 
-    async def _call(self, method: str, request: Message, answer: type[M], timeout_s: float) -> M:
-        """Call a method, such as "Maintenance/Status", whose answer has the type `answer`. Raises NoAnswer."""
+    async def _call(self, method: str, request: Message, response_type: type[M], timeout_s: float) -> M:
+        """Call a unary method such as "Maintenance/Status" and return its response. Raise NoAnswer on failure."""
         import grpc
 
         if self._channel is None and self._tls is not None:
@@ -151,13 +169,13 @@ class Probe:
         stub: Any = self._channel.unary_unary(
             f"/etcdserverpb.{method}",
             request_serializer=type(request).SerializeToString,
-            response_deserializer=answer.FromString,
+            response_deserializer=response_type.FromString,
         )
         loop = asyncio.get_running_loop()
         result: asyncio.Future[M] = loop.create_future()
 
         def on_done(call: Any) -> None:
-            # Runs in gRPC's thread. If the loop was closed meanwhile, no task waits for the result.
+            # gRPC calls this function from its own thread, possibly after the loop has closed.
             if not loop.is_closed():
                 loop.call_soon_threadsafe(set_result, call)
 
@@ -168,8 +186,8 @@ class Probe:
                 result.set_exception(NoAnswer("the connection was closed"))
             elif call.exception() is not None:
                 reason = call.details() or call.code().name
-                needs_user = call.code().name in _NEEDS_USER or reason.endswith("user name is empty")
-                result.set_exception(NotAllowed(reason) if needs_user else NoAnswer(reason))
+                is_auth_error = call.code().name in _AUTH_ERROR_CODES or reason.endswith("user name is empty")
+                result.set_exception(NotAllowed(reason) if is_auth_error else NoAnswer(reason))
             else:
                 result.set_result(call.result())
 
@@ -188,7 +206,7 @@ class Probe:
 
 
 def role_of(status: maintenance_pb2.StatusResponse) -> str:
-    """The role that a node claims in its status: leader, follower, learner or no leader."""
+    """Return the role that a node claims in its status: "leader", "follower", "learner" or "no leader"."""
     if status.isLearner:
         return "learner"
     if status.leader == 0:
@@ -197,7 +215,7 @@ def role_of(status: maintenance_pb2.StatusResponse) -> str:
 
 
 def leader_of(statuses: Mapping[str, maintenance_pb2.StatusResponse | None]) -> str | None:
-    """The name of the leader. If two nodes claim to lead, the one with the higher term is the leader."""
+    """Return the leader's name, or None. If several nodes claim leadership, the highest term wins."""
     leaders = [
         (status.raftTerm, name)
         for name, status in statuses.items()
@@ -207,14 +225,18 @@ def leader_of(statuses: Mapping[str, maintenance_pb2.StatusResponse | None]) -> 
 
 
 def is_healthy(statuses: Mapping[str, maintenance_pb2.StatusResponse | None]) -> bool:
-    """Whether all these nodes answered without errors, agree on leader and term, and the leader is one of them."""
-    answers = [status for status in statuses.values() if status is not None]
+    """Return whether the given nodes form a healthy cluster.
+
+    Every node must have responded without errors and must have applied at least one entry. All nodes must report the
+    same term and the same leader. That leader must be one of the given nodes.
+    """
+    responses = [status for status in statuses.values() if status is not None]
     return (
-        0 < len(answers) == len(statuses)
-        and len({(status.leader, status.raftTerm) for status in answers}) == 1
-        and answers[0].leader != 0
+        0 < len(responses) == len(statuses)
+        and len({(status.leader, status.raftTerm) for status in responses}) == 1
+        and responses[0].leader != 0
         and leader_of(statuses) is not None
-        and all(status.raftAppliedIndex > 0 and not status.errors for status in answers)
+        and all(status.raftAppliedIndex > 0 and not status.errors for status in responses)
     )
 
 
@@ -222,7 +244,12 @@ def make_rows(
     nodes: Sequence[tuple[NodeProcess, str, str]],
     statuses: Mapping[str, maintenance_pb2.StatusResponse | None],
 ) -> list[NodeRow]:
-    """Make one row for each node, from its process, its addresses for clients and for peers, and its answer."""
+    """Build one row per node.
+
+    Args:
+        nodes: (process, client address, peer address) for each node.
+        statuses: maps a node name to its Status response, or to None if the node did not respond.
+    """
     leader = leader_of(statuses)
     leader_status = statuses[leader] if leader is not None else None
     rows = []
@@ -243,7 +270,6 @@ def make_rows(
         if status is not None:
             row = dataclasses.replace(
                 row,
-                # A deposed leader may not know of the new term yet, and still claim to lead.
                 role="deposed" if row.role == "leader" and process.name != leader else row.role,
                 member_id=status.header.member_id,
                 leader_id=status.leader or None,
@@ -257,5 +283,5 @@ def make_rows(
 
 
 def summary(rows: Sequence[NodeRow]) -> str:
-    """All rows in one line, for error messages."""
+    """Summarize the rows in one line, for error messages."""
     return ", ".join(f"{row.name} {row.role if row.process == 'running' else row.process}" for row in rows)

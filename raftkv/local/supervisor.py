@@ -1,13 +1,14 @@
 """`AsyncLocalCluster`: starts, watches, signals and stops the node processes of one cluster.
 
-The process that does this is called the cluster's supervisor.
+The process that runs the `AsyncLocalCluster` is called the cluster's supervisor.
 
     async with AsyncLocalCluster(nodes=5) as cluster:
         await cluster.kill("leader")
         await cluster.wait_leader()
 
-No node process is left behind, even after an error, Ctrl-C or SIGKILL of this process: `close` stops the nodes, an
-`atexit` handler kills those that still run, and a node dies with its supervisor (`raftkv.local.lifeline`).
+No node process is left behind, even after an error or Ctrl-C. Normally, `close` stops the nodes. If `close` is never
+called, an `atexit` handler kills them. If the supervisor gets SIGKILL, the nodes die with it (see
+`raftkv.local.lifeline`).
 """
 
 from __future__ import annotations
@@ -54,30 +55,30 @@ if TYPE_CHECKING:
 
 NODE_COMMAND = (sys.executable, "-m", "raftkv", "node")
 NODES_DEFAULT = 5
-_POLL_S = 0.025  # pause between two looks at the nodes while something is awaited
-_STATUS_TIMEOUT_S = 0.5  # of one Status call
+_POLL_S = 0.025  # polling interval while waiting for the cluster to reach a state
+_STATUS_TIMEOUT_S = 0.5  # timeout of one Status call
 _LEADER_TIMEOUT_S = 10.0  # how long `resolve` waits for a leader
-_DISK_CHECK_S = 0.5  # a node has noticed by then that its disk has space again
-_PORT_ATTEMPTS = 3  # how often `start` chooses ports, if other processes take the chosen ones
-_TEMPORARY_PREFIX = "raftkv-"  # of a temporary cluster's directory; this process's pid follows
+_DISK_CHECK_S = 0.5  # time that a node needs to notice that its disk has free space again
+_PORT_ATTEMPTS = 3  # the limit on start attempts when other processes take the chosen ports
+_TEMPORARY_PREFIX = "raftkv-"  # temporary cluster directories are named raftkv-PID-RANDOM
 
-_clusters_to_kill: weakref.WeakSet[AsyncLocalCluster] = weakref.WeakSet()  # at the exit of this process
+_clusters_to_kill: weakref.WeakSet[AsyncLocalCluster] = weakref.WeakSet()  # clusters that the atexit handler kills
 
 
 class AsyncLocalCluster:
     """A cluster of node processes on this machine.
 
     Args:
-        nodes: the number of nodes. None means as many as the cluster in `directory` has, or five for a new cluster.
-        directory: where the nodes keep logs and data. They stay there when the cluster ends. None takes a temporary
-            directory, which is removed when the cluster ends.
-        base_port: n1 gets this port for clients and the next for peers, n2 the next two, and so on. None or 0 takes
-            free ports, which other clusters on this machine cannot take while this cluster exists.
+        nodes: the number of nodes. Defaults to the size of the existing cluster in `directory`, or five.
+        directory: where the nodes store logs and data. `close` keeps this directory. With None, the cluster uses a
+            temporary directory, which `close` deletes.
+        base_port: the first of the nodes' consecutive ports. Each node takes a client port and then a peer port. With
+            None or 0, free ports are chosen and reserved so that other local clusters do not use them.
         host: the address on which the nodes listen.
-        arguments: more arguments for every `raftkv node`.
-        environment: more environment variables for every node.
-        command: what to run instead of `python -m raftkv node`.
-        tls: whether all ports have mutual TLS, from a throw-away authority. None means as before in `directory`.
+        arguments: extra arguments for every `raftkv node`.
+        environment: extra environment variables for every node.
+        command: the command to run instead of `python -m raftkv node`.
+        tls: whether to use mutual TLS on all ports, with a throwaway CA. Defaults to the setting saved in `directory`.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class AsyncLocalCluster:
         tls: bool | None = None,
     ) -> None:
         if nodes is not None and not 1 <= nodes <= MEMBERS_MAX:
-            raise LocalClusterError(f"nodes: {nodes} is not from 1 to {MEMBERS_MAX}")
+            raise LocalClusterError(f"nodes: {nodes} is not between 1 and {MEMBERS_MAX}")
         last_port = (base_port or 0) + 2 * (nodes or NODES_DEFAULT) - 1
         if base_port and (base_port < 1 or last_port > 65535):
             raise LocalClusterError(f"base_port: {base_port} leaves no room for the nodes' ports below 65536")
@@ -107,18 +108,18 @@ class AsyncLocalCluster:
         self._command = tuple(command)
         self._layout: Layout | None = None  # None unless the cluster is started
         self._processes: dict[str, NodeProcess] = {}
-        self._probes: dict[str, Probe] = {}  # by node name; each calls one node
+        self._probes: dict[str, Probe] = {}  # node name -> gRPC client for that node
         self._injector: Injector | None = None  # None until the first fault
-        self._reservation: ports.PortReservation | None = None  # of the nodes' ports
-        self._lock: int | None = None  # descriptor of the locked file in the directory
-        self._upgrading: asyncio.Task[Any] | None = None  # the task in which `upgrade` runs
-        self.owner_pid = os.getpid()  # of the process that started the nodes; a child of os.fork() has a copy of this
+        self._port_reservation: ports.PortReservation | None = None
+        self._lock_fd: int | None = None  # descriptor of the cluster directory's lock file
+        self._upgrade_task: asyncio.Task[Any] | None = None  # the task in which `upgrade` runs
+        self.owner_pid = os.getpid()  # only this process may stop the nodes, not a forked child
 
     # ---- nodes and addresses ----
 
     @property
     def layout(self) -> Layout:
-        """The cluster's directory and host, and the nodes' names and ports. Known once the cluster was started."""
+        """The cluster's directory and host, and the nodes' names and ports. Available after `start`."""
         if self._layout is None:
             raise LocalClusterError("the cluster has not been started")
         return self._layout
@@ -130,12 +131,12 @@ class AsyncLocalCluster:
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """host:port of every node for clients, in the order of `names`."""
+        """The client address (host:port) of every node, in the order of `names`."""
         return tuple(self.layout.client(node) for node in self.layout.nodes)
 
     @property
     def tls(self) -> TLS | None:
-        """For `Client(cluster.endpoints, tls=cluster.tls)`. None if the cluster has no TLS."""
+        """The TLS settings to pass to `Client(..., tls=...)`, or None if TLS is disabled."""
         return self.layout.client_tls()
 
     @property
@@ -144,21 +145,21 @@ class AsyncLocalCluster:
         return self.layout.directory
 
     def process(self, name: str) -> NodeProcess:
-        """One node's process."""
+        """Return a node's process handle."""
         if name not in self._processes:
             raise UnknownNode(name, self.names)
         return self._processes[name]
 
     def endpoint(self, name: str) -> str:
-        """host:port of one node for clients."""
+        """Return a node's client address (host:port)."""
         for node in self.layout.nodes:
             if node.name == name:
                 return self.layout.client(node)
         raise UnknownNode(name, self.names)
 
     def log(self, name: str) -> Path:
-        """One node's log file."""
-        self.process(name)
+        """Return the path of a node's log file."""
+        self.process(name)  # raises UnknownNode for an invalid name
         return self.layout.log(name)
 
     # ---- start and stop ----
@@ -174,10 +175,10 @@ class AsyncLocalCluster:
         """Start all nodes at once and wait until they follow one leader.
 
         Raises:
-            PortInUse: a port is in use. The message names the port, and what the node needs it for.
+            PortInUse: a required port is already in use.
             ClusterRunning: another supervisor runs a cluster in the directory.
-            TopologyMismatch: the directory holds a cluster with another number of nodes or other ports.
-            NodeExited: a node ended at once. The message has the last line of its log.
+            TopologyMismatch: the directory holds a cluster with a different node count or base port.
+            NodeExited: a node exited during startup. The message includes the last line of its log.
             NotReady: the nodes did not agree on a leader in time.
         """
         for attempt in range(1, _PORT_ATTEMPTS + 1):
@@ -188,24 +189,24 @@ class AsyncLocalCluster:
                 await self.wait_healthy(timeout_s=timeout_s)
                 return
             except BaseException as error:
-                port_taken = is_new and isinstance(error, NodeExited) and self._port_taken()
+                has_port_conflict = is_new and isinstance(error, NodeExited) and self._has_port_conflict()
                 self.kill_now()
                 self._release(remove=is_new)
-                # If another process took one of the chosen ports after it was checked, choose other ports.
-                if not port_taken or self._base_port or attempt == _PORT_ATTEMPTS:
+                # Retry with new ports only if another process took an automatically chosen port.
+                if not has_port_conflict or self._base_port or attempt == _PORT_ATTEMPTS:
                     raise
 
     async def close(self, *, grace_s: float | None = None) -> None:
-        """Stop all nodes and release ports and files. May be called twice.
+        """Stop all nodes and release ports and files. Safe to call more than once.
 
         In a child of os.fork(), this does nothing: the nodes belong to the parent process.
 
         Args:
-            grace_s: time from SIGTERM to SIGKILL. None means 5 s if the data is kept, and 0 s if it is temporary.
+            grace_s: the time between SIGTERM and SIGKILL. Defaults to 5 s, or to 0 s for a temporary cluster.
         """
         if self.owner_pid != os.getpid():
             return
-        await self.end_upgrade()  # an upgrade that goes on would start nodes again
+        await self.end_upgrade()  # a running upgrade would otherwise restart the nodes
         try:
             await self.stop_all(grace_s=(5.0 if self._directory else 0.0) if grace_s is None else grace_s)
         finally:
@@ -231,28 +232,34 @@ class AsyncLocalCluster:
     # ---- status ----
 
     async def status(self, *, timeout_s: float = _STATUS_TIMEOUT_S) -> list[NodeRow]:
-        """The status of each node. A node that does not answer within `timeout_s` is shown as silent."""
-        return self._rows(await self._statuses(timeout_s))
+        """Return the status of each node. Nodes that do not respond within `timeout_s` get the role "silent"."""
+        return self._make_rows(await self._fetch_statuses(timeout_s))
 
     def overview(self) -> dict[str, list[dict[str, Any]]]:
-        """`nodes` (as `status`, but each is silent) and `faults` as plain values. It is cheap: no node is called."""
-        return {"nodes": [row.as_dict() for row in self._rows({})], "faults": [each.as_dict() for each in self.faults]}
+        """Return the process states and active faults as a JSON-serializable dict with the keys "nodes" and "faults".
 
-    def _rows(self, statuses: dict[str, maintenance_pb2.StatusResponse | None]) -> list[NodeRow]:
+        Unlike `status`, this makes no RPCs. It is therefore cheap, but reports every node's role as "silent".
+        """
+        return {
+            "nodes": [row.as_dict() for row in self._make_rows({})],
+            "faults": [fault.as_dict() for fault in self.faults],
+        }
+
+    def _make_rows(self, statuses: dict[str, maintenance_pb2.StatusResponse | None]) -> list[NodeRow]:
         nodes = [
             (self._processes[node.name], self.layout.client(node), self.layout.peer(node)) for node in self.layout.nodes
         ]
         return make_rows(nodes, statuses)
 
     async def leader(self, *, timeout_s: float = _STATUS_TIMEOUT_S) -> str | None:
-        """The name of the leader, or None if no node says within `timeout_s` that it leads."""
-        return leader_of(await self._statuses(timeout_s))
+        """Return the leader's name, or None if no node claims leadership within `timeout_s`."""
+        return leader_of(await self._fetch_statuses(timeout_s))
 
     async def wait_leader(self, *, timeout_s: float = 10.0, other_than: str | None = None) -> str:
-        """Wait until a node other than `other_than` leads, and return its name.
+        """Wait for a leader and return its name. The node named `other_than` does not count as a leader.
 
         Raises:
-            NotReady: no such node led in time.
+            NotReady: no such node became leader in time.
         """
         leaders: list[str] = []
 
@@ -263,39 +270,41 @@ class AsyncLocalCluster:
             leaders.append(leader)
             return True
 
-        await self._wait("led by a node", has_leader, timeout_s)
+        await self._wait_until("led by a node", has_leader, timeout_s)
         return leaders[0]
 
     async def wait_healthy(self, *, timeout_s: float = 30.0) -> None:
-        """Wait until every running, unpaused node answers and all follow one leader.
+        """Wait until every running, unpaused node responds and all follow one leader.
 
         Raises:
-            NodeExited: one of these nodes ended meanwhile.
+            NodeExited: one of these nodes exited during the wait.
             NotReady: these nodes did not agree on a leader in time.
             LocalClusterError: no node is running.
         """
-        watched = [process for process in self._processes.values() if process.alive and not process.paused]
-        if not watched:
+        active_processes = [process for process in self._processes.values() if process.alive and not process.paused]
+        if not active_processes:
             raise LocalClusterError("no node is running")
 
         async def healthy() -> bool:
-            # First check that all nodes listen, because a plain connection costs a hundredth of a gRPC call.
-            if not await self._all_listen([process.name for process in watched]):
+            # Check with TCP connects first, which are about 100 times cheaper than gRPC calls.
+            if not await self._all_listening([process.name for process in active_processes]):
                 return False
-            return is_healthy(await self._statuses(_STATUS_TIMEOUT_S, [process.name for process in watched]))
+            return is_healthy(
+                await self._fetch_statuses(_STATUS_TIMEOUT_S, [process.name for process in active_processes])
+            )
 
-        await self._wait("healthy (all nodes following one leader)", healthy, timeout_s)
+        await self._wait_until("healthy (all nodes following one leader)", healthy, timeout_s)
 
     # ---- signals, restarts, upgrades ----
 
     async def resolve(self, target: str) -> list[str]:
-        """The names of the nodes that a target means.
+        """Expand a target into a list of node names.
 
-        For `leader` and `followers`, this waits up to 10 s for a leader while a majority runs: an election may be under
-        way, or the nodes of a busy machine may answer late.
+        For the targets `leader` and `followers`, this method waits up to 10 s for a leader, because an election may be
+        in progress or the machine may be busy. It waits only while a majority of the nodes is running.
 
         Args:
-            target: a node's name, `leader`, `followers`, `all`, or several of these with commas.
+            target: a node's name, `leader`, `followers`, `all`, or a comma-separated list of these.
         Raises:
             UnknownNode: there is no such node, or no leader.
         """
@@ -304,7 +313,7 @@ class AsyncLocalCluster:
             if word in ("leader", "followers"):
                 leader = await self._await_leader()
                 if leader is None:
-                    raise UnknownNode(word, self.names, "no node leads now")
+                    raise UnknownNode(word, self.names, "there is currently no leader")
                 names += [leader] if word == "leader" else [name for name in self.names if name != leader]
             elif word == "all":
                 names += self.names
@@ -315,37 +324,38 @@ class AsyncLocalCluster:
         return list(dict.fromkeys(names))
 
     async def kill(self, target: str) -> list[str]:
-        """Send SIGKILL, and wait for the processes to end. Returns the nodes that were running."""
-        return await self._end(target, NodeProcess.kill, 5.0)
+        """Send SIGKILL and wait for the processes to exit. Return the names of the killed nodes."""
+        return await self._signal_and_wait(target, NodeProcess.kill, 5.0)
 
     async def stop(self, target: str, *, grace_s: float = 10.0) -> list[str]:
         """Like `kill`, but send SIGTERM first, and SIGKILL only to nodes that still run after `grace_s`."""
-        return await self._end(target, NodeProcess.terminate, grace_s)
+        return await self._signal_and_wait(target, NodeProcess.terminate, grace_s)
 
     async def pause(self, target: str) -> list[str]:
-        """Send SIGSTOP. A paused process keeps its connections but does not answer. Returns the paused nodes."""
+        """Send SIGSTOP and return the names of the paused nodes. Their connections stay open but unresponsive."""
         paused = [name for name in await self.resolve(target) if self._processes[name].pause()]
         await asyncio.gather(*(self._processes[name].wait_stopped(5.0) for name in paused))
         return paused
 
     async def resume(self, target: str) -> list[str]:
-        """Send SIGCONT. Returns the nodes that got it."""
+        """Send SIGCONT and return the names of the signalled nodes."""
         return [name for name in await self.resolve(target) if self._processes[name].resume()]
 
     async def restart(
         self, target: str, *, wait: bool = True, timeout_s: float = 30.0, command: Sequence[str] | None = None
     ) -> list[str]:
-        """Stop the named nodes if they run, and start them with the data they have.
+        """Restart the target nodes with their existing data, and return their names.
 
         A paused node is stopped with SIGKILL.
 
         Args:
-            wait: return only when all running nodes follow one leader. If no majority runs, there can be no leader, so
-                this returns at once. While faults are active, it waits only until these nodes listen.
-            command: what these nodes run from now on instead of `python -m raftkv node`. None keeps their command.
+            wait: whether to wait for the restarted nodes. With active faults, the wait ends when those nodes accept
+                connections. Without faults, the wait ends when all running nodes agree on a leader, and is skipped if
+                no majority is running.
+            command: a new start command for these nodes. None keeps their current command.
 
         Raises:
-            NodeExited: a node ended at once. The message has the last line of its log.
+            NodeExited: a node exited during startup. The message includes the last line of its log.
             NotReady: a node did not join in time.
         """
         names = await self.resolve(target)
@@ -357,8 +367,8 @@ class AsyncLocalCluster:
             self._probes[name].close()
             await self._processes[name].start_again()
         if wait and self.faults:
-            await self._wait("listening", lambda: self._all_listen(names), timeout_s)
-        elif wait and self._majority_runs():
+            await self._wait_until("listening", lambda: self._all_listening(names), timeout_s)
+        elif wait and self._is_majority_running():
             await self.wait_healthy(timeout_s=timeout_s)
         return names
 
@@ -369,38 +379,40 @@ class AsyncLocalCluster:
         gate_s: float = NODE_TIMEOUT_S,
         report: StepCallback = lambda step: None,
     ) -> None:
-        """Restart all nodes with another command, one by one, the leader last. Users of raftkv's client do not notice.
+        """Perform a rolling upgrade: restart the nodes one by one with a new command, the leader last.
 
-        After each restart, the cluster must serve again, with the restarted node. If it does not, or if this call is
-        cancelled, the nodes return to their old command.
+        SDK clients keep working throughout. If a restarted node does not rejoin and serve requests in time, or if this
+        call is cancelled, the nodes are rolled back to their old command.
 
         Args:
-            command: what to run from now on, for instance `("/other/venv/bin/python", "-m", "raftkv", "node")`.
-            gate_s: how long a node may take until it serves and has caught up.
-            report: called with each step when it is done.
+            command: the new start command, such as `("/other/venv/bin/python", "-m", "raftkv", "node")`.
+            gate_s: the timeout for each restarted node to serve requests and catch up.
+            report: called after each step.
 
         Raises:
-            UpgradeFailed: a node did not serve. The message says why, and what the nodes run now.
-            LocalClusterError: the cluster did not serve before the upgrade; nothing was changed.
+            UpgradeFailed: a node failed to serve requests. The message says why, and which version the nodes now run.
+            LocalClusterError: the cluster was unhealthy before the upgrade, so nothing was changed.
         """
-        if self._upgrading is not None:
-            raise LocalClusterError("an upgrade is under way already")
+        if self._upgrade_task is not None:
+            raise LocalClusterError("an upgrade is already in progress")
         if self.faults:
             raise FaultsActive(layouts.command_text("heal", self.directory))
-        self._upgrading = asyncio.current_task()
+        self._upgrade_task = asyncio.current_task()
         try:
             await Upgrade(self, command, gate_s, report).run()
         finally:
-            self._upgrading = None
+            self._upgrade_task = None
 
-    async def _end(self, target: str, send_signal: Callable[[NodeProcess], bool], grace_s: float) -> list[str]:
-        ended = [name for name in await self.resolve(target) if send_signal(self._processes[name])]
-        for name in ended:
+    async def _signal_and_wait(
+        self, target: str, send_signal: Callable[[NodeProcess], bool], grace_s: float
+    ) -> list[str]:
+        signalled_names = [name for name in await self.resolve(target) if send_signal(self._processes[name])]
+        for name in signalled_names:
             process = self._processes[name]
             if not await process.wait_exit(grace_s):
                 process.kill()
                 await process.wait_exit(5.0)
-        return ended
+        return signalled_names
 
     # ---- faults ----
 
@@ -410,47 +422,56 @@ class AsyncLocalCluster:
         return () if self._injector is None else self._injector.faults
 
     async def inject(self, kind: str, target: str, amount: str | float | None = None) -> Fault:
-        """Begin a fault. It is in force on return, and lasts until `heal`, also if its nodes restart.
+        """Inject a fault. The fault is active on return, and lasts until `heal`, even across node restarts.
 
         Args:
             kind: partition, cut, delay, drop, reset, slow-disk, full-disk, clock or memory.
-            target: nodes as for `resolve`. For the network also "n1,n2/n3" (between groups) or "n1:n2" (one way).
-            amount: such as "200ms", "10%", "2x" or "64M", or a number. None takes the kind's default.
+            target: nodes, as for `resolve`. Network faults also accept "n1,n2/n3" (between groups) and "n1:n2" (one
+                direction).
+            amount: a number, or text such as "200ms", "10%", "2x" or "64M". None selects the default for `kind`.
         Raises:
-            LocalClusterError: an argument is wrong, or the nodes run a program that takes no faults.
+            LocalClusterError: an argument is invalid, or the nodes do not support fault injection.
         """
         fault = await make_fault(kind, target, amount, self.resolve)
+        # Only network faults have `links`. These faults involve all nodes, because all peer connections use proxies.
         injector = await self._injector_for(self.names if fault.links else fault.nodes)
         return await injector.add(fault)
 
     async def heal(self, id: int | None = None) -> list[Fault]:
-        """End the fault with this id, or all faults, and return them. Killed and paused nodes stay as they are.
+        """Remove the fault with this id, or all faults if `id` is None. Return the removed faults.
 
-        The end of the last full disk also clears the alarm NOSPACE.
+        Killed and paused nodes are not affected. Removing the last full-disk fault also clears the NOSPACE alarm.
 
         Raises:
-            LocalClusterError: there is no such fault; or the faults have ended, but the alarm stays.
+            LocalClusterError: no fault has this id, or the alarm could not be cleared. In the second case, the fault
+                has still been removed.
         """
-        ended = await (await self._injector_for(())).remove(id)
-        if "full-disk" in {fault.kind for fault in ended} - {fault.kind for fault in self.faults}:
+        removed_faults = await (await self._injector_for(())).remove(id)
+        if "full-disk" in {fault.kind for fault in removed_faults} - {fault.kind for fault in self.faults}:
             await self._clear_space_alarms()
-        return ended
+        return removed_faults
 
     async def power_cut(self, target: str) -> list[str]:
-        """Kill nodes a second from now, and undo what they wrote in that second without a sync. Returns the nodes."""
+        """Simulate a power cut: let the nodes run for one second, then kill them. Return their names.
+
+        Writes made during that second are discarded unless they were synced to disk.
+        """
         names = [name for name in await self.resolve(target) if self._processes[name].alive]
         await (await self._injector_for(names)).cut_power(names)
         return names
 
     async def _injector_for(self, names: Sequence[str]) -> Injector:
-        """The injector, if these nodes can take faults."""
+        """Return the fault injector, after checking that the named nodes support fault injection."""
         for name in names:
             channel = self._processes[name].fault_channel
-            # The library answers before its node listens.
-            if not channel.has_answered and await self._listens(name):
-                channel.deliver()
+            # A node that supports fault injection answers on its fault channel (a socket) before it listens for
+            # clients. So a listening node that has not answered lacks that support.
+            if not channel.has_answered and await self._is_listening(name):
+                channel.deliver()  # reads any pending acknowledgement and updates `has_answered`
                 if not channel.has_answered:
-                    raise LocalClusterError(f"{name} runs an older raftkv or another program, which takes no faults")
+                    raise LocalClusterError(
+                        f"{name} does not support fault injection because it runs an older raftkv or another program"
+                    )
         self._injector = self._injector or Injector(self.layout, self.process)
         return self._injector
 
@@ -461,96 +482,99 @@ class AsyncLocalCluster:
             try:
                 leader = await self._await_leader()
                 if leader is None:
-                    raise NoAnswer("no node leads")
+                    raise NoAnswer("there is no leader")
                 return await self._probes[leader].clear_space_alarms(_LEADER_TIMEOUT_S)
-            except NoAnswer as error:
-                if isinstance(error, NotAllowed) or not self._majority_runs() or time.monotonic() > deadline:
+            except NoAnswer as error:  # the subclass NotAllowed means that the node requires authentication
+                if isinstance(error, NotAllowed) or not self._is_majority_running() or time.monotonic() > deadline:
                     raise LocalClusterError(
-                        f"healed, but the alarm NOSPACE may still be active ({error}): `raftkv alarm disarm` clears it"
+                        f"healed, but the NOSPACE alarm may still be active ({error}): `raftkv alarm disarm` clears it"
                     ) from error
 
     # ---- for control.py, upgrade.py and takeover.py ----
 
     @property
     def upgrading(self) -> bool:
-        """Whether an upgrade is under way."""
-        return self._upgrading is not None
+        """Whether an upgrade is in progress."""
+        return self._upgrade_task is not None
 
     def cancel_upgrade(self) -> bool:
-        """Cancel the upgrade that is under way: its nodes return to their old command. False if there is none."""
-        return self._upgrading is not None and self._upgrading.cancel()
+        """Cancel the running upgrade, which triggers a rollback. Return False if no upgrade is running."""
+        return self._upgrade_task is not None and self._upgrade_task.cancel()
 
     async def end_upgrade(self) -> None:
-        """Cancel the upgrade that is under way, if there is one, and wait until it has ended."""
-        task = self._upgrading
+        """Cancel the running upgrade, if any, and wait for its task to finish."""
+        task = self._upgrade_task
         if task is not None and task is not asyncio.current_task():
             task.cancel()
             await asyncio.wait([task])
 
     def kill_at_exit(self) -> None:
-        """Make sure that the nodes are killed if this process ends without `close`."""
+        """Make sure that the nodes are killed if this process exits without calling `close`."""
         self.owner_pid = os.getpid()
         _clusters_to_kill.add(self)
 
     def announce(self, socket: str) -> None:
-        """Record in the state file that this process supervises the cluster and answers on this socket."""
+        """Record this process as the supervisor in the cluster's state file, cluster.json.
+
+        `socket` is the path of the control socket on which this process accepts commands.
+        """
         self.layout.save(supervisor_record.of_this_process(socket))
 
     def new_process(self, name: str, command: Sequence[str]) -> NodeProcess:
-        """A process for this node that will run `command`. It is not started yet."""
+        """Create, but do not start, a process that runs the named node with `command`."""
         node = next(node for node in self.layout.nodes if node.name == name)
-        # After a takeover, `_arguments` has those for TLS already.
-        tls = [word for word in self.layout.tls_arguments() if word not in self._arguments]
-        command_line = [*command, *self.layout.arguments(node), *tls, *self._arguments]
+        # During an upgrade, a new supervisor copies `_arguments` from a running node, including any TLS flags.
+        tls_flags = [flag for flag in self.layout.tls_arguments() if flag not in self._arguments]
+        command_line = [*command, *self.layout.arguments(node), *tls_flags, *self._arguments]
         process = NodeProcess(name, command_line, self.layout.log(name), self._environment)
         if self._injector is not None:
             process.fault_channel.settings = self._injector.settings(name)
         return process
 
     async def replace_process(self, name: str, process: NodeProcess) -> None:
-        """End a node's process and start `process` instead, with the same data. Does not wait until it serves."""
+        """Stop a node's process and start `process` on the same data. Do not wait for it to become ready."""
         await self.process(name).end()
         self._probes[name].close()
         self._processes[name] = process
         await process.start_again()
 
     def probe(self, name: str) -> Probe:
-        """The object that calls one node."""
-        self.process(name)
+        """Return the gRPC client for a node."""
+        self.process(name)  # raises UnknownNode for an invalid name
         return self._probes[name]
 
     # ---- internal ----
 
-    def _majority_runs(self) -> bool:
+    def _is_majority_running(self) -> bool:
         running = sum(process.alive and not process.paused for process in self._processes.values())
         return running > len(self._processes) // 2
 
     async def _await_leader(self) -> str | None:
-        """The leader; waits for one while a majority runs."""
+        """Wait for a leader and return its name. Return None on timeout, or if too few nodes run for a quorum."""
         deadline = time.monotonic() + _LEADER_TIMEOUT_S
         while True:
             leader = await self.leader()
-            if leader is not None or not self._majority_runs() or time.monotonic() >= deadline:
+            if leader is not None or not self._is_majority_running() or time.monotonic() >= deadline:
                 return leader
             await asyncio.sleep(_POLL_S)
 
-    async def _statuses(
+    async def _fetch_statuses(
         self, timeout_s: float, names: Sequence[str] | None = None
     ) -> dict[str, maintenance_pb2.StatusResponse | None]:
-        """The answers of these nodes (by default all) to a Status call. None for a node that does not answer."""
+        """Return each named node's Status response, or None if it does not respond. `names` defaults to all nodes."""
         names = self.names if names is None else names
         running = [name for name in names if (process := self._processes[name]).alive and not process.paused]
-        answers = await asyncio.gather(*(self._probes[name].status(timeout_s) for name in running))
-        return dict.fromkeys(names) | dict(zip(running, answers, strict=True))
+        responses = await asyncio.gather(*(self._probes[name].status(timeout_s) for name in running))
+        return dict.fromkeys(names) | dict(zip(running, responses, strict=True))
 
-    async def _all_listen(self, names: Sequence[str]) -> bool:
-        """Whether all these nodes accept connections. Raises NodeExited if one has ended."""
+    async def _all_listening(self, names: Sequence[str]) -> bool:
+        """Return whether all these nodes accept connections. Raise NodeExited if any has exited."""
         for name in names:
             self._processes[name].check_alive()
-        return all(await asyncio.gather(*map(self._listens, names)))
+        return all(await asyncio.gather(*map(self._is_listening, names)))
 
-    async def _listens(self, name: str) -> bool:
-        """Whether the node accepts connections on its port for clients."""
+    async def _is_listening(self, name: str) -> bool:
+        """Return whether the node accepts connections on its client port."""
         node = next(node for node in self.layout.nodes if node.name == name)
         try:
             _, writer = await asyncio.wait_for(asyncio.open_connection(self._host, node.client_port), 1.0)
@@ -561,17 +585,21 @@ class AsyncLocalCluster:
             await writer.wait_closed()
         return True
 
-    async def _wait(self, wanted: str, reached: Callable[[], Awaitable[bool]], timeout_s: float) -> None:
-        """Call `reached` until it returns True. Raises NotReady, which names the `wanted` state, after `timeout_s`."""
+    async def _wait_until(
+        self, state_description: str, condition: Callable[[], Awaitable[bool]], timeout_s: float
+    ) -> None:
+        """Poll `condition` until it returns True. Raise NotReady with `state_description` after `timeout_s`."""
         deadline = time.monotonic() + timeout_s
-        while not await reached():
+        while not await condition():
             if time.monotonic() >= deadline:
-                raise NotReady(wanted, timeout_s, summary(await self.status()))
+                raise NotReady(state_description, timeout_s, summary(await self.status()))
             await asyncio.sleep(_POLL_S)
 
     def _prepare(self) -> bool:
-        """Lock the directory and reserve the ports. Returns whether the cluster is new: only then may a failed start
-        remove its files."""
+        """Lock the directory, reserve the ports, and create the process handles.
+
+        Return True if the cluster is new. A failed start may safely delete a new cluster's files.
+        """
         if self._layout is not None:
             raise LocalClusterError("the cluster is already started")
         if self._directory is None:
@@ -579,14 +607,14 @@ class AsyncLocalCluster:
             directory = Path(tempfile.mkdtemp(prefix=f"{_TEMPORARY_PREFIX}{os.getpid()}-"))
         else:
             directory = self._directory
-        self._lock = take_lock(directory)
+        self._lock_fd = take_lock(directory)
         try:
-            stored, _ = layouts.read_state_file(directory)
-            if stored is not None:
-                self._layout = stored
+            saved_layout, _ = layouts.read_state_file(directory)
+            if saved_layout is not None:
+                self._layout = saved_layout
                 self._check_topology(self._layout)
                 self._host = self._layout.host
-                self._reservation = self._reserve_fixed(self._layout.nodes)
+                self._port_reservation = self._reserve_fixed(self._layout.nodes)
             else:
                 self._layout = Layout(directory, self._host, self._choose_ports())
             if self._tls is not None:
@@ -594,6 +622,7 @@ class AsyncLocalCluster:
             for node in self._layout.nodes:
                 self._processes[node.name] = self.new_process(node.name, self._command)
                 self._probes[node.name] = Probe(self._layout.client(node), self.tls)
+            # Record this process as the supervisor in the state file. None means that it has no control socket yet.
             self._layout.save(supervisor_record.of_this_process(None))
         except BaseException:
             self._layout = None
@@ -602,46 +631,53 @@ class AsyncLocalCluster:
                 shutil.rmtree(directory, ignore_errors=True)
             raise
         self.kill_at_exit()
-        return stored is None
+        return saved_layout is None
 
-    def _check_topology(self, stored: Layout) -> None:
-        if self._node_count is not None and self._node_count != len(stored.nodes):
-            raise TopologyMismatch(stored.directory, "nodes", len(stored.nodes), self._node_count)
-        if self._base_port and self._base_port != stored.nodes[0].client_port:
-            raise TopologyMismatch(stored.directory, "base port", stored.nodes[0].client_port, self._base_port)
+    def _check_topology(self, saved_layout: Layout) -> None:
+        if self._node_count is not None and self._node_count != len(saved_layout.nodes):
+            raise TopologyMismatch(saved_layout.directory, "nodes", len(saved_layout.nodes), self._node_count)
+        if self._base_port and self._base_port != saved_layout.nodes[0].client_port:
+            raise TopologyMismatch(
+                saved_layout.directory, "base port", saved_layout.nodes[0].client_port, self._base_port
+            )
 
     def _choose_ports(self) -> tuple[NodeSpec, ...]:
-        """Reserve ports for a new cluster; returns its nodes with these ports."""
+        """Reserve ports for a new cluster, and return the resulting node specifications."""
         count = self._node_count or NODES_DEFAULT
         if self._base_port:
             nodes = layouts.nodes_from_port(self._base_port, count)
-            self._reservation = self._reserve_fixed(nodes)
+            self._port_reservation = self._reserve_fixed(nodes)
             return nodes
-        self._reservation = ports.reserve_free(2 * count, self._host)
-        free_ports = iter(self._reservation.ports)
+        self._port_reservation = ports.reserve_free(2 * count, self._host)
+        free_ports = iter(self._port_reservation.ports)
         return tuple(NodeSpec(f"n{i + 1}", next(free_ports), next(free_ports)) for i in range(count))
 
     def _reserve_fixed(self, nodes: Sequence[NodeSpec]) -> ports.PortReservation:
-        uses = [(node.client_port, f"{node.name}, clients") for node in nodes]
-        uses += [(node.peer_port, f"{node.name}, peers") for node in nodes]
-        return ports.reserve_fixed(uses, self._host)
+        port_purposes = [(node.client_port, f"{node.name}, clients") for node in nodes]
+        port_purposes += [(node.peer_port, f"{node.name}, peers") for node in nodes]
+        return ports.reserve_fixed(port_purposes, self._host)
 
-    def _port_taken(self) -> bool:
-        """Whether another process listens on a port of a node that has ended."""
-        ended = [node for node in self.layout.nodes if not self._processes[node.name].alive]
-        return any(not ports.is_free(port, self._host) for node in ended for port in (node.client_port, node.peer_port))
+    def _has_port_conflict(self) -> bool:
+        """Return whether any exited node has a port that is now in use by another process."""
+        exited_nodes = [node for node in self.layout.nodes if not self._processes[node.name].alive]
+        return any(
+            not ports.is_free(port, self._host) for node in exited_nodes for port in (node.client_port, node.peer_port)
+        )
 
     def _release(self, *, remove: bool) -> None:
-        """Release connections, ports and the directory's lock. A temporary directory is deleted. `remove` says whether
-        to delete the cluster from a directory that the caller chose."""
+        """Release connections, ports and the directory lock.
+
+        A temporary directory is always deleted. In a user-supplied directory, the cluster's files are deleted only if
+        `remove` is true.
+        """
         for probe in self._probes.values():
             probe.close()
         if self._injector is not None:
             self._injector.close()
             self._injector = None
-        if self._reservation is not None:
-            self._reservation.release()
-        layout, self._layout, self._reservation = self._layout, None, None
+        if self._port_reservation is not None:
+            self._port_reservation.release()
+        layout, self._layout, self._port_reservation = self._layout, None, None
         if layout is not None:
             if self._directory is None:
                 shutil.rmtree(layout.directory, ignore_errors=True)
@@ -649,9 +685,9 @@ class AsyncLocalCluster:
                 _remove_files(layout)
             elif layout.directory.exists():
                 self._remove_from_state_file(layout)
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        if self._lock_fd is not None:
+            os.close(self._lock_fd)
+            self._lock_fd = None
         self._processes, self._probes = {}, {}
         _clusters_to_kill.discard(self)
 
@@ -664,11 +700,12 @@ def remove_cluster(layout: Layout) -> None:
     """Delete a stopped cluster's logs and data. Delete its directory too, if nothing else is in it.
 
     Raises:
-        ClusterUnreachable: a supervisor has locked the directory. Its nodes may run on this data.
+        ClusterUnreachable: a supervisor has locked the directory. Its nodes may still be using the data.
     """
     locks: list[int] = []
     try:
-        # While a supervisor takes the cluster over from another one, it may hold only the first of these locks.
+        # The directory lock alone is not enough. During an upgrade, a second supervisor runs nodes while it holds only
+        # the upgrade lock.
         locks.append(take_lock(layout.directory, layouts.UPGRADE_LOCK_FILE))
         locks.append(take_lock(layout.directory))
         _remove_files(layout)
@@ -680,14 +717,14 @@ def remove_cluster(layout: Layout) -> None:
 
 
 def _remove_files(layout: Layout) -> None:
-    """Do what `remove_cluster` does. The caller has locked the directory."""
+    """Delete the cluster's files, and its directory if that is then empty. The caller must hold the lock."""
     for name in layout.names:
         shutil.rmtree(layout.directory / name, ignore_errors=True)
-    shutil.rmtree(layout.directory / node_code.CODE_FOLDER, ignore_errors=True)
+    shutil.rmtree(layout.directory / node_code.CODE_FOLDER, ignore_errors=True)  # copies of raftkv's code
     shutil.rmtree(layout.directory / layouts.TLS_FOLDER, ignore_errors=True)
     files = [layouts.STATE_FILE, layouts.SUPERVISOR_LOG_FILE]
     files += [path.name for path in layout.directory.glob("cluster*.sock")]  # left by supervisors that were killed
-    # The locks come last: without them, another supervisor can start a cluster here.
+    # Delete the lock files last, because another supervisor can start here as soon as they are gone.
     for file in (*files, layouts.UPGRADE_LOCK_FILE, layouts.LOCK_FILE):
         (layout.directory / file).unlink(missing_ok=True)
     with contextlib.suppress(OSError):
@@ -695,7 +732,7 @@ def _remove_files(layout: Layout) -> None:
 
 
 def take_lock(directory: Path, file: str = layouts.LOCK_FILE) -> int:
-    """Lock a file of the directory until the returned descriptor is closed. Creates both if they are missing.
+    """Lock `directory / file`, creating it if necessary. Return a descriptor that holds the lock until closed.
 
     Raises:
         ClusterRunning: another process has locked the file.
@@ -713,7 +750,7 @@ def take_lock(directory: Path, file: str = layouts.LOCK_FILE) -> int:
             os.close(descriptor)
             _, supervisor = layouts.read_state_file(directory)
             raise ClusterRunning(directory, supervisor["pid"] if supervisor else None) from None
-        # If `remove_cluster` has deleted the file meanwhile, this lock excludes no other process.
+        # `remove_cluster` may have deleted the file since it was opened. A lock on a deleted file is useless, so retry.
         with contextlib.suppress(FileNotFoundError):
             if os.path.samestat(os.fstat(descriptor), (directory / file).stat()):
                 return descriptor
@@ -723,12 +760,12 @@ def take_lock(directory: Path, file: str = layouts.LOCK_FILE) -> int:
 def _remove_temporary_directories() -> None:
     """Remove the directories of temporary clusters whose supervisors were killed."""
     for directory in Path(tempfile.gettempdir()).glob(f"{_TEMPORARY_PREFIX}*"):
-        # Exactly as `mkdtemp` makes them: a directory such as raftkv-2026-12-21 may be a user's backup.
-        temporary = re.fullmatch(rf"{_TEMPORARY_PREFIX}(\d{{1,9}})-[a-z0-9_]{{8}}", directory.name, re.ASCII)
-        if temporary is None or not (directory / layouts.LOCK_FILE).exists():
+        # Match only names generated by `mkdtemp`. A directory such as raftkv-2026-12-21 may be a user's backup.
+        name_match = re.fullmatch(rf"{_TEMPORARY_PREFIX}(\d{{1,9}})-[a-z0-9_]{{8}}", directory.name, re.ASCII)
+        if name_match is None or not (directory / layouts.LOCK_FILE).exists():
             continue
         try:
-            os.kill(int(temporary[1]), 0)
+            os.kill(int(name_match[1]), 0)  # signal 0 only checks whether the supervisor's pid exists
         except ProcessLookupError:
             shutil.rmtree(directory, ignore_errors=True)
         except OSError:
@@ -736,11 +773,11 @@ def _remove_temporary_directories() -> None:
 
 
 def _leave_clusters_to_parent() -> None:
-    """In a child of os.fork(): neither end the parent's nodes nor hold the locks of its directories."""
+    """After a fork, close the child's copies of the locks, and keep the child from killing the nodes at exit."""
     for cluster in list(_clusters_to_kill):
-        if cluster._lock is not None:
-            os.close(cluster._lock)
-            cluster._lock = None
+        if cluster._lock_fd is not None:
+            os.close(cluster._lock_fd)
+            cluster._lock_fd = None
     _clusters_to_kill.clear()
 
 

@@ -1,7 +1,11 @@
-"""The supervisor's record in a cluster's state file: its process id, its start time and its control socket.
+"""Creates and checks the record that identifies a local cluster's supervisor (the nodes' parent process).
 
-The process id alone does not identify the supervisor: after a reboot, or a long time, another process may have that id.
-While another supervisor takes the cluster over, the record also contains that supervisor's record, as `successor`.
+The record is stored in the cluster's state file and has these keys:
+
+- "pid": the process id.
+- "born": the process start time. It distinguishes the supervisor from a later process that reuses the pid.
+- "socket": the path of the control socket, on which the supervisor accepts requests.
+- "successor": the record of the next supervisor. This key exists only during an upgrade.
 """
 
 from __future__ import annotations
@@ -17,34 +21,31 @@ _CONNECT_TIMEOUT_S = 1.0
 
 
 def of_this_process(control_socket: str | None) -> dict[str, Any]:
-    """The record of this process as a supervisor. `born` is its start time.
-
-    `control_socket` is the path of its socket, or None if it does not have one yet.
-    """
+    """Return the record for the current process. `control_socket` is None if no socket has been created yet."""
     return {"pid": os.getpid(), "socket": control_socket, "born": start_time(os.getpid())}
 
 
 def start_time(pid: int) -> str | None:
-    """Boot id and start time of a process. Two processes with the same pid differ in them. None without /proc.
+    """Return the process's start time as "BOOT_ID/START_TIME", or None if this system has no /proc.
 
     Raises:
-        ProcessLookupError: there is no such process, or it has ended and waits to be reaped by its parent.
+        ProcessLookupError: the process does not exist or is a zombie.
     """
     try:
-        boot = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
+        boot_id = (_PROC / "sys/kernel/random/boot_id").read_text().strip()
     except OSError:
         return None
     try:
         fields = (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
     except OSError:
         raise ProcessLookupError(pid) from None
-    if fields[0] == "Z":
+    if fields[0] == "Z":  # `state` in proc(5): zombie
         raise ProcessLookupError(pid)
-    return f"{boot}/{fields[19]}"  # `starttime` in proc(5)
+    return f"{boot_id}/{fields[19]}"  # `starttime` in proc(5)
 
 
 def is_alive(supervisor: dict[str, Any]) -> bool:
-    """Whether the recorded supervisor, or one of its successors, still runs."""
+    """Return whether the recorded supervisor, or one of its successors, is still running."""
     if supervisor.get("successor") and is_alive(supervisor["successor"]):
         return True
     pid = int(supervisor["pid"])
@@ -53,11 +54,11 @@ def is_alive(supervisor: dict[str, Any]) -> bool:
         if supervisor.get("born"):
             return bool(start_time(pid) == supervisor["born"])
         # A record without a start time is from an older version, or from a system without /proc.
-        return not supervisor["socket"] or _answers(supervisor["socket"])
+        return not supervisor["socket"] or _accepts_connections(supervisor["socket"])
     return False
 
 
-def _answers(path: str) -> bool:
+def _accepts_connections(path: str) -> bool:
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
         connection.settimeout(_CONNECT_TIMEOUT_S)
         try:

@@ -1,12 +1,16 @@
-"""A new supervisor that takes over a running cluster from the former one, by upgrading the nodes one by one.
+"""Transfers a running local cluster to a new supervisor (the parent process of the nodes) during an upgrade.
 
-    former     n1 n2 n3       n2 n3       n3            is asked to end
-    successor             n1       n1 n2      n1 n2 n3  takes cluster.lock, the ports and the state file
+The new supervisor, called the successor, runs the new raftkv version. It stops the former supervisor's nodes one at a
+time and restarts each as its own child. To roll a node back, it asks the former supervisor to restart that node.
 
-So the new version's code does the upgrade and supervises the nodes afterwards. The successor needs only those
-operations that every version has: status, restart, down. If an upgraded node must return to the old version,
-the former supervisor starts it again. Until the takeover is complete, the state file names both supervisors, so that
-commands find the one that answers.
+Once all nodes have moved, the successor shuts down the former supervisor. It then takes over the directory lock, the
+port reservations and the state file (cluster.json).
+
+The former supervisor may run any older raftkv version. The successor therefore relies only on the control socket
+requests that all versions support: "status", "restart" and "down". The "faults" request is optional.
+
+Until the takeover completes, the state file lists both supervisors, so that CLI commands can reach whichever is
+running.
 """
 
 from __future__ import annotations
@@ -29,9 +33,9 @@ from raftkv.local.process import NodeProcess
 from raftkv.local.status import Probe
 from raftkv.local.supervisor import AsyncLocalCluster, take_lock
 
-_DOWN_TIMEOUT_S = 10.0  # how long the former supervisor may take to end before it is killed
+_DOWN_TIMEOUT_S = 10.0  # how long the former supervisor may take to exit before it is killed
 _POLL_S = 0.025
-# `Layout.arguments` sets these for each node. All other arguments are the same for all nodes.
+# The options whose values are generated per node. All other arguments are identical on every node.
 _NODE_OPTIONS = ("--name", "--data-dir", "--listen-client", "--listen-peer", "--initial-cluster")
 
 
@@ -39,7 +43,7 @@ class FormerSupervisor:
     """The supervisor that started the nodes, and that this process replaces.
 
     Args:
-        supervisor: its record in the state file (supervisor_record.py).
+        supervisor: the pid and control socket, from the state file.
     """
 
     def __init__(self, supervisor: dict[str, Any]) -> None:
@@ -47,28 +51,28 @@ class FormerSupervisor:
         self._record = supervisor
 
     async def ask(self, operation: str, **arguments: Any) -> Any:
-        """Ask this supervisor for an operation. Raises LocalClusterError if it refused or has ended."""
+        """Send a control request. Raise LocalClusterError if the supervisor rejects it or has exited."""
         try:
             return await asyncio.to_thread(ask_supervisor, self._record, operation, **arguments)
         except ConnectionError:
-            raise LocalClusterError(f"the former supervisor (pid {self.process.pid}) has ended") from None
+            raise LocalClusterError(f"the former supervisor (pid {self.process.pid}) has exited") from None
 
     async def has_faults(self) -> bool:
-        """Whether faults are active. A version that refuses the question has none."""
+        """Return whether injected faults are active. Return False if the supervisor is too old to support faults."""
         with contextlib.suppress(LocalClusterError):
             return bool(await self.ask("faults"))
         return False
 
     async def pid_of(self, name: str) -> int | None:
-        """The process id of a node that this supervisor runs. None if the node has ended."""
+        """Return the process id of a node that this supervisor runs, or None if the node has exited."""
         pids = {row["name"]: row["pid"] for row in await self.ask("status")}
         pid: int | None = pids[name]
         return pid
 
     async def end(self, successor: int | None) -> None:
-        """Make this supervisor end together with its nodes. If it does not answer, kill it.
+        """Ask this supervisor to stop its nodes and exit. Kill it if the request fails.
 
-        `successor` is the pid of the supervisor that has taken the nodes over, or None if the whole cluster ends.
+        `successor` is the pid of the supervisor that took over, or None if the whole cluster is shutting down.
         """
         try:
             await self.ask("down", remove=False, successor=successor, timeout_s=_DOWN_TIMEOUT_S)
@@ -78,7 +82,10 @@ class FormerSupervisor:
 
 
 class AdoptedProcess(NodeProcess):
-    """A node that the former supervisor started. This process can send it signals, but cannot start it again."""
+    """A node that is still a child of the former supervisor.
+
+    The successor can send signals to the node, but must ask the former supervisor to start it.
+    """
 
     def __init__(self, name: str, log: Path, pid: int | None, former: FormerSupervisor) -> None:
         super().__init__(name, (), log)
@@ -95,7 +102,7 @@ class AdoptedProcess(NodeProcess):
 
     @property
     def pid(self) -> int | None:
-        """The process id, or None if the process does not run."""
+        """The process id, or None if the process is not running."""
         return self._process.pid if self._process is not None and self.alive else None
 
     @property
@@ -104,29 +111,34 @@ class AdoptedProcess(NodeProcess):
         return None
 
     def check_alive(self) -> None:
-        """Raise LocalClusterError if the process has ended."""
+        """If the process has exited, raise LocalClusterError with the last line of its log."""
         if not self.alive:
-            raise LocalClusterError(f"node {self.name} has ended: {self.last_line()} (log: {self.log})")
+            raise LocalClusterError(f"node {self.name} has exited: {self.last_line()} (log: {self.log})")
 
     def start(self) -> None:
-        """Not possible: see `start_again`."""
-        raise LocalClusterError(f"{self.name} is of the former supervisor; `raftkv cluster upgrade` takes it over")
+        """Always raise LocalClusterError. Use `start_again`, which goes through the former supervisor."""
+        raise LocalClusterError(
+            f"{self.name} belongs to the former supervisor; run `raftkv cluster upgrade` to take it over"
+        )
 
     async def start_again(self) -> None:
         """Make the former supervisor start the node again."""
-        refusal = None
+        restart_error = None
         try:
             await self._former.ask("restart", target=self.name)
         except LocalClusterError as error:
-            # The node may run all the same: the former supervisor also reports an error if none of its own nodes leads.
-            refusal = error
+            # The node may have started despite the error. After a restart, the former supervisor waits for one of its
+            # own nodes to be the leader. That wait times out if the leader is one of the successor's nodes.
+            restart_error = error
         pid = await self._former.pid_of(self.name)
         if pid is None:
-            raise refusal or LocalClusterError(f"node {self.name} ended at once: {self.last_line()} (log: {self.log})")
+            raise restart_error or LocalClusterError(
+                f"node {self.name} exited immediately: {self.last_line()} (log: {self.log})"
+            )
         self._process = psutil.Process(pid)
 
     def send(self, number: int) -> bool:
-        """Send a signal. False if the process has ended already."""
+        """Send a signal. Return False if the process has already exited."""
         if self._process is None or not self.alive:
             return False
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -135,15 +147,15 @@ class AdoptedProcess(NodeProcess):
         return False
 
     def kill_now(self) -> None:
-        """Do nothing: the node belongs to another supervisor, so it does not end with this process."""
+        """Do nothing: the node belongs to another supervisor, so it must outlive this process."""
 
 
 class SuccessorSupervisor(AsyncLocalCluster):
-    """The new supervisor. It supervises the nodes that it has upgraded, and in the end the whole cluster.
+    """The new supervisor. It supervises the nodes that it has upgraded, and eventually the whole cluster.
 
         await successor.start()          finds the running nodes
         await successor.upgrade(...)     upgrades them; if that fails, the former supervisor keeps all nodes
-        await successor.take_over()      ends the former supervisor
+        await successor.take_over()      shuts down the former supervisor
 
     Args:
         directory: the directory of a running cluster.
@@ -152,28 +164,30 @@ class SuccessorSupervisor(AsyncLocalCluster):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory=directory)
         self._cluster_directory = directory
-        self._former: FormerSupervisor | None = None  # None before `start`, and when the former supervisor has ended
+        self._former: FormerSupervisor | None = None  # None before `start` and after the former supervisor exits
         self._former_record: dict[str, Any] | None = None  # the former supervisor's record in the state file
 
     @property
     def has_nodes(self) -> bool:
-        """Whether this supervisor has started a node that still runs."""
+        """Whether any node started by this supervisor is still running."""
         return any(process.alive for process in self._processes.values() if not isinstance(process, AdoptedProcess))
 
     async def start(self, *, timeout_s: float = 30.0) -> None:
         """Find the running nodes.
 
         Raises:
-            ClusterNotRunning: no supervisor answers for the directory.
-            LocalClusterError: another upgrade is under way, or the nodes' command lines cannot be read.
+            ClusterNotRunning: no supervisor is running for the directory.
+            LocalClusterError: another upgrade is in progress, or the nodes' command lines cannot be read.
         """
         layout, record = layouts.read_state_file(self._cluster_directory)
         if layout is None:
             raise ClusterNotRunning(self._cluster_directory)
         try:
-            self._lock = take_lock(self._cluster_directory, layouts.UPGRADE_LOCK_FILE)
+            self._lock_fd = take_lock(self._cluster_directory, layouts.UPGRADE_LOCK_FILE)
         except ClusterRunning:
-            raise LocalClusterError(f"an upgrade of the cluster in {self._cluster_directory} is under way") from None
+            raise LocalClusterError(
+                f"an upgrade of the cluster in {self._cluster_directory} is already in progress"
+            ) from None
         try:
             rows, self._former = await self._find_supervisor()
             if await self._former.has_faults():
@@ -191,7 +205,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
             raise
 
     async def _find_supervisor(self) -> tuple[list[dict[str, Any]], FormerSupervisor]:
-        """The status of each node, and the supervisor that reported it."""
+        """Return the status of each node, and the supervisor that reported it."""
         for supervisor in supervisors(self._cluster_directory):
             with contextlib.suppress(ConnectionError, psutil.NoSuchProcess):
                 rows = await asyncio.to_thread(ask_supervisor, supervisor, "status")
@@ -199,7 +213,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
         raise ClusterNotRunning(self._cluster_directory)
 
     def announce(self, socket: str) -> None:
-        """Record this process in the state file. While the former supervisor still runs, both are recorded."""
+        """Record this process and its control socket in the state file. A running former supervisor stays listed."""
         record = supervisor_record.of_this_process(socket)
         self.layout.save(record if self._former is None else _with_successor(self._former_record, record))
 
@@ -207,35 +221,37 @@ class SuccessorSupervisor(AsyncLocalCluster):
         """Replace the former supervisor, which has no nodes left."""
         assert self._former is not None
         await self._former.end(os.getpid())
-        # Keep the upgrade lock until this process has the cluster's lock. Otherwise `cluster down --remove` could find
-        # both free, and delete the data of running nodes.
-        upgrade_lock, self._lock = self._lock, None
+        # Hold the upgrade lock until the directory lock is acquired. Otherwise `cluster down --remove` could delete the
+        # data of running nodes.
+        upgrade_lock, self._lock_fd = self._lock_fd, None
         try:
-            while self._lock is None:
+            while self._lock_fd is None:
                 try:
-                    self._lock = take_lock(self._cluster_directory)
-                except ClusterRunning:  # a concurrent `cluster up` holds the lock until it finds the ports in use
+                    self._lock_fd = take_lock(self._cluster_directory)
+                except ClusterRunning:
+                    # A concurrent `cluster up` holds the lock, but will soon fail because the ports are in use.
                     await asyncio.sleep(_POLL_S)
         finally:
             if upgrade_lock is not None:
                 os.close(upgrade_lock)
         self._former, self._former_record = None, None
-        self._reservation = ports.reserve_own(
+        # Reserve the nodes' ports, so that other local clusters do not choose them.
+        self._port_reservation = ports.reserve_already_bound(
             [port for node in self.layout.nodes for port in (node.client_port, node.peer_port)]
         )
 
     async def close(self, *, grace_s: float | None = None) -> None:
-        """Stop the nodes that this supervisor has started, and release ports and files. May be called twice."""
+        """Stop the nodes that this supervisor has started, and release ports and files. Safe to call repeatedly."""
         await self.end_upgrade()
         self._processes = {
             name: process for name, process in self._processes.items() if not isinstance(process, AdoptedProcess)
         }
         await super().close(grace_s=grace_s)
 
-    async def end_former(self) -> None:
-        """End the former supervisor with its nodes, if it still runs: the whole cluster must stop."""
+    async def shut_down_former(self) -> None:
+        """Shut down the former supervisor and its nodes, if it is still running. Used to stop the whole cluster."""
         if self._former is not None:
-            await self._former.end(None)
+            await self._former.end(successor=None)
             self._former, self._former_record = None, None
 
     def _remove_from_state_file(self, layout: Layout) -> None:
@@ -243,26 +259,29 @@ class SuccessorSupervisor(AsyncLocalCluster):
 
     def release_upgrade_lock(self) -> None:
         """Release the lock on the upgrade, so that another upgrade can begin."""
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        if self._lock_fd is not None:
+            os.close(self._lock_fd)
+            self._lock_fd = None
 
 
 def _with_successor(supervisor: dict[str, Any] | None, successor: dict[str, Any]) -> dict[str, Any]:
-    """The record of a supervisor with `successor` added after its last successor."""
+    """Return a copy of the `supervisor` record with `successor` added.
+
+    Records form a linked list through their "successor" keys. The new record goes at the end of that list.
+    """
     if not supervisor:
         return successor
     return {**supervisor, "successor": _with_successor(supervisor.get("successor"), successor)}
 
 
 def _common_arguments(pids: Sequence[int]) -> tuple[str, ...]:
-    """The arguments that all nodes share, which a topology file has set. Read from one of their command lines."""
-    words: list[str] = []
+    """Return the extra arguments that all nodes share, by reading the command line of a running node."""
+    command_line: list[str] = []
     for pid in pids:
         with contextlib.suppress(psutil.NoSuchProcess):
-            words = psutil.Process(pid).cmdline()
+            command_line = psutil.Process(pid).cmdline()
             break
-    if "--name" not in words:
-        raise LocalClusterError("the nodes' command lines cannot be read, and with them the settings they have")
-    # `Layout.arguments` comes first: an option and a value for each of _NODE_OPTIONS.
-    return tuple(words[words.index("--name") + 2 * len(_NODE_OPTIONS) :])
+    if "--name" not in command_line:
+        raise LocalClusterError("cannot read the nodes' command lines, so their settings are unknown")
+    # Skip the per-node options, which come first and take two words each (flag and value).
+    return tuple(command_line[command_line.index("--name") + 2 * len(_NODE_OPTIONS) :])

@@ -1,10 +1,10 @@
-"""A rolling upgrade: restarts the nodes with a new command, each after the previous one serves again.
+"""Performs a rolling upgrade of a local cluster by restarting its nodes one at a time with a new command.
 
-    check --> followers, one by one --> leadership is transferred --> the last node --> done
-                  |                                                       |
-                  +--- if a node does not serve, or the upgrade is cancelled: all return to the old command
+After an initial health check, the followers are upgraded first. Each must serve requests again before the next is
+restarted. The leader then transfers its leadership and is upgraded last. If a node fails or the upgrade is cancelled,
+the upgraded nodes are rolled back to the old command.
 
-A cluster of three nodes or more accepts writes all the time.
+A cluster of three or more nodes keeps accepting writes throughout.
 """
 
 from __future__ import annotations
@@ -24,30 +24,36 @@ if TYPE_CHECKING:
     from raftkv.local.supervisor import AsyncLocalCluster
 
 NODE_TIMEOUT_S = 30.0
-"""How long a node may take until it serves and has caught up."""
+"""The default timeout for a restarted node to serve requests and catch up."""
 ROLL_BACK_TIMEOUT_S = 60.0
-"""With the old command, a node has at least this long until it serves. Giving up earlier would leave the cluster with
-two versions, perhaps only because the machine is busy."""
-_CALL_TIMEOUT_S = 2.0  # of one request to transfer leadership, or of one test write
+"""The minimum per-node timeout during a rollback.
+
+It is generous because giving up on a node that is merely slow would leave the cluster with mixed versions.
+"""
+_CALL_TIMEOUT_S = 2.0  # timeout of one leadership transfer request or test write
 _POLL_S = 0.025
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class UpgradeStep:
-    """A step that an upgrade has just done."""
+    """A progress report for one completed step of an upgrade."""
 
     event: Literal["upgraded", "handed_over", "failed", "returned"]
-    """upgraded: the node serves with the new command. handed_over: the node was the leader, and another node leads now.
-    failed: the node did not serve, or the upgrade was cancelled. returned: the node serves with the old command again.
+    """What happened to the node.
+
+    - "upgraded": it is serving requests with the new command.
+    - "handed_over": it transferred leadership to another node.
+    - "failed": it did not become ready, or the upgrade was cancelled.
+    - "returned": it was rolled back and is serving requests with the old command.
     """
     node: str
     took_s: float = 0.0
     """How long the step took; 0 for `failed`."""
     detail: str = ""
-    """The new leader, or the reason for a failure."""
+    """For "handed_over", the new leader's name. For "failed", the reason."""
 
     def as_dict(self) -> dict[str, Any]:
-        """The step as plain values, for JSON."""
+        """Return the step as a JSON-serializable dict."""
         return dataclasses.asdict(self)
 
 
@@ -58,10 +64,10 @@ class Upgrade:
     """One upgrade of all nodes of a cluster.
 
     Args:
-        cluster: a cluster that serves, with all nodes running.
-        command: the new `command` of the nodes, as for `AsyncLocalCluster`.
-        node_timeout_s: how long a node may take until it serves and has caught up.
-        report: called with each step when it is done.
+        cluster: a healthy cluster with all nodes running.
+        command: the new command that starts a node.
+        node_timeout_s: the timeout for each restarted node to serve requests and catch up.
+        report: called after each step.
     """
 
     def __init__(
@@ -71,19 +77,20 @@ class Upgrade:
         self._command = tuple(command)
         self._node_timeout_s = node_timeout_s
         self._report = report
-        # The former process of each node whose upgrade has begun, by the node's name, in the order of the upgrades.
+        # Node name -> the node's old process, kept for rollback. A node is added when its upgrade begins.
         self._old_processes: dict[str, NodeProcess] = {}
-        # Whether all nodes have followed one leader with the new command. If so, none returns to the old command.
+        # True once all nodes run the new command and agree on a leader. Rolling back is then unsafe, because the nodes
+        # may have started using features that the old version does not understand.
         self._all_upgraded = False
 
     async def run(self) -> None:
         """Upgrade all nodes.
 
         Raises:
-            UpgradeFailed: a node did not serve. The message says why, and what the nodes run now.
-            LocalClusterError: the cluster did not serve before the upgrade; nothing was changed.
+            UpgradeFailed: a node failed to serve requests. The message says why, and which version the nodes now run.
+            LocalClusterError: the cluster was unhealthy before the upgrade, so nothing was changed.
         """
-        await self._check()
+        await self._check_preconditions()
         name = ""
         try:
             while len(self._old_processes) < len(self._cluster.names):
@@ -100,23 +107,23 @@ class Upgrade:
                 await self._roll_back()
             raise
 
-    async def _check(self) -> None:
-        """Raise LocalClusterError unless all nodes run and the cluster serves."""
+    async def _check_preconditions(self) -> None:
+        """Raise LocalClusterError unless all nodes are running and the cluster is serving requests."""
         rows = await self._cluster.status()
         for row in rows:
             if row.process != "running":
                 remedy = f"{'resume' if row.process == 'paused' else 'restart'} {row.name}"
                 raise LocalClusterError(
-                    f"{row.name} is {row.process}: an upgrade needs every node, as it takes one away at a time; "
-                    f"`{command_text(remedy, self._cluster.directory)}` first"
+                    f"{row.name} is {row.process}: an upgrade needs every node, because it stops each in turn; "
+                    f"run `{command_text(remedy, self._cluster.directory)}` first"
                 )
         await self._wait_until_serving(rows[0].name, self._node_timeout_s)
 
     async def _next_node(self) -> str:
-        """The next node to upgrade: a follower. The leader comes last, after it has transferred its leadership."""
+        """Return the next node to upgrade. If only the leader remains, transfer its leadership first."""
         leader = await self._cluster.wait_leader(timeout_s=self._node_timeout_s)
-        left = [name for name in self._cluster.names if name not in self._old_processes]  # those still to be upgraded
-        followers = [name for name in left if name != leader]
+        remaining_names = [name for name in self._cluster.names if name not in self._old_processes]
+        followers = [name for name in remaining_names if name != leader]
         if followers:
             return followers[0]
         if self._old_processes:
@@ -124,92 +131,99 @@ class Upgrade:
         return leader
 
     async def _transfer_leadership(self, leader: str) -> None:
-        """Make the upgraded node with the highest commit index the leader."""
-        began = time.monotonic()
+        """Transfer leadership to the upgraded node with the highest commit index."""
+        started_at = time.monotonic()
         reason = ""
-        while time.monotonic() < began + self._node_timeout_s:
+        while time.monotonic() < started_at + self._node_timeout_s:
             rows = await self._cluster.status()
             candidates = [row for row in rows if row.name in self._old_processes and row.member_id is not None]
             candidate = max(candidates, key=lambda row: row.commit or 0, default=None)
             if candidate is not None and candidate.member_id is not None:
                 try:
+                    # A probe is a gRPC client for one node.
                     await self._cluster.probe(leader).move_leader(candidate.member_id, _CALL_TIMEOUT_S)
                 except NotAllowed:
-                    return  # the leader hands over by itself when it is stopped
+                    # Authentication is enabled, and we have no credentials. Skip the explicit transfer, because the
+                    # leader transfers leadership by itself when it shuts down.
+                    return
                 except NoAnswer as error:
-                    reason = str(error)  # the leader was too busy, or leads no longer
+                    reason = str(error)  # the leader was too busy, or has lost leadership
             new_leader = await self._cluster.leader()
             if new_leader not in (None, leader):
-                self._report(UpgradeStep("handed_over", leader, time.monotonic() - began, new_leader or ""))
+                self._report(UpgradeStep("handed_over", leader, time.monotonic() - started_at, new_leader or ""))
                 return
-        raise NotReady(f"handed over by {leader}", self._node_timeout_s, reason or "no other node that leads")
+        raise NotReady(f"led by a node other than {leader}", self._node_timeout_s, reason or "no other leader")
 
     async def _upgrade_node(self, name: str) -> None:
-        began = time.monotonic()
-        new = self._cluster.new_process(name, self._command)
+        started_at = time.monotonic()
+        replacement = self._cluster.new_process(name, self._command)
         self._old_processes[name] = self._cluster.process(name)
-        await self._cluster.replace_process(name, new)
+        await self._cluster.replace_process(name, replacement)
         await self._wait_until_serving(name, self._node_timeout_s)
-        self._report(UpgradeStep("upgraded", name, time.monotonic() - began))
+        self._report(UpgradeStep("upgraded", name, time.monotonic() - started_at))
 
     async def _wait_until_serving(self, name: str, timeout_s: float) -> None:
-        """Wait until the node serves.
+        """Wait until the node is serving requests.
 
-        All nodes must follow one leader. This node must accept a write, and must have applied all entries that were
-        committed when it joined.
+        First, all nodes must agree on a leader. Next, the node must apply every entry committed so far.
+        Finally, the node must accept a test write.
 
         Raises:
-            NodeExited: the node's process has ended.
-            NotReady: the node does not serve in time.
+            NodeExited: the node's process has exited.
+            NotReady: the node did not become ready in time.
         """
         deadline = time.monotonic() + timeout_s
         self._cluster.process(name).check_alive()
         await self._cluster.wait_healthy(timeout_s=timeout_s)
         self._all_upgraded = len(self._old_processes) == len(self._cluster.names)
-        wanted_index = max(row.commit or 0 for row in await self._cluster.status())
+        target_index = max(row.commit or 0 for row in await self._cluster.status())
         while True:
             self._cluster.process(name).check_alive()
             row = next(row for row in await self._cluster.status() if row.name == name)
-            reason = f"{name} has applied {row.applied} of {wanted_index} entries"
-            if (row.applied or 0) >= wanted_index:
+            reason = f"{name} has applied {row.applied} of {target_index} entries"
+            if (row.applied or 0) >= target_index:
                 try:
                     return await self._cluster.probe(name).write(_CALL_TIMEOUT_S)
                 except NotAllowed:
-                    return None  # only users may write; the node has caught up and answers, which must be enough
+                    # We have no credentials for the test write. The node has caught up, so treat it as ready.
+                    return None
                 except NoAnswer as error:
-                    reason = f"{name} took no write: {error}"
+                    reason = f"{name} did not accept a write: {error}"
             if time.monotonic() >= deadline:
-                raise NotReady(f"in service with {name}", timeout_s, reason)
+                raise NotReady(f"serving requests on {name}", timeout_s, reason)
             await asyncio.sleep(_POLL_S)
 
     async def _roll_back(self) -> str:
-        """Restart upgraded nodes with the old command, the failed one first, the leader last.
+        """Restart the upgraded nodes with the old command: first the followers in reverse order, then the leader.
 
-        Returns:
-            What the nodes run now, for the message of `UpgradeFailed`.
+        Return a description of the resulting cluster state, for the `UpgradeFailed` message.
         """
         leader = await self._cluster.leader()
         names = list(reversed(self._old_processes))
         for name in sorted(names, key=lambda name: name == leader):
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
                 await self._cluster.replace_process(name, self._old_processes[name])
                 await self._wait_until_serving(name, max(self._node_timeout_s, ROLL_BACK_TIMEOUT_S))
             except (LocalClusterError, OSError) as error:
-                # Restarting another node now could cost the majority.
-                upgraded = [other for other in names if other != name and other in self._old_processes]
+                # Stop here. With this node down, restarting another node could lose quorum.
+                upgraded_names = [other for other in names if other != name and other in self._old_processes]
                 return (
-                    f"{name} does not serve with the old command either ({error}); "
-                    + (f"{', '.join(sorted(upgraded))} stay with the new one, " if upgraded else "")
-                    + "the other nodes go on as they are"
+                    f"{name} does not serve requests with the old command either ({error}); "
+                    + (
+                        f"the new command stays in use on {', '.join(sorted(upgraded_names))}; "
+                        if upgraded_names
+                        else ""
+                    )
+                    + "the other nodes are left as they are"
                 )
             del self._old_processes[name]
-            self._report(UpgradeStep("returned", name, time.monotonic() - began))
-        return "all nodes run what they ran before, and serve"
+            self._report(UpgradeStep("returned", name, time.monotonic() - started_at))
+        return "all nodes are running the previous version and serving requests"
 
 
-# The `outcome` of UpgradeFailed if the upgrade fails when all nodes run the new command.
+# The end of the UpgradeFailed message when it is too late to roll back.
 _OUTCOME_ALL_UPGRADED = (
-    "all nodes run the new version by now, so they may have begun what the old one does not understand: "
-    "they are left as they are"
+    "the nodes were not rolled back, because all of them already run the new version "
+    "and may be using features that the old version does not understand"
 )

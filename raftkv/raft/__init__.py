@@ -1,6 +1,7 @@
-"""Pure consensus: messages, ticks and proposals go in, and a `Ready` with everything to do next comes out.
+"""The Raft algorithm without I/O. Its inputs are messages, ticks and proposals. Its output is a `Ready`, which lists
+what the caller must persist, send and apply.
 
-This package uses no clock, thread or socket, and only the standard library. It reads the log through `types.LogReader`,
-and never writes to a disk. Start reading at `core.Raft`. `docs/raft.md` explains where raftkv differs from the Raft
-dissertation ("Ongaro").
+This package uses no clocks, threads or sockets, and depends only on the standard library. It reads the log through
+`types.LogReader`, and never writes to a disk. Start reading at `core.Raft`. `docs/raft.md` explains where raftkv
+differs from the Raft dissertation (cited as "Ongaro").
 """

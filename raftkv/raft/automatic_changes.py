@@ -1,29 +1,37 @@
-"""Conf changes that a leader proposes by itself.
+"""Conf changes that a leader proposes automatically: founding the cluster, recording stores, and promoting learners.
 
-*Founding.* The first conf state of a new cluster names all members as voters, and a bare majority of them as
-*founders*. Until the first conf change, every election and every commit needs all founders, and no proposal is
-accepted. The leader waits up to `founding_ticks` for all members and then appends the founding change. The members that
-are present become the voters, and the change records the *store* of each, that is, its data directory. The others
-become learners, which join later.
+A *store* is a node's data directory, identified by a random id. The conf state (the cluster's membership) keeps a
+*store record* for each voter, so that a voter whose disk was wiped or replaced can be detected.
 
-A member that lost its disk looks like one that was never started, so members with empty disks may try to form the
-cluster again. For that they need every founder, and a founder that still has its disk refuses. So no second cluster is
-formed while one founder keeps its disk, even if that founder is no longer a voter. A cluster that began with one node
-has one founder: if that node starts with an empty disk, it forms a cluster of its own, unless it is told to join the
-others.
+*Founding.* The initial conf state of a new cluster lists all members as voters, and marks a minimal majority of them as
+*founders*. Until the first conf change, every election and every commit needs all founders, and proposals are rejected.
+The leader waits up to `config.founding_ticks` for all members to respond, and then appends the *founding change*. This
+turns the responding members into voters and records their stores. Absent members become learners, to be promoted later.
 
-If only two of three members are present, they do not both become voters, because the loss of either disk would then
-leave no majority. The first founder becomes the only voter, until the two others can be promoted together. Until then,
-an entry is committed only once two members have it (`copies_needed`), and the cluster cannot continue without the
-voter's disk.
+Founders prevent a cluster from being formed twice. A member that has lost its disk looks like a new member, so it may
+try to form the cluster again. To do so, it needs the vote of every founder. A founder that still has its disk refuses
+that vote, even if the founder has since been removed from the voters.
 
-*Record.* A cluster formed by an older version has no record of its stores. The leader makes one as soon as all members
-have named their store, which shows that they all understand such a record. The record is renewed after a *reunion*: an
-election by all voters together, after the cluster was moved to other disks (see `stores`). The record also says how far
-each store's log reached, and is updated after every `record_entries` entries. So any later leader notices a store whose
-log no longer reaches that far.
+A cluster that started as a single node has only one founder and lacks this protection. If that node restarts with an
+empty disk, it forms a new cluster unless it is configured to join the existing one.
 
-*Promotion.* Learners that join become voters once they have caught up.
+*A special case of founding.* If only two of three members are present, only the first founder becomes a voter. (With
+two voters, losing either disk would leave no majority.) The other two members are later promoted together. Until then,
+an entry commits only when the voter and one learner have it (`ConfState.copies_needed`). Despite this second copy, the
+cluster cannot yet survive the loss of the only voter's disk.
+
+*Recording stores.* The leader proposes new store records in three cases:
+
+1. The cluster was formed by an older version and has no records. The leader waits until every member has reported its
+   store, which proves that all members support store records.
+2. The leader was elected in a *reunion*: a unanimous election after the cluster was copied to new disks.
+   See `raftkv.raft.stores`.
+3. The commit index has advanced by `config.record_entries` since the records were last updated. Each record includes
+   the store's last log index, which lets any later leader detect that the store has lost entries.
+
+*Promotion.* The learners listed in `ConfState.joining` become voters once they have caught up.
+
+In the code, `raft.now` is the current time in ticks, and `raft.term_start` is the index of this term's first entry.
 """
 
 from __future__ import annotations
@@ -43,8 +51,8 @@ if TYPE_CHECKING:
 def tick(raft: Raft) -> None:
     """Propose a conf change if one is needed. The leader calls this at each heartbeat."""
     conf = raft.conf
-    # The commit index at the previous heartbeat, which tells whether a learner has caught up.
-    heartbeat_commit, raft.heartbeat_commit = raft.heartbeat_commit, raft.log.commit
+    # `_promote_learners` needs the commit index as of the previous heartbeat.
+    previous_commit, raft.heartbeat_commit = raft.heartbeat_commit, raft.log.commit
     if raft.pending_conf_index > raft.log.applied or raft.log.commit < raft.term_start or raft.lead_transferee:
         # An earlier conf change is not applied yet, this term has committed nothing yet, or leadership is being
         # transferred. So no conf change can be proposed now.
@@ -53,93 +61,101 @@ def tick(raft: Raft) -> None:
         _propose_founding(raft)
     elif conf.joint:
         leave(raft)
-    # If the record of stores is missing, or a reunion must renew it, the record comes first. If it cannot be made yet,
-    # the other changes do not wait for it.
+    # The cluster needs new store records if it has none, or after a reunion. If `_record_stores` proposes them,
+    # the other changes must wait.
     elif (conf.stores and not raft.reunion) or not _record_stores(raft):
-        _promote(raft, heartbeat_commit)
-        _update_record(raft)
+        _promote_learners(raft, previous_commit)
+        _refresh_store_records(raft)
 
 
 def leave(raft: Raft) -> None:
-    """Propose to leave the joint conf state, if the leader is to end it and can propose a conf change now."""
+    """Propose leaving the joint conf state, if `auto_leave` is set and a conf change is currently allowed."""
     if (
         raft.conf.auto_leave
         and raft.pending_conf_index <= raft.log.applied
         and raft.log.commit >= raft.term_start
         and not raft.lead_transferee
     ):
-        membership.append(raft, ConfChange())
+        membership.append(raft, ConfChange())  # an empty change means "leave"
 
 
-def _active(raft: Raft, peer: NodeId) -> bool:
-    """Whether the leader has heard `peer` within the last `election_ticks`."""
+def _is_active(raft: Raft, peer: NodeId) -> bool:
+    """Return whether `peer` is the leader itself or has responded within the last `election_ticks`."""
     return peer == raft.node_id or raft.now - raft.progress[peer].active_tick < raft.config.election_ticks
 
 
 def _propose_founding(raft: Raft) -> None:
-    """Propose the founding change once all founders are present, and the other members are too or are overdue."""
+    """Propose the founding change once all founders are present. Wait up to `founding_ticks` for other members."""
     members = raft.conf.voters
-    present = {
-        voter: record for voter in members if _active(raft, voter) and (record := stores.current_record(raft, voter))
+    # `current_record` returns None if the member's store is unknown or lost.
+    present_records = {
+        voter: record for voter in members if _is_active(raft, voter) and (record := stores.current_record(raft, voter))
     }
-    if not present.keys() >= set(raft.conf.founders):
+    if not present_records.keys() >= set(raft.conf.founders):
         return
-    if len(present) < len(members) and raft.now - raft.leader_since < raft.config.founding_ticks:
+    if len(present_records) < len(members) and raft.now - raft.leader_since < raft.config.founding_ticks:
         return
-    voters = set(present)
-    if len(present) == 2 < len(members):  # with two voters, the loss of either disk would leave no majority
+    voters = set(present_records)
+    if len(present_records) == 2 < len(members):  # with two voters, the loss of either disk would leave no majority
         voters = {raft.conf.founders[0]}
-    add, join = ConfChangeKind.ADD_VOTER, ConfChangeKind.JOIN
+    add, join = ConfChangeKind.ADD_VOTER, ConfChangeKind.JOIN  # JOIN adds a learner to be promoted later
     changes = tuple([(add if voter in voters else join, voter) for voter in members])
-    membership.append(raft, ConfChange(changes, stores=tuple([present[voter] for voter in sorted(voters)])))
+    membership.append(raft, ConfChange(changes, stores=tuple([present_records[voter] for voter in sorted(voters)])))
 
 
 def _record_stores(raft: Raft) -> bool:
-    """Propose a record of all voters' stores, if enough stores are known; returns whether it was proposed.
+    """Propose store records for all voters, if the required stores are known. Return whether they were proposed.
 
-    In a reunion, the stores of the voters must be known; otherwise those of the learners too.
+    Normally every member, including each learner, must be responsive and have reported its store. A reunion needs
+    only the voters.
     """
-    members = [stores.current_record(raft, member) for member in raft.conf.members() if _active(raft, member)]
-    known: dict[NodeId, StoreRecord] = {record.node: record for record in members if record is not None}
-    required = raft.conf.voters if raft.reunion else raft.conf.members()
-    if not known.keys() >= set(required):
+    active_records = [stores.current_record(raft, member) for member in raft.conf.members() if _is_active(raft, member)]
+    records_by_node: dict[NodeId, StoreRecord] = {
+        record.node: record for record in active_records if record is not None
+    }
+    required_members = raft.conf.voters if raft.reunion else raft.conf.members()
+    if not records_by_node.keys() >= set(required_members):
         return False
-    membership.append(raft, ConfChange(stores=tuple([known[voter] for voter in raft.conf.voters])))
+    membership.append(raft, ConfChange(stores=tuple([records_by_node[voter] for voter in raft.conf.voters])))
     return True
 
 
-def _update_record(raft: Raft) -> None:
-    """Propose to record how far the voters' logs reach now, if the record is old. The store ids in it do not change."""
-    own = raft.store_records.get(raft.node_id)  # the leader's own record, whose age stands for all
-    is_due = own is not None and raft.log.commit - own.last >= raft.config.record_entries
-    if not is_due or raft.pending_conf_index > raft.log.applied:
+def _refresh_store_records(raft: Raft) -> None:
+    """Propose updating the last log index in each store record, if the records are stale. Store ids do not change."""
+    # All records are updated together, so only the age of the leader's own record is checked.
+    leader_record = raft.store_records.get(raft.node_id)
+    is_stale = leader_record is not None and raft.log.commit - leader_record.last >= raft.config.record_entries
+    if not is_stale or raft.pending_conf_index > raft.log.applied:
         return
-    current = {voter: stores.current_record(raft, voter) for voter in raft.conf.voters}
-    # Of two records of the same store, `max` takes the one that reaches further.
+    current_records = {voter: stores.current_record(raft, voter) for voter in raft.conf.voters}
+    # For two records of the same store, `max` picks the record with the higher last index.
     records = [
-        max(known, record) if (record := current[known.node]) is not None and record.store == known.store else known
-        for known in raft.conf.stores
+        max(old_record, record)
+        if (record := current_records[old_record.node]) is not None and record.store == old_record.store
+        else old_record
+        for old_record in raft.conf.stores
     ]
     membership.append(raft, ConfChange(stores=tuple(records)))
 
 
-def _promote(raft: Raft, commit: int) -> None:
+def _promote_learners(raft: Raft, commit: int) -> None:
     """Promote the joining learners that have caught up.
 
     Args:
-        commit: the commit index at the previous heartbeat; a learner that has all entries up to it has caught up.
+        commit: the commit index at the previous heartbeat. A learner must have reached this index.
     """
     joining = raft.conf.joining
-    ready = [
+    caught_up_learners = [
         peer
         for peer in joining
         if (progress := raft.progress.get(peer)) is not None
         and progress.state is ProgressState.REPLICATE
         and progress.match >= max(commit, raft.term_start)
-        and _active(raft, peer)
-        and (not raft.conf.stores or stores.current_record(raft, peer))  # else the change is refused for all
+        and _is_active(raft, peer)
+        # Skip a learner whose store is unknown. Otherwise `membership.propose` would reject the whole change.
+        and (not raft.conf.stores or stores.current_record(raft, peer))
     ]
-    if not ready or (raft.conf.copies_needed and len(ready) < min(2, len(joining))):
-        return  # with two voters, the loss of either disk would leave no majority: go from one voter to three
-    with contextlib.suppress(ProposalRefused):  # tried again at the next heartbeat
-        membership.propose(raft, ConfChange(tuple([(ConfChangeKind.ADD_VOTER, peer) for peer in ready])))
+    if not caught_up_learners or (raft.conf.copies_needed and len(caught_up_learners) < min(2, len(joining))):
+        return  # go directly from one voter to three, because two voters cannot survive the loss of a disk
+    with contextlib.suppress(ProposalRefused):  # the next heartbeat retries
+        membership.propose(raft, ConfChange(tuple([(ConfChangeKind.ADD_VOTER, peer) for peer in caught_up_learners])))

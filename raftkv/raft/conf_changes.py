@@ -1,15 +1,20 @@
-"""The rules of membership changes: which conf state follows from which change, and the history of conf states.
+"""Pure functions that compute the conf state (the membership) after a change. `ConfHistory` keeps past conf states.
 
-    forming --founding--> plain
-    plain --one change--> plain
-    plain --several changes--> joint --leave--> plain
+A new cluster is *forming* until its first conf change. This *founding change* decides which initial members vote (see
+`automatic_changes`). A *plain* conf state has one set of voters. A *joint* conf state needs majorities of both the old
+voters (`conf.outgoing`) and the new voters.
 
-*Forming*: a new cluster has not decided yet which of its first members vote (see `automatic_changes`). *Joint*: the old
-and the new voters must both agree.
+A `ConfChange` lists its `changes` as (kind, node) pairs. These are the transitions:
 
-The conf state also has a *store record* for each voter: the id of its data directory (see `stores`).
+    forming -> plain    the founding change
+    plain   -> plain    a change of one node
+    plain   -> joint    a change of several nodes
+    joint   -> plain    an empty change, which the leader proposes automatically (`auto_leave`)
 
-The functions here depend only on the log, so all nodes agree (C3). `membership` proposes and applies the changes.
+A *store* is a node's data directory. Each voter's *store record* holds the id and last log index of its store.
+
+The functions here depend only on the log, so all nodes compute the same conf states (invariant C3). The `membership`
+module proposes and applies the changes.
 
 See: Ongaro 4.2, 4.3; `confchange` in etcd's raft; docs/invariants.md for C3.
 """
@@ -35,18 +40,18 @@ from raftkv.raft.types import (
 
 
 def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
-    """`conf` after `change`.
+    """Return the conf state that results from applying `change` to `conf`.
 
     Raises:
         InvalidConfChange: `conf` does not allow this change.
     """
-    if conf.founders:
+    if conf.founders:  # set only while the cluster is forming
         return _conf_after_founding(conf, change)
-    if not change.changes:
+    if not change.changes:  # an empty change either replaces the store records or ends the joint conf state
         if change.stores:
             return _with_new_records(conf, change)
         if not conf.joint:
-            raise InvalidConfChange("not in a joint conf state, there is nothing to leave")
+            raise InvalidConfChange("not in a joint conf state, so there is nothing to leave")
         return replace(
             conf,
             outgoing=(),
@@ -59,18 +64,19 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
         raise InvalidConfChange("a joint conf state must be left before the next change")
     nodes = [node for _, node in change.changes]
     if len(set(nodes)) != len(nodes):
-        raise InvalidConfChange("one node occurs twice")
+        raise InvalidConfChange("the change lists the same node twice")
     joint = len(nodes) > 1
     voters, learners, joining = set(conf.voters), set(conf.learners), set(conf.joining)
     learners_next: set[NodeId] = set()
     for kind, node in change.changes:
         if not 0 < node <= NODE_ID_MAX:
-            raise InvalidConfChange(f"{node} is no node id")
-        learns = kind in (ConfChangeKind.ADD_LEARNER, ConfChangeKind.JOIN)  # the node becomes a learner
-        if learns and node not in learners:
-            # An old voter keeps its vote while the change is joint, and becomes a learner when it ends.
+            raise InvalidConfChange(f"{node} is not a valid node id")
+        # JOIN adds a learner that is promoted once it has caught up. `joining` lists such learners.
+        becomes_learner = kind in (ConfChangeKind.ADD_LEARNER, ConfChangeKind.JOIN)
+        if becomes_learner and node not in learners:
+            # A demoted voter keeps its vote in the joint conf state and becomes a learner only afterwards.
             (learners_next if joint and node in conf.voters else learners).add(node)
-        elif not learns:
+        elif not becomes_learner:
             learners.discard(node)
         if kind is ConfChangeKind.ADD_VOTER:
             voters.add(node)
@@ -82,7 +88,8 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
             joining.discard(node)
     if not voters:
         raise InvalidConfChange("no voter would be left")
-    # The rule that a single voter needs others with a copy ends when there are several voters, or no others.
+    # `copies_needed` makes a lone voter replicate each entry to learners before committing it. The requirement is
+    # dropped once there are several voters or no learners.
     copies_needed = conf.copies_needed if not joint and len(voters) == 1 and learners else 0
     return ConfState(
         _sorted(voters),
@@ -97,40 +104,42 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
 
 
 def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> tuple[StoreRecord, ...]:
-    """The store records of `voters`.
+    """Return the store records of `voters` after `change`.
 
-    A voter keeps its recorded store. To vote with another one, the node must become a learner first.
+    A voter keeps its recorded store. To vote with a different store, the node must become a learner first.
     """
     if not conf.stores:
         return ()
     records = {record.node: record for record in conf.stores}
     for record in change.stores:
-        known = records.get(record.node)
-        if known is None:
+        old_record = records.get(record.node)
+        if old_record is None:
             records[record.node] = record
-        elif known.store == record.store:
-            records[record.node] = max(known, record)  # the one that reaches further
-    missing = sorted(voters - records.keys())
-    if missing:
-        raise InvalidConfChange(f"the stores of {missing} are not known: they can vote once they have been there")
+        elif old_record.store == record.store:
+            records[record.node] = max(old_record, record)  # keep the higher last index
+    unrecorded_voters = sorted(voters - records.keys())
+    if unrecorded_voters:
+        raise InvalidConfChange(
+            f"the stores of {unrecorded_voters} are not known; these nodes must connect before they can vote"
+        )
     return tuple([records[voter] for voter in sorted(voters)])
 
 
 def _with_new_records(conf: ConfState, change: ConfChange) -> ConfState:
-    """`conf` after a change that only replaces the store records of all voters."""
+    """Return `conf` with all store records replaced by the records in `change`."""
     if conf.joint or tuple([record.node for record in change.stores]) != conf.voters:
-        raise InvalidConfChange("the record of stores must name each voter")
+        raise InvalidConfChange("the change must have a store record for each voter")
     return replace(conf, stores=change.stores)
 
 
 def _conf_after_founding(conf: ConfState, change: ConfChange) -> ConfState:
-    """`conf` after the founding change, which decides which of the first members vote; see `automatic_changes`."""
+    """Return the conf state after the founding change."""
     if sorted([node for _, node in change.changes]) != sorted(conf.voters):
         raise InvalidConfChange("the cluster is still being formed")
     voters = _sorted({node for kind, node in change.changes if kind is ConfChangeKind.ADD_VOTER})
     joining = _sorted(set(conf.voters) - set(voters))
     if not voters or tuple([record.node for record in change.stores]) != voters:
-        raise InvalidConfChange("a cluster is founded by voters whose stores are known")
+        raise InvalidConfChange("the founding change needs at least one voter, and a store record for each voter")
     copies = quorum.quorum_size(len(conf.voters)) if len(voters) == 1 and joining else 0
     return ConfState(voters, learners=joining, joining=joining, stores=change.stores, copies_needed=copies)
 
@@ -140,7 +149,7 @@ def _sorted(nodes: set[NodeId]) -> tuple[NodeId, ...]:
 
 
 class ConfHistory:
-    """The conf states from the end of the compacted log on, each with the index at which it took effect."""
+    """All conf states since the last compacted entry, each with the index at which it took effect."""
 
     __slots__ = ("_states",)
 
@@ -148,17 +157,17 @@ class ConfHistory:
         self._states = [(index, conf)]
 
     def add(self, index: Index, conf: ConfState) -> None:
-        """`conf` takes effect at `index`."""
-        assert index > self._states[-1][0], f"conf change at {index} after {self._states[-1][0]}"
+        """Record that `conf` takes effect at `index`."""
+        assert index > self._states[-1][0], f"conf change index {index} must exceed {self._states[-1][0]}"
         self._states.append((index, conf))
 
     @property
     def last(self) -> tuple[Index, ConfState]:
-        """The index at which the newest conf state took effect, and that conf state."""
+        """The newest (index, conf state) pair."""
         return self._states[-1]
 
     def at(self, index: Index) -> ConfState:
-        """The conf state in effect at `index`.
+        """Return the conf state in effect at `index`.
 
         Raises:
             LookupError: `index` is compacted.
@@ -169,34 +178,34 @@ class ConfHistory:
         raise LookupError(f"the conf state as of {index} is compacted")
 
     def compacted(self, index: Index) -> None:
-        """The log is compacted up to `index`: forget the conf states that had been replaced by then."""
+        """Discard the conf states that are no longer needed after the log was compacted up to `index`."""
         while len(self._states) > 1 and self._states[1][0] <= index:
             del self._states[0]
 
 
 def history_from(storage: LogReader, conf: ConfState, applied: Index) -> ConfHistory:
-    """The history that follows from the log (C3).
+    """Rebuild the history by replaying the applied conf changes in the log.
 
     Args:
         storage: the durable log.
         conf: the conf state at the end of the compacted prefix.
         applied: the last applied index; later changes are not in effect yet.
     """
-    low = storage.first_index()
-    history = ConfHistory(low - 1, conf)
-    while low <= applied:
-        entries = storage.entries(low, applied + 1, 1 << 20)  # 1 MiB at a time
+    next_index = storage.first_index()
+    history = ConfHistory(next_index - 1, conf)
+    while next_index <= applied:
+        entries = storage.entries(next_index, applied + 1, 1 << 20)  # 1 MiB at a time
         for entry in entries:
             if entry.kind is EntryKind.CONF_CHANGE:
-                after = conf_after_entry(history.last[1], entry)
-                if after is not None:
-                    history.add(entry.index, after)
-        low += len(entries)
+                new_conf = conf_after_entry(history.last[1], entry)
+                if new_conf is not None:
+                    history.add(entry.index, new_conf)
+        next_index += len(entries)
     return history
 
 
 def conf_after_entry(conf: ConfState, entry: Entry) -> ConfState | None:
-    """`conf` after the conf change in `entry`; None if `conf` does not allow it. All nodes get the same answer."""
+    """Return the conf state after applying `entry` to `conf`, or None if the change is malformed or not allowed."""
     try:
         return conf_after(conf, ConfChange.decode(entry.data))
     except (ValueError, InvalidConfChange):

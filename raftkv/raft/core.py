@@ -1,14 +1,18 @@
-"""Raft: one node's consensus, without any I/O.
+"""The `Raft` class: the consensus state machine of one node, without any I/O.
 
-Inputs (`step`, `tick`, `propose`, ...) change the state and collect work for the driver: writes, messages, entries to
-apply. The driver takes the work with `ready` and reports back with `persisted` and `applied_to`. The result depends
-only on the inputs and the injected randomness, so a run can be replayed.
+The code that owns a `Raft` and performs its I/O is called the *driver*. Input methods (`step`, `tick`, `propose`, ...)
+change the state and queue work for the driver: disk writes, messages to send, and entries to apply. The driver fetches
+a batch of this work (a *Ready*) with `ready`, and reports completion with `persisted` and `applied_to`. The output
+depends only on the inputs and the injected random generator, so a run can be replayed.
 
-This file holds the state, the rules for messages of other terms, and every change of role. `election`, `replication`,
-`reads`, `snapshot` and `membership` handle the messages.
+This file holds the state, the handling of messages from older and newer terms, and all role changes. The message
+handlers are in `election`, `replication`, `reads`, `snapshot` and `membership`.
 
-R1, C2 and the like are invariants, listed in docs/invariants.md. Those that a fault in the code could break are
-asserted.
+A *store* is a node's data directory, identified by a random id. The conf state (the cluster's membership) lists one
+store for each voter. A listed store is said to be *on record*. Votes and acknowledgements from any other store (a wiped
+disk or a copy, for example) do not count.
+
+Labels such as R1 and C2 refer to the invariants in docs/invariants.md.
 
 See: Ongaro 3 (Figure 3.1), 4, 6.4, 9.6, 10.2.
 """
@@ -78,8 +82,8 @@ from raftkv.raft.types import (
 )
 
 COPY_TERMS = 1000
-"""A node whose data directory is a copy raises its term by this number when it campaigns. So it gets past all terms in
-which the node with the original has voted since."""
+"""A candidate on a copied data directory skips this many terms. The original node may have voted in later terms, and
+the copy must not vote in those terms again."""
 
 
 class Raft:
@@ -94,16 +98,17 @@ class Raft:
         random: Random,
         store: Store = UNKNOWN_STORE,
     ) -> None:
-        """
+        """Restore a node from its stored log. The node starts as a follower.
+
         Args:
             node_id: this node, 1 to 2^64-1; it need not be in the conf state (yet).
             config: see `RaftConfig`.
-            storage: the recovered log. `initial_state` returns the conf state at the end of its compacted prefix.
-            applied: the last entry that is durably applied; not before the end of the compacted prefix.
+            storage: the recovered log. Its `initial_state` returns the conf state as of the last compacted index.
+            applied: the last durably applied index. It must be at least the last compacted index.
             random: the only source of randomness.
             store: the identity of the data directory that holds `storage`.
         """
-        assert 0 < node_id <= NODE_ID_MAX, f"node id {node_id}"
+        assert 0 < node_id <= NODE_ID_MAX, f"node id {node_id} is out of range"
         hard_state, conf = storage.initial_state()
         self.node_id = node_id
         self.config = config
@@ -111,53 +116,55 @@ class Raft:
         self.now = 0  # ticks since this process started
 
         self.term: Term = hard_state.term
-        self.vote: NodeId = hard_state.vote  # the node that this one voted for in this term; 0: none
+        self.vote: NodeId = hard_state.vote  # the candidate voted for in this term; 0 if none
         self.role = Role.FOLLOWER
         self.leader: NodeId = 0  # the leader of this term; 0: unknown
         self.log = Log(storage, hard_state, applied, config.cache_bytes_max)
         self.conf_history = conf_changes.history_from(storage, conf, applied)
-        self.conf = self.conf_history.last[1]
+        self.conf = self.conf_history.last[1]  # the newest conf state; `last` is (index, conf state)
 
-        # Stores; see `stores`.
+        # Store tracking; see the `stores` module.
         self.store = store
         self.sender_store = UNKNOWN_STORE  # the sender's store, while a message is being handled
         self.store_records: dict[NodeId, StoreRecord] = {}  # the records in the conf state, by node
         self.on_record = True  # whether this node's votes and acknowledgements count
-        self.lost_stores: dict[StoreId, Index] = {}  # stores that have lost entries -> last acknowledged index
-        self.stores_needing_snapshot: set[StoreId] = set()  # stores that do not know the cluster's first conf state
-        self.is_replaced = False  # a peer has another store on record for this node, so a cluster exists already
-        self.reunion = False  # this node was elected by all voters together, some of which have a copied store
+        # The stores that have lost entries, each with the last index that it had acknowledged.
+        self.lost_stores: dict[StoreId, Index] = {}
+        self.stores_needing_snapshot: set[StoreId] = set()  # these stores lack the cluster's initial conf state
+        # Whether this node's disk was replaced, according to a peer. Such a node must not form a new cluster.
+        self.is_replaced = False
+        self.reunion = False  # whether this leader was elected unanimously, with votes from copied stores
 
         # Used in every role but leader.
-        self.election_elapsed = 0  # ticks since the leader was last heard, or since the last campaign began
+        self.election_elapsed = 0  # ticks since the leader's last message or the start of the last campaign
         self.election_timeout = 0  # ticks; drawn at random
-        self.candidacy = Candidacy()  # the votes for this node, and when it campaigns next
-        self.learned_timeout = ElectionTimeout(self)  # once learned, used while a leader is known
-        self.verified: Index = 0  # up to here this log is known to match the log of this term's leader
-        self.wants_commit_notice = False  # a client of this node waits for commits, so the leader reports them at once
+        self.candidacy = Candidacy()  # votes received and campaign scheduling
+        self.learned_timeout = ElectionTimeout(self)  # adaptive timeout for detecting a failed leader
+        self.verified: Index = 0  # the last index known to match the current leader's log
+        self.wants_commit_notice = False  # whether to ask the leader to announce each commit immediately
 
         # Used only by a leader.
-        self.progress: dict[NodeId, Progress] = {}  # of the other members; empty in other roles
-        self.term_start: Index = 0  # the first entry of this term
-        self.token = 0  # the number of the last heartbeat round
+        self.progress: dict[NodeId, Progress] = {}  # replication state of each peer; empty in other roles
+        self.term_start: Index = 0  # the index of the first entry of this term
+        self.token = 0  # the sequence number of the latest heartbeat round
         self.leader_since = 0  # the tick at which this node became leader
         self.heartbeat_commit: Index = 0  # the commit index at the last heartbeat
         self.pending_conf_index: Index = 0  # no conf change may be appended until this entry is applied (C2)
         self.uncommitted: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each proposal
         self.uncommitted_bytes = 0  # their total size
-        self.lead_transferee: NodeId = 0  # the voter that is to become leader; 0 if no transfer is under way
+        self.lead_transferee: NodeId = 0  # the target of the current leadership transfer; 0 if none
         self.append_due = False  # some follower may lack entries: send appends with the next Ready
         self.transfer_elapsed = 0  # ticks since the transfer began
-        self.thrifty = ThriftyReplication(self)  # which followers get an entry first
+        self.thrifty = ThriftyReplication(self)  # sends entries to just a majority first, to save work
         self.heartbeat_elapsed = 0  # ticks since the last heartbeat was due
         self.heartbeat_due = False  # send heartbeats with the next Ready
 
         # Used in every role.
-        self.disk_latencies = DiskLatencies(self)  # how long writes take, here and at the other nodes
+        self.disk_latencies = DiskLatencies(self)  # disk write latencies of this node and its peers
         self.reads = ReadIndexQueue(self)  # linearizable reads that are not confirmed yet
         self.ready_builder = ReadyBuilder(self)  # the content of the next Ready
 
-        stores.conf_changed(self)
+        stores.conf_changed(self)  # computes `store_records` and `on_record`
         self._draw_election_timeout()
 
     # Queries.
@@ -169,21 +176,23 @@ class Raft:
 
     @property
     def disk_stalled(self) -> bool:
-        """Whether this node's disk has finished nothing for much longer than a write usually takes."""
+        """Whether the current disk write is taking much longer than usual."""
         return self.disk_latencies.stalled
 
     def accepts_proposals(self) -> bool:
-        """Whether a proposal may be made now. Ask before each `propose`, which does not check whether the cluster is
-        still being formed."""
+        """Return whether a proposal is currently allowed.
+
+        Call this before each `propose`, because `propose` does not check whether the cluster is still being formed.
+        """
         return (
             self.role is Role.LEADER
             and not self.lead_transferee
-            and not self.conf.founders  # the cluster is still being formed
+            and not self.conf.founders  # `founders` is non-empty only while the cluster is being formed
             and self.uncommitted_bytes < self.config.uncommitted_bytes_max
         )
 
     def conf_at(self, index: Index) -> ConfState:
-        """The conf state in effect at an applied index.
+        """Return the conf state in effect at an applied index.
 
         While a received snapshot is being installed, `conf` may be newer than the conf state at the last applied index.
 
@@ -193,18 +202,18 @@ class Raft:
         return self.conf_history.at(index)
 
     def status(self) -> RaftStatus:
-        """A snapshot of this node's state."""
+        """Return a summary of this node's current state."""
         return status_of(self)
 
     # Inputs: messages.
 
     def step(self, sender: NodeId, message: Message, store: Store = UNKNOWN_STORE) -> None:
-        """Handle a message from a peer. Never raises: an impossible message is ignored and reported as an event.
+        """Handle a message from a peer. Never raises: an invalid message is ignored and reported as an event.
 
         Args:
-            sender: the node that sent it.
-            message: its content.
-            store: the store that the sender had when it sent this.
+            sender: the sending node.
+            message: the received message.
+            store: the sender's store at the time of sending.
         """
         self.sender_store = store
         term = message.term
@@ -219,16 +228,15 @@ class Raft:
         _HANDLERS[type(message)](self, sender, message)
 
     def _step_older(self, sender: NodeId, message: Message) -> None:
-        """Handle a message of an earlier term. Leaders and candidates get an answer, so that they learn of this node's
-        term (etcd #8501, #8243). Most other messages are ignored.
+        """Handle a message of an earlier term. Tell a stale leader or candidate the current term (etcd #8501, #8243).
 
-        Committed entries are final in any term. So a received snapshot is still installed, and the commit index in a
-        refused vote is still used.
+        Two kinds of old message are still useful, because committed entries stay committed in all later terms. A
+        snapshot is installed as usual, and a vote rejection can advance this node's commit index.
         """
         if isinstance(message, InstallSnapshot) and self.role is not Role.LEADER:
             snapshot.on_install_snapshot(self, sender, message)
         elif isinstance(message, (Append, Heartbeat, InstallSnapshot)):
-            self.send(sender, AppendReply(self.term, 0, True))
+            self.send(sender, AppendReply(self.term, 0, True))  # a rejection that only conveys the term
         elif isinstance(message, (PreVoteReply, VoteReply)):
             election.learn_commit(self, message)
         elif isinstance(message, Vote):
@@ -237,23 +245,24 @@ class Raft:
             self.send(sender, PreVoteReply(self.term, False))
 
     def _step_newer(self, sender: NodeId, message: Message) -> bool:
-        """Adopt the term of a message from a later term (Ongaro 3.3); returns whether the message is to be handled."""
+        """Adopt the newer term of `message` where required (Ongaro 3.3). Return whether to process the message."""
         if isinstance(message, PreVote):
-            return True  # its term is only a proposal
+            return True  # the sender has not entered that term yet, so do not adopt it
         if isinstance(message, PreVoteReply) and message.granted:
-            return True  # it repeats the proposed term
-        if isinstance(message, Vote) and not message.transfer and election.hears_leader(self):
-            return False  # the sender was cut off or removed; it must not depose a working leader (Ongaro 4.2.3)
-        leads = isinstance(message, (Append, Heartbeat))  # only the leader of a term sends these
+            return True  # the reply only echoes the future term from this node's request
+        # `message.transfer` marks a campaign that is part of a leadership transfer.
+        if isinstance(message, Vote) and not message.transfer and election.has_live_leader(self):
+            return False  # a partitioned or removed node must not depose a live leader (Ongaro 4.2.3)
+        sender_is_leader = isinstance(message, (Append, Heartbeat))  # only the leader of a term sends these
         if isinstance(message, InstallSnapshot) and message.meta.index > INDEX_MAX:
             return False
-        self.become_follower(message.term, sender if leads else 0, f"{sender} is in term {message.term}")
+        self.become_follower(message.term, sender if sender_is_leader else 0, f"{sender} is in term {message.term}")
         return True
 
     def accept_leader(self, sender: NodeId) -> bool:
         """Follow `sender`, whose message shows that it leads this term.
 
-        Returns False if this term already has another leader.
+        Return False if this term already has a different leader.
         """
         if sender == self.leader and self.role is Role.FOLLOWER:
             if self.election_elapsed > self.learned_timeout.longest_silence:
@@ -261,21 +270,22 @@ class Raft:
             self.election_elapsed = 0
             return True
         if self.leader:
-            self.report_ignored(sender, f"claims to lead term {self.term} of leader {self.leader}")  # R1
+            # R1: one leader per term.
+            self.report_ignored(sender, f"claims to lead term {self.term}, whose leader is {self.leader}")
             return False
         self.learned_timeout.leader_accepted(sender)
         self.become_follower(self.term, sender, f"{sender} leads term {self.term}")
         return True
 
     def leader_is_sending(self, leader: NodeId) -> None:
-        """Part of a large message has arrived from `leader`, so restart the election timer."""
+        """Restart the election timer because part of a large message has arrived from `leader`."""
         if leader == self.leader and self.role is Role.FOLLOWER:
             self.election_elapsed = 0
 
     # Inputs: time.
 
     def tick(self) -> None:
-        """One tick of time has passed."""
+        """Advance the logical clock by one tick."""
         self.now += 1
         self.disk_latencies.tick()
         if self.role is Role.LEADER:
@@ -291,37 +301,37 @@ class Raft:
 
         Args:
             data: elements must not be empty, because an empty entry is a no-op.
-            force: ignore the limit on uncommitted bytes; for a caller that has just asked `accepts_proposals`.
+            force: ignore the limit on uncommitted bytes. Use this right after checking `accepts_proposals`.
         Returns:
-            The term, and the index of the first entry. An entry is committed once an entry of the same term is
-            committed at its index, and lost once an entry of another term is.
+            The term and the index of the first new entry. The proposal is lost if an entry of a different term is
+            eventually committed at that index.
         Raises:
-            NotLeader: its `leader` is the node to ask, if known.
+            NotLeader: this node is not the leader.
             TransferInProgress: leadership is being transferred.
             Overloaded: `uncommitted_bytes_max` is reached.
         """
         self._check_proposal()
         size = sum(map(len, data)) + ENTRY_OVERHEAD_BYTES * len(data)
         limit = self.config.uncommitted_bytes_max
-        # While nothing is uncommitted, a proposal of any size is accepted. Otherwise, one above the limit would never
-        # be.
+        # When nothing is uncommitted, accept any size. Otherwise an oversized proposal could never succeed.
         if self.uncommitted_bytes and self.uncommitted_bytes + size > limit and not force:
             raise Overloaded(self.uncommitted_bytes, limit)
-        term, first = self.term, self.log.last + 1
+        term, first_index = self.term, self.log.last + 1
         normal = EntryKind.NORMAL
-        self.append_own([Entry(index, term, normal, item) for index, item in enumerate(data, first)])
-        return term, first
+        self.append_as_leader([Entry(index, term, normal, item) for index, item in enumerate(data, first_index)])
+        return term, first_index
 
     def propose_conf_change(self, change: ConfChange) -> tuple[int, int]:
         """Append a CONF_CHANGE entry.
 
         Returns:
-            Term and index, as `propose`.
+            The term and the index of the new entry.
         Raises:
-            NotLeader, TransferInProgress: as `propose`.
+            NotLeader, TransferInProgress: as for `propose`.
             ConfChangePending: an earlier change is not applied, this term has committed nothing yet, or the cluster is
                 still being formed; try again.
-            InvalidConfChange: the change is invalid, or (`strict_conf_change`) no majority would answer after it.
+            InvalidConfChange: the change is invalid, or `strict_conf_change` is set and the change would leave no
+                responsive majority.
         """
         self._check_proposal()
         return membership.propose(self, change)
@@ -332,7 +342,7 @@ class Raft:
         if self.lead_transferee:
             raise TransferInProgress(self.lead_transferee)
 
-    def append_own(self, entries: list[Entry]) -> None:
+    def append_as_leader(self, entries: list[Entry]) -> None:
         """Append this leader's own entries to its log."""
         assert self.role is Role.LEADER
         if not entries:
@@ -342,12 +352,13 @@ class Raft:
         self.uncommitted_bytes += size
         self.append_due = True
 
-    # Inputs: other requests of the driver.
+    # Inputs: other calls from the driver.
 
     def read_index(self, context: int) -> None:
-        """Request a linearizable read. `context` is the caller's number for it.
+        """Request a linearizable read. `context` is the caller's id for the read.
 
-        `Ready.reads` returns `context` with the index that must be applied before the read is served.
+        Once the read is confirmed, `Ready.reads` contains the pair (`context`, read index). The caller must apply the
+        log up to the read index before it serves the read.
 
         Raises:
             NoLeader: no leader is known.
@@ -355,18 +366,22 @@ class Raft:
         self.reads.add(context)
 
     def include_in_next_append(self, peer: NodeId) -> None:
-        """A client of `peer` waits for the newest entries, so do not skip `peer` (see `thrifty`). Leader only."""
+        """Make sure that the next append also goes to `peer`, because one of its clients is waiting.
+
+        Does nothing if this node is not the leader.
+        """
         if self.role is Role.LEADER:
             self.thrifty.require(peer)
 
     def transfer_leadership(self, target: NodeId) -> None:
-        """Transfer leadership to a voter once it has the whole log.
+        """Transfer leadership to the voter `target` once `target` has the whole log.
 
         The transfer is aborted after `election_ticks`, or somewhat later if disks are slow.
 
         Raises:
-            NotLeader: its `leader` is the node to ask, if known.
-            InvalidTransferee: the target is no voter, its store is not on record, or the cluster is still being formed.
+            NotLeader: this node is not the leader.
+            InvalidTransferee: the target is not a voter, its store is not on record, or the cluster is still being
+                formed.
         """
         transfer.start(self, target)
 
@@ -375,118 +390,125 @@ class Raft:
         election.campaign(self, election.REQUESTED)
 
     def peer_connected(self, peer: NodeId, store: Store, term: Term, last: Index, *, blank: bool = False) -> None:
-        """A stream from `peer` has begun.
+        """Handle a new incoming stream from `peer`, and check whether the peer has lost log entries.
 
         Args:
-            peer: the node that opened it.
-            store: its store.
-            term: its term.
-            last: the last index of its durable log.
-            blank: whether the peer joins a cluster whose first conf state it does not know, and so needs a snapshot.
+            peer: the node that opened the stream.
+            store: the peer's store.
+            term: the peer's current term.
+            last: the last index of the peer's durable log.
+            blank: whether the peer is joining without the cluster's initial conf state, and therefore needs a snapshot.
         """
         stores.peer_connected(self, peer, store, term, last, blank=blank)
 
     def adopt_store(self, store: Store) -> None:
-        """This node's store lacks something it had acknowledged. `store` is its new identity, whose votes do not
-        count."""
+        """Switch to the new identity `store`, because the old store has lost data.
+
+        The new store is not on record, so this node's votes stop counting.
+        """
         self.store = store
         stores.conf_changed(self)
-        why = "its store lacks what it had acknowledged"
+        reason = "its store has lost acknowledged data"
         if self.role is Role.LEADER:
-            transfer.hand_over(self, why)
+            transfer.hand_over(self, reason)  # step down, and ask another voter to campaign
         elif self.role is not Role.FOLLOWER:
-            self.become_follower(self.term, 0, why)
+            self.become_follower(self.term, 0, reason)
 
     def may_be_member(self, node: NodeId) -> bool:
-        """Whether `node` is a member, or is added by a change in the log that is not applied yet.
+        """Return whether `node` is a member, or is added by a change in the log that is not applied yet.
 
-        True for every node while this one knows no members, or while the cluster is being formed: this node may have
-        lost its disk, and the others may know a cluster that has been formed and has grown since.
+        A node that has lost its disk may not know the real members. So always return True if this node knows no
+        members, or believes that the cluster is still being formed.
         """
         return membership.may_be_member(self, node)
 
     def expected_store(self, peer: NodeId) -> tuple[StoreId, Index]:
-        """The store on record for `peer`, and the index up to which its log must reach; (0, 0) if unknown."""
+        """Return the store id on record for `peer` and the index that its log must reach, or (0, 0) if unknown."""
         return stores.expected_store(self, peer)
 
     def leader_unreachable(self, leader: NodeId) -> None:
-        """The leader's process is provably gone: forget it, and campaign after a short delay.
+        """Handle proof that the leader's process is dead: forget the leader and campaign after a short delay.
 
         Does nothing if `leader` is not the current leader, or if this node leads.
         """
         election.leader_unreachable(self, leader)
 
     def peer_unreachable(self, peer: NodeId) -> None:
-        """Messages to `peer` may be lost: probe what it has."""
+        """Go back to probing the log of `peer`, because messages to that peer may have been lost."""
         progress = self.progress.get(peer)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
             self.append_due = True
 
     def snapshot_sent(self, peer: NodeId, index: int, ok: bool) -> None:
-        """A snapshot that `Ready.send_snapshots` asked for has been sent, or sending it has failed.
+        """Report the result of a snapshot transfer that `Ready.send_snapshots` requested.
 
         Args:
-            peer: its receiver.
+            peer: the snapshot's receiver.
             index: the last entry that the snapshot includes.
-            ok: whether it was delivered.
+            ok: whether the snapshot was delivered.
         """
         replication.snapshot_sent(self, peer, index, ok=ok)
 
     def notify_commit(self, peers: Iterable[NodeId]) -> None:
-        """Send the commit index to those of `peers` that do not know it, without waiting for the next heartbeat."""
+        """Send the commit index to `peers` without waiting for the next heartbeat. Skip peers that are up to date."""
         if self.role is Role.LEADER:
             replication.notify_commit(self, peers)
 
     def set_wants_commit_notice(self, wanted: bool) -> None:
-        """Set whether a client of this node waits for commits. While one does, the leader reports each commit at once.
+        """Set whether the leader should announce each commit immediately. Enable this while a local client waits.
 
-        The leader learns of a change from the next heartbeat reply. If a client has just begun to wait, this node also
-        tells the leader at once, because the commit index may have risen already.
+        Each heartbeat reply carries the flag. Enabling the flag sends an extra reply, because the leader's commit index
+        may already have advanced.
         """
         if wanted and not self.wants_commit_notice and self.role is Role.FOLLOWER and self.leader:
-            self.send(self.leader, HeartbeatReply(self.term, 0, True))
+            self.send(self.leader, HeartbeatReply(self.term, 0, True))  # round 0 marks an unsolicited reply
         self.wants_commit_notice = wanted
 
+    def request_heartbeat(self) -> None:
+        """If this node is the leader, send a heartbeat to all followers without waiting for a tick."""
+        if self.role is Role.LEADER:
+            self.heartbeat_due = True
+
     def notify_commit_to_all(self) -> None:
-        """Send all followers the commit index, and those that were skipped (see `thrifty`) the entries they lack."""
+        """Send the commit index to all followers, along with any entries that `self.thrifty` has held back."""
         if self.role is Role.LEADER:
             self.thrifty.send_skipped()
             replication.notify_commit(self, self.progress)
 
     def apply_conf_change(self, entry: Entry) -> ConfState:
-        """Apply a CONF_CHANGE entry that the driver has reached; returns the conf state after it."""
+        """Apply a committed CONF_CHANGE entry and return the resulting conf state."""
         return membership.apply(self, entry)
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied all entries up to `index`."""
+        """Record that the state machine has applied all entries up to `index`."""
         self.log.applied_to(index)
         if self.conf.auto_leave and self.role is Role.LEADER:
-            automatic_changes.leave(self)
-        if self.candidacy.postponed_reason:
+            automatic_changes.leave(self)  # leave the joint conf state
+        if self.candidacy.postponed_reason:  # set while a campaign waits for entries to be applied
             election.resume_campaign(self)
 
     def compacted(self, index: int) -> None:
-        """The durable log has dropped the entries up to `index`."""
+        """Record that the durable log has dropped the entries up to `index`."""
         self.log.compacted(index)
         self.conf_history.compacted(self.log.first - 1)
 
     # Output; see `ready_builder`.
 
     def has_ready(self) -> bool:
-        """Whether there is anything for `ready` to return."""
+        """Return whether there is anything for `ready` to return."""
         return bool(
             self.append_due
             or self.heartbeat_due
-            or self.reads.needs_round
-            or self.reads.needs_forward
+            or self.reads.needs_round  # reads are waiting for a new heartbeat round
+            or self.reads.needs_forward  # reads must be forwarded to the leader
             or self.reads.confirmed
             or self.reads.dropped
             or self.ready_builder.pending
         )
 
     def ready(self) -> Ready:
-        """Take the work that the driver must do next; `raftkv.raft.ready` says in which order."""
+        """Return and clear the driver's pending work. The `raftkv.raft.ready` module specifies how to process it."""
         if self.role is Role.LEADER:
             if self.heartbeat_due or self.reads.needs_round:
                 replication.broadcast_heartbeat(self, to_all=self.heartbeat_due)
@@ -498,36 +520,38 @@ class Raft:
         return self.ready_builder.take()
 
     def persisted(self, number: int) -> None:
-        """Ready `number`, and all before it, are durable."""
+        """Record that the writes of all Readys up to and including `number` are durable."""
         log_grew = self.ready_builder.persisted(number)
         if self.role is Role.LEADER:
-            if log_grew and self.log.stable > self.log.commit:
+            if log_grew and self.log.stable > self.log.commit:  # `stable` is the last durable index
                 replication.maybe_commit(self)
         elif self.role is Role.CANDIDATE and self.ready_builder.durable_vote == (self.term, self.node_id):
             election.own_vote_durable(self)
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Send a message with the next Ready, in parallel with its disk write. If term or vote are not durable yet, the
-        message waits for them."""
+        """Send a message with the next Ready, in parallel with that Ready's disk write.
+
+        The message is delayed only if the current term and vote are not durable yet.
+        """
         self.ready_builder.messages.append((to, message))
 
     def send_when_durable(self, to: NodeId, message: Message) -> None:
-        """Send a message once this node's present state and log are durable."""
+        """Send a message once this node's current state and log are durable."""
         self.ready_builder.messages_when_durable.append((to, message))
 
     def event(self, kind: str, *, by: NodeId = 0, detail: str = "") -> None:
-        """Report an event; the driver logs it."""
+        """Report an event for the driver to log. `by` is the other node involved, if any."""
         assert kind in EVENT_KINDS, kind
         self.ready_builder.events.append(RaftEvent(kind, self.term, self.leader, by, detail))
 
     def report_ignored(self, sender: NodeId, fault: str) -> None:
-        """Report a message that is ignored because its content is impossible."""
+        """Report a message that is ignored because its content is invalid."""
         self.event("message_ignored", by=sender, detail=fault)
 
     # Changes of role.
 
     def set_leader(self, leader: NodeId) -> None:
-        """Set the known leader (0: none). If it changes, reads that the previous one has not confirmed are dropped."""
+        """Set the known leader (0 for none). A leader change drops all unconfirmed reads."""
         if leader != self.leader:
             self.leader = leader
             self.reads.drop()
@@ -541,9 +565,10 @@ class Raft:
             leader: the leader of `term`; 0 if it is not known.
             why: the reason, for the log event.
         """
-        assert term >= self.term, f"term falls from {self.term} to {term}"  # R11
+        assert term >= self.term, f"the term must not decrease from {self.term} to {term}"  # R11
         old_role = self.role
-        # The last leader's process is gone, and this node's campaign has failed: try again soon.
+        # `evidence` means that the previous leader is known to be dead. Waiting for that leader is pointless, so a
+        # failed campaign is retried soon.
         campaign_again = self.candidacy.evidence and not leader and old_role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
         if term > self.term:
             self.term = term
@@ -571,18 +596,17 @@ class Raft:
             election.schedule_retry(self)
 
     def become_pre_candidate(self) -> None:
-        """Ask whether an election would succeed, without changing term or vote (Ongaro 9.6)."""
+        """Enter the pre-vote phase, which changes neither the term nor the vote (Ongaro 9.6)."""
         assert self.role is not Role.LEADER
         self.role = Role.PRE_CANDIDATE
         self.set_leader(0)
         self.candidacy.votes.clear()
-        self.candidacy.campaign_delay = -1
+        self.candidacy.campaign_delay = -1  # cancel any scheduled campaign
         self._reset_election_timer()
 
     def become_candidate(self) -> None:
         """Start an election in the next term, and vote for this node."""
         assert self.role is not Role.LEADER
-        # If the data directory is a copy, it does not say in which terms the node has voted or led since.
         self.term += 1 if self.on_record else COPY_TERMS
         self.vote = self.node_id
         self.verified = 0
@@ -593,7 +617,7 @@ class Raft:
         self._reset_election_timer()
 
     def become_leader(self) -> None:
-        """Lead the term in which this node was elected."""
+        """Become the leader of the current term after winning its election."""
         assert self.role is Role.CANDIDATE
         own_vote = (self.term, self.node_id)
         assert self.ready_builder.durable_vote == own_vote, "elected on a vote that is not durable"  # D1
@@ -609,15 +633,15 @@ class Raft:
         self.leader_since = self.now
         self.heartbeat_commit = log.commit
         membership.sync_progress(self)
-        # The log may hold a conf change that is not applied (C2). It is cheaper to wait until the log is applied than
-        # to search for the change.
+        # Only one conf change may be pending (C2), and the inherited log may already contain one. Instead of searching
+        # the log, allow no new conf change until all inherited entries are applied.
         self.pending_conf_index = log.last
         self.term_start = log.last + 1
         self.thrifty.reset()
         self.event("became_leader")
-        # Entries of earlier terms are committed only through an entry of the leader's own term (Ongaro 3.6.2). Until
-        # then the leader does not know the commit index (Ongaro 6.4). So it appends an empty entry at once.
-        self.append_own([Entry(self.term_start, self.term, EntryKind.NORMAL, b"")])
+        # Append an empty entry. Earlier entries can commit only through an entry of this term (Ongaro 3.6.2), and until
+        # then the leader does not know the commit index (Ongaro 6.4).
+        self.append_as_leader([Entry(self.term_start, self.term, EntryKind.NORMAL, b"")])
 
     def _reset_election_timer(self) -> None:
         self.election_elapsed = 0
@@ -628,7 +652,7 @@ class Raft:
         self.election_timeout = self.random.randrange(ticks, 2 * ticks)
 
 
-# `Any`, because a mapping cannot express that each handler takes the message type it is listed for.
+# Message type -> handler. The message parameter is typed `Any` because its type differs for each handler.
 _HANDLERS: dict[type, Callable[[Raft, NodeId, Any], None]] = {
     Append: replication.on_append,
     AppendReply: replication.on_append_reply,

@@ -1,6 +1,7 @@
-"""Short texts that describe the values of consensus for the simulator and for transcripts.
+"""Functions that format Raft values as short strings, for the simulator and for test transcripts.
 
-A position in the log is written `term/index`, and a node as its id.
+A position in the log is written `term/index`, and a node as its id. A *conf state* is the cluster's membership, and a
+*conf change* modifies it.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from raftkv.raft.status import RaftStatus
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, NodeId, SnapshotMeta
 
 DATA_SHOWN_MAX = 24
-"""How many bytes of an entry's data are shown; `…` stands for the rest."""
+"""How many bytes of an entry's data are shown. Longer data is truncated with `…`."""
 
 _KIND_SIGN = {
     ConfChangeKind.ADD_VOTER: "+",
@@ -35,11 +36,11 @@ _KIND_SIGN = {
     ConfChangeKind.REMOVE: "-",
     ConfChangeKind.JOIN: ">",
 }
-"""What stands before the node id; `conf_change` has an example of each."""
+"""The prefix of the node id for each kind of change. See `conf_change` for examples."""
 
 
 def entry(value: Entry) -> str:
-    """`3/7 "text"`, `3/7` for a no-op, `3/7 conf +4 -1`."""
+    """Format an entry: `3/7 "text"` for a normal entry, `3/7` for a no-op, `3/7 conf +4 -1` for a conf change."""
     position = f"{value.term}/{value.index}"
     if value.kind is EntryKind.CONF_CHANGE:
         try:
@@ -53,82 +54,86 @@ def entry(value: Entry) -> str:
 
 
 def entries(values: Iterable[Entry]) -> str:
-    """`[3/7 "text", 3/8]`."""
+    """Format a list of entries, for example `[3/7 "text", 3/8]`."""
     return "[" + ", ".join(map(entry, values)) + "]"
 
 
 def conf_change(value: ConfChange) -> str:
-    """`+4 ~5 >6 -1`: 4 becomes a voter, 5 a learner, 6 a learner that is promoted once it has caught up; 1 is removed.
+    """Format a conf change, for example `+4 ~5 >6 -1`.
 
-    Without changes of members: `record stores`, or `leave` for leaving a joint conf state.
+    `+` adds a voter, `~` adds a learner, and `-` removes a node. `>` adds a learner that will be promoted when it
+    catches up.
+
+    Two changes list no nodes. `record stores` records the ids of the voters' data directories, and `leave` ends joint
+    consensus.
     """
     changes = " ".join(f"{_KIND_SIGN[kind]}{node}" for kind, node in value.changes)
     return changes or ("record stores" if value.stores else "leave")
 
 
 def nodes(values: Iterable[NodeId]) -> str:
-    """`1 2 3`."""
+    """Format node ids, for example `1 2 3`."""
     return " ".join(map(str, values))
 
 
 def conf(value: ConfState) -> str:
-    """The voters, then the other groups of members, named as in `ConfState`, if not empty: `(1 2 3) learners=(5)`.
+    """Format the voters and any other members, for example `(1 2 3) learners=(5)`.
 
-    In a joint conf state, the text begins with `(new voters)&(old voters)`.
+    During joint consensus, the text begins with `(new voters)&(old voters)`.
     """
     text = f"({nodes(value.voters)})"
     if value.outgoing:
         text += f"&({nodes(value.outgoing)})"
     if value.learners:
         text += f" learners=({nodes(value.learners)})"
-    if value.learners_next:
+    if value.learners_next:  # old voters that become learners when joint consensus ends
         text += f" learners_next=({nodes(value.learners_next)})"
-    if value.joining:
+    if value.joining:  # learners that are promoted once they have caught up
         text += f" joining=({nodes(value.joining)})"
-    if value.founders:
+    if value.founders:  # while the cluster bootstraps, every election and commit needs these members
         text += f" founders=({nodes(value.founders)})"
     return text
 
 
 def snapshot(value: SnapshotMeta) -> str:
-    """The last entry included and the conf state after it: `3/7 (1 2 3)`."""
+    """Format a snapshot's last entry and conf state, for example `3/7 (1 2 3)`."""
     return f"{value.term}/{value.index} {conf(value.conf)}"
 
 
 def message(value: Message) -> str:
-    """The type, the term, and the fields that help to follow a run: `PreVote term=4 last=3/7`."""
+    """Format a message's type, term and most important fields, for example `PreVote term=4 last=3/7`."""
     name = type(value).__name__
     match value:
         case Append():
             text = f"prev={value.prev_term}/{value.prev_index} commit={value.commit}"
-            rest = f"{text} {entries(value.entries)}" if value.entries else text
+            details = f"{text} {entries(value.entries)}" if value.entries else text
         case AppendReply(rejected=True):
-            rest = f"rejected {value.index} hint={value.hint_term}/{value.hint_index}"
+            details = f"rejected {value.index} hint={value.hint_term}/{value.hint_index}"
         case AppendReply():
-            rest = f"accepted {value.index}"
+            details = f"accepted {value.index}"
         case Heartbeat():
-            rest = f"commit={value.commit}" + (f" token={value.token}" if value.token else "")
+            details = f"commit={value.commit}" + (f" token={value.token}" if value.token else "")
         case HeartbeatReply():
-            rest = f"token={value.token}"
+            details = f"token={value.token}"
         case PreVote() | Vote():
-            rest = f"last={value.last_term}/{value.last_index}"
-            if isinstance(value, Vote) and value.transfer:
-                rest += " transfer"
+            details = f"last={value.last_term}/{value.last_index}"
+            if isinstance(value, Vote) and value.transfer:  # the election is part of a leadership transfer
+                details += " transfer"
         case PreVoteReply() | VoteReply():
-            rest = "granted" if value.granted else "refused"
+            details = "granted" if value.granted else "refused"
         case InstallSnapshot():
-            rest = snapshot(value.meta)
+            details = snapshot(value.meta)
         case TimeoutNow():
-            rest = f"last={value.last_index}"
+            details = f"last={value.last_index}"
         case ReadIndex():
-            rest = ""
+            details = ""
         case ReadIndexReply():
-            rest = f"index={value.index}"
-    return f"{name} term={value.term} {rest}".rstrip()
+            details = f"index={value.index}"
+    return f"{name} term={value.term} {details}".rstrip()
 
 
 def event(value: RaftEvent) -> str:
-    """The kind, the leader if the event is about it, the other node concerned (`by`), and the detail."""
+    """Format an event. `by` is the other node involved."""
     parts = [value.kind]
     if value.kind in ("leader_changed", "leader_doubted"):
         parts.append(f"leader={value.leader or 'none'}")
@@ -140,7 +145,7 @@ def event(value: RaftEvent) -> str:
 
 
 def status(value: RaftStatus) -> str:
-    """`leader term=1 commit=2 last=3`."""
+    """Format a node's status, for example `leader term=1 commit=2 last=3`."""
     text = f"{value.role.value} term={value.term} commit={value.commit} last={value.last}"
     if value.role.value == "follower":
         text += f" leader={value.leader or 'none'}"
@@ -148,12 +153,12 @@ def status(value: RaftStatus) -> str:
 
 
 def progress(value: RaftStatus) -> list[str]:
-    """One line for each follower."""
+    """Format the replication progress as one line per follower."""
     return [
-        f"{peer}: {known.state} match={known.match} next={known.next}"
-        + (" paused" if known.paused else "")
-        + (f" inflight={known.inflight_appends}" if known.inflight_appends else "")
-        + (" inactive" if not known.active else "")
-        + (" learner" if known.learner else "")
-        for peer, known in value.progress.items()
+        f"{peer}: {follower.state} match={follower.match} next={follower.next}"
+        + (" paused" if follower.paused else "")
+        + (f" inflight={follower.inflight_appends}" if follower.inflight_appends else "")
+        + (" inactive" if not follower.active else "")
+        + (" learner" if follower.learner else "")
+        for peer, follower in value.progress.items()
     ]

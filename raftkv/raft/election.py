@@ -1,13 +1,22 @@
-"""Elections: campaigns, votes, and when a follower gives up its leader.
+"""Leader election: detecting a failed leader, campaigning, and voting.
 
-    FOLLOWER --silence, evidence--> PRE_CANDIDATE --majority would vote--> CANDIDATE --majority voted--> LEADER
-       ^  ^---refused, a leader is heard---+                                  |                            |
-       |  +-----------------------refused, a leader is heard------------------+                            |
-       +------------------a later term, no quorum answers, a better disk, removed-------------------------+
-    FOLLOWER --TimeoutNow from the leader--> CANDIDATE
+    From             To             When
+    FOLLOWER         PRE_CANDIDATE  the leader is silent, or is known to be dead
+    FOLLOWER         CANDIDATE      the leader sends `TimeoutNow`
+    PRE_CANDIDATE    CANDIDATE      a majority would vote for the node
+    CANDIDATE        LEADER         a majority has voted for the node
+    (PRE_)CANDIDATE  FOLLOWER       the voters refuse, or the node hears from a leader
+    LEADER           FOLLOWER       the node sees a later term, hears from no quorum, has a stalled disk, or is removed
 
-*Evidence* is proof that the leader's process is gone. Every vote counts only once it is durable, even a candidate's
-vote for itself.
+*Evidence* is proof that the leader's process is dead, such as a refused connection. Voters with evidence do not wait
+for the election timeout. They campaign one after another, and a voter's position in that order is its *rank*.
+Despite its name, `config.evidence_retry_ticks` is the resend interval for all pre-vote requests.
+
+A vote counts only once it is durable. This also applies to a candidate's vote for itself.
+
+A *store* is a node's data directory, identified by a random id. A store is *on record* if the conf state lists its id.
+Normally, only votes from these stores count. A copy of a store has a new id, and its vote counts only in a unanimous
+election. Such an election is a *reunion* (see the `stores` module).
 
 See: Ongaro 3.4, 3.6.1, 3.10, 6.2, 9.6.
 """
@@ -25,33 +34,33 @@ if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 # Why a node campaigns, as reported in events.
-TIMEOUT = "timeout"  # no leader was heard for too long
-EVIDENCE = "evidence"  # the leader's process is gone
-TRANSFER = "transfer"  # the leader has asked for it, by `TimeoutNow`
-REQUESTED = "requested"  # the driver has called `Raft.campaign`
+TIMEOUT = "timeout"  # the election timeout expired
+EVIDENCE = "evidence"  # the leader's process is known to be dead
+TRANSFER = "transfer"  # the leader sent `TimeoutNow`
+REQUESTED = "requested"  # `Raft.campaign` was called
 
 
 class IgnoredPreVote(NamedTuple):
-    """A pre-vote request that this node did not answer, because it heard a leader."""
+    """A pre-vote request that this node ignored because it had a live leader."""
 
     tick: int
-    """When it arrived."""
+    """The tick at which the request arrived."""
     request: PreVote
     store: Store
     """The sender's store."""
 
 
 class Candidacy:
-    """What a node remembers between losing its leader and hearing a new one."""
+    """The election state of a node, from losing its leader until a new leader is known."""
 
     __slots__ = (
         "attempts",
         "campaign_delay",
         "evidence",
         "ignored_pre_votes",
-        "postponed_last",
+        "postponed_last_index",
         "postponed_reason",
-        "pre_vote_retry",
+        "pre_vote_retry_ticks",
         "reason",
         "stores",
         "uncommitted_conf",
@@ -61,24 +70,26 @@ class Candidacy:
     def __init__(self) -> None:
         self.votes: dict[NodeId, bool] = {}  # replies in the current campaign; empty unless (pre-)candidate
         self.stores: dict[NodeId, Store] = {}  # the store of each voter that replied
-        self.reason = ""  # of the current campaign
-        # A conf state in our log that may be committed, so its voters must agree too; see `stores.uncommitted_conf`.
+        self.reason = ""  # why the current campaign started: TIMEOUT, EVIDENCE, TRANSFER or REQUESTED
+        # The conf state that an uncommitted conf change in our log would produce. Other nodes may know that the change
+        # is committed, so we must also win a majority under this conf state (see `stores.uncommitted_conf`).
         self.uncommitted_conf: ConfState | None = None
-        self.attempts = 0  # elections without a winner since a leader was heard
-        self.evidence = False  # the last leader's process is gone, so campaign again soon if this campaign fails
+        self.attempts = 0  # elections started since a leader was last known
+        self.evidence = False  # whether the last leader is known to be dead; if so, failed campaigns retry quickly
         self.campaign_delay = -1  # ticks until a scheduled campaign; -1: none is scheduled
-        self.pre_vote_retry = 0  # ticks until pre-votes are requested again
-        self.postponed_reason = ""  # reason of a campaign that waits for conf changes to be applied; "": none waits
-        self.postponed_last: Index = 0  # the end of the log when that campaign was postponed
-        self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}  # the latest of each sender
+        self.pre_vote_retry_ticks = 0  # ticks until pre-votes are requested again
+        # The `reason` of a campaign that waits for committed conf changes to be applied, or "".
+        self.postponed_reason = ""
+        self.postponed_last_index: Index = 0  # the last log index when that campaign was postponed
+        self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}  # the latest request from each sender
 
     def record_vote(self, voter: NodeId, store: Store, granted: bool) -> None:
-        """Note a voter's reply and its store."""
+        """Record a voter's reply and its store."""
         self.votes[voter] = granted
         self.stores[voter] = store
 
     def clear(self) -> None:
-        """A leader is known, or our vote went to another candidate."""
+        """Reset the state, after finding a leader or voting for another candidate."""
         self.votes.clear()
         self.attempts = 0
         self.evidence = False
@@ -88,57 +99,60 @@ class Candidacy:
 
 
 def promotable(raft: Raft) -> bool:
-    """Whether this node may become leader."""
+    """Return whether this node may become leader."""
     return (
         raft.conf.is_voter(raft.node_id)
         and raft.log.install is None  # no received snapshot waits to be installed
-        and not (raft.is_replaced and raft.conf.founders)  # the cluster exists already, so do not form another
-        # The conf state must name this node's data directory (its store), or the one that it was copied from.
+        # A node whose disk was replaced must not form a second cluster. `founders` lists the members that are forming
+        # a new cluster, and is empty afterwards.
+        and not (raft.is_replaced and raft.conf.founders)
+        # This node's store must be on record, or be a copy of the store on record.
         and (raft.on_record or stores.is_recorded_or_copy(raft, raft.node_id, raft.store))
     )
 
 
 def campaign(raft: Raft, reason: str) -> None:
-    """Campaign. The pre-vote comes first, unless the leader itself has asked for the campaign or pre-votes are off.
+    """Start a campaign. It begins with a pre-vote, except in a leadership transfer or if pre-votes are disabled.
 
     Args:
-        raft: a node that does not lead.
+        raft: the campaigning node.
         reason: TIMEOUT, EVIDENCE, TRANSFER or REQUESTED.
     """
     if raft.role is Role.LEADER or not promotable(raft) or raft.disk_stalled:
         return
     log = raft.log
     if log.has_conf_change(log.applied + 1, log.commit + 1):
-        # The conf state in use is out of date, so votes would be counted wrongly.
+        # A committed conf change is not applied yet, so we would count votes against an outdated set of voters.
         raft.candidacy.postponed_reason = reason
-        raft.candidacy.postponed_last = log.last
+        raft.candidacy.postponed_last_index = log.last
         return
     raft.candidacy.postponed_reason = ""
     raft.candidacy.reason = reason
     raft.candidacy.uncommitted_conf = stores.uncommitted_conf(raft)
-    # If this node's store is a copy, it needs the votes of all voters (see `stores`). So it always asks for pre-votes.
+    # A node with a copied store can only win unanimously. It holds a pre-vote even if pre-votes are disabled.
     if reason == TRANSFER or (raft.on_record and not raft.config.pre_vote):
         _start_election(raft)
         return
     raft.become_pre_candidate()
     raft.event("pre_campaign", detail=reason)
-    raft.candidacy.pre_vote_retry = raft.config.evidence_retry_ticks
+    raft.candidacy.pre_vote_retry_ticks = raft.config.evidence_retry_ticks
     raft.candidacy.record_vote(raft.node_id, raft.store, True)
     if not _decide_pre_vote(raft):
-        _ask_pre_votes(raft)
+        _request_pre_votes(raft)
 
 
 def resume_campaign(raft: Raft) -> None:
-    """Entries were applied: begin the campaign that was postponed until then."""
+    """Retry a postponed campaign after more entries have been applied."""
     candidacy = raft.candidacy
-    if candidacy.postponed_reason == TRANSFER and candidacy.postponed_last != raft.log.last:
-        # The leader has given up the transfer meanwhile (see `on_timeout_now`).
+    if candidacy.postponed_reason == TRANSFER and candidacy.postponed_last_index != raft.log.last:
+        # A leader appends nothing during a transfer. Our log has changed, so the transfer must have been aborted (see
+        # `on_timeout_now`).
         candidacy.postponed_reason = ""
     else:
         campaign(raft, candidacy.postponed_reason)
 
 
-def _ask_pre_votes(raft: Raft) -> None:
+def _request_pre_votes(raft: Raft) -> None:
     request = PreVote(raft.term + 1, raft.log.last, raft.log.last_term)
     for voter in _other_voters(raft):
         if not raft.candidacy.votes.get(voter):
@@ -146,11 +160,12 @@ def _ask_pre_votes(raft: Raft) -> None:
 
 
 def _other_voters(raft: Raft) -> list[NodeId]:
+    # `outgoing` holds the old voters of a joint configuration.
     return sorted({*raft.conf.voters, *raft.conf.outgoing} - {raft.node_id})
 
 
 def _decide_pre_vote(raft: Raft) -> bool:
-    """Go on to the election, or end the campaign, if the pre-votes so far decide it; returns whether they were won."""
+    """Start the election if the pre-vote is won, or step down if it is lost. Return whether it was won."""
     result, _ = stores.vote_result(raft)
     if result is VoteResult.WON:
         _start_election(raft)
@@ -163,11 +178,11 @@ def _decide_pre_vote(raft: Raft) -> bool:
 def _start_election(raft: Raft) -> None:
     """Raise the term and request votes; the requests are sent once our own vote is durable."""
     raft.become_candidate()
-    # If the votes are split, there is no leader to wait for, so the next attempt comes sooner than a full election
-    # timeout. The wait doubles with each attempt, so that voters with slow disks have time to answer.
+    # A split vote elects nobody, so retry sooner than after a full election timeout. The wait doubles with each
+    # attempt, so that voters with slow disks have time to answer.
     doublings = min(raft.candidacy.attempts, 16)  # more would exceed any election timeout
-    base = min(raft.config.candidate_ticks << doublings, raft.config.election_ticks)
-    raft.election_timeout = raft.random.randrange(base, 2 * base)
+    base_ticks = min(raft.config.candidate_ticks << doublings, raft.config.election_ticks)
+    raft.election_timeout = raft.random.randrange(base_ticks, 2 * base_ticks)
     raft.candidacy.attempts += 1
     raft.event("campaign", detail=raft.candidacy.reason)
     request = Vote(raft.term, raft.log.last, raft.log.last_term, raft.candidacy.reason == TRANSFER)
@@ -176,14 +191,14 @@ def _start_election(raft: Raft) -> None:
 
 
 def own_vote_durable(raft: Raft) -> None:
-    """Our term and our vote for ourselves are on disk, so that vote counts."""
+    """Count our vote for ourselves, now that the term and the vote are on disk."""
     raft.candidacy.record_vote(raft.node_id, raft.store, True)
     _decide_vote(raft)
 
 
 def _decide_vote(raft: Raft) -> None:
-    """Become leader, or end the campaign, if the votes so far decide it."""
-    result, reunion = stores.vote_result(raft)  # `reunion`: all voters together elect a node with a copied store
+    """Become leader if the election is won, or step down if it is lost."""
+    result, reunion = stores.vote_result(raft)  # `reunion` is True if the win depends on copied stores
     if result is VoteResult.WON and raft.node_id in raft.candidacy.votes:  # our own vote is durable
         raft.reunion = reunion
         raft.become_leader()
@@ -196,67 +211,72 @@ def schedule_retry(raft: Raft) -> None:
     raft.candidacy.campaign_delay = raft.random.randint(1, 2 * raft.config.candidate_ticks)
 
 
-def hears_leader(raft: Raft) -> bool:
-    """Whether this node hears a leader, and therefore ignores candidates (Ongaro 4.2.3)."""
+def has_live_leader(raft: Raft) -> bool:
+    """Return whether this node has a live leader and therefore ignores candidates (Ongaro 4.2.3)."""
     return (
         raft.config.check_quorum
         and raft.leader != 0
         and (
             raft.role is Role.LEADER
+            # `learned_timeout` adapts to the gaps between the leader's messages. It is 0 until they are measured.
             or raft.election_elapsed < (raft.learned_timeout.ticks or raft.config.election_ticks)
         )
     )
 
 
-def _report_doubt(raft: Raft, sender: NodeId) -> None:
-    """`sender` no longer hears our leader. Report it, so that the driver can probe whether the leader is alive."""
+def _report_suspected_leader(raft: Raft, sender: NodeId) -> None:
+    """Emit an event that `sender` suspects our leader, so that the server can probe whether the leader is alive."""
     if raft.leader == raft.node_id:
         return
-    previous = raft.candidacy.ignored_pre_votes.get(sender)
-    if previous is None or raft.now - previous.tick >= raft.config.heartbeat_ticks:  # do not report every request
+    previous_request = raft.candidacy.ignored_pre_votes.get(sender)
+    # Rate-limit the events.
+    if previous_request is None or raft.now - previous_request.tick >= raft.config.heartbeat_ticks:
         raft.event("leader_doubted", by=sender)
 
 
 def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
-    """Tell `sender` whether we would vote for it. A granted pre-vote is no promise, so several nodes may get one."""
+    """Reply whether we would vote for `sender`. Pre-votes are not binding, so we may grant several."""
     if raft.disk_stalled:
         return  # a vote could not become durable
-    if message.term > raft.term and hears_leader(raft):
-        _report_doubt(raft, sender)
+    if message.term > raft.term and has_live_leader(raft):
+        _report_suspected_leader(raft, sender)
         raft.candidacy.ignored_pre_votes[sender] = IgnoredPreVote(raft.now, message, raft.sender_store)
         return
     can_vote = message.term > raft.term or raft.vote == sender or (raft.vote == 0 and raft.leader == 0)
     if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
         candidacy = raft.candidacy
         if not stores.is_on_record(raft, sender, raft.sender_store):
-            pass  # the sender can only win if all voters vote for it, so our own campaign does not wait
+            pass  # the sender would need every vote, so do not delay our campaign
         elif candidacy.campaign_delay >= 0:
-            # The sender's log is at least as up to date as ours. Let its election end first, because ours would split
-            # the vote.
+            # The sender's log is at least as up to date as ours. Let its election finish first, because our campaign
+            # would split the vote.
             candidacy.campaign_delay = max(candidacy.campaign_delay, raft.config.evidence_retry_ticks)
         elif raft.role is Role.PRE_CANDIDATE and _rank(raft, sender) < _rank(raft, raft.node_id):
-            # Both could be elected now and would split the vote. The rank decides which goes first.
+            # Both nodes could win, so they would split the vote. The node with the lower rank campaigns first.
             raft.become_follower(raft.term, 0, f"{sender} goes first")
             schedule_retry(raft)
         raft.send(sender, PreVoteReply(message.term, True, disk_ticks=raft.disk_latencies.write_ticks))
     else:
-        # The refusal carries our term, so that a candidate in an earlier term adopts it. Otherwise the candidate would
-        # be refused for ever (etcd #8243).
+        # The rejection carries our term, so that a candidate in an earlier term adopts it. Otherwise the candidate
+        # would be rejected forever (etcd #8243).
         raft.send(sender, PreVoteReply(raft.term, False, *_commit_and_term(raft)))
 
 
 def _commit_and_term(raft: Raft) -> tuple[Index, Term]:
-    """The commit index and the term of its entry. Every refusal in the voter's own term carries them.
+    """Return the commit index and the term of that entry, for inclusion in a vote or pre-vote rejection.
 
-    Sometimes only removed voters know that their removal is committed. They no longer campaign, and they refuse
-    candidates with shorter logs. But the remaining voters need the votes of the removed ones until they know of the
-    commit. The refusal tells them, so they apply the removal and can elect a leader on their own.
+    This prevents a deadlock after voters are removed. Suppose that voters A, B, C and D are reduced to A and B, and
+    only C and D know that this change is committed. C and D no longer campaign. A and B have not applied the change, so
+    they still need a vote from C or D. If C and D have longer logs, they refuse, and nobody can win.
+
+    From the commit index in the rejection, A and B learn that the change is committed. They apply the change, and can
+    then elect a leader without C and D.
     """
     return raft.log.commit, raft.log.term(raft.log.commit) or 0
 
 
 def learn_commit(raft: Raft, message: PreVoteReply | VoteReply) -> None:
-    """Use the commit index in a refusal: a committed entry is final, whatever the sender and the term."""
+    """Adopt the commit index in a rejection. This is safe for any sender and term, because commits are final."""
     if message.granted or raft.role is Role.LEADER or message.commit_term <= 0:
         return
     if raft.log.commit < message.commit and raft.log.matches(message.commit, message.commit_term):
@@ -269,24 +289,24 @@ def on_pre_vote_reply(raft: Raft, sender: NodeId, message: PreVoteReply) -> None
         return
     learn_commit(raft, message)
     if message.granted:
-        raft.disk_latencies.record_peer(sender, message.disk_ticks)
+        raft.disk_latencies.record_peer(sender, message.disk_ticks)  # the sender's disk write latency
     if raft.role is not Role.PRE_CANDIDATE:
-        return  # the campaign has ended, perhaps because this refusal has a later term
+        return  # the campaign is over, perhaps because this reply carried a newer term
     if message.granted and message.term != raft.term + 1:
-        return  # it answers an earlier campaign
+        return  # a stale reply from an earlier campaign
     raft.candidacy.record_vote(sender, raft.sender_store, message.granted)
     _decide_pre_vote(raft)
 
 
 def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
-    """`sender` requests our vote in the current term."""
+    """Grant or reject a vote request for the current term."""
     if raft.disk_stalled:
         return
     can_vote = raft.vote == sender or (raft.vote == 0 and raft.leader == 0)
     if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
         if raft.role is not Role.FOLLOWER:
             raft.become_follower(raft.term, 0, f"votes for {sender}")
-        assert raft.vote in (0, sender)  # R12 in docs/invariants.md: one vote a term
+        assert raft.vote in (0, sender)  # R12 in docs/invariants.md: one vote per term
         raft.vote = sender
         raft.election_elapsed = 0
         raft.candidacy.clear()
@@ -294,8 +314,8 @@ def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
         raft.send(sender, VoteReply(raft.term, True))
     else:
         if raft.candidacy.campaign_delay >= 0:
-            # The other voters may elect the sender, so let its election end first. If we campaigned meanwhile, our
-            # later term would depose the new leader, but its followers would not vote for us.
+            # The other voters may elect the sender, so let its election finish first. Our campaign would depose the
+            # new leader without winning.
             raft.candidacy.campaign_delay = max(raft.candidacy.campaign_delay, raft.config.evidence_retry_ticks)
         raft.send(sender, VoteReply(raft.term, False, *_commit_and_term(raft)))
 
@@ -311,79 +331,85 @@ def on_vote_reply(raft: Raft, sender: NodeId, message: VoteReply) -> None:
 
 
 def on_timeout_now(raft: Raft, sender: NodeId, message: TimeoutNow) -> None:
-    """The leader transfers its leadership to this node. A late message is ignored."""
-    # A late message must not depose a leader that has aborted the transfer (raft-rs #234). Such a leader has appended
-    # an entry. If we have that entry, our log no longer ends at `last_index`. If we lack it, the other voters' logs are
-    # ahead of ours, and we cannot win.
+    """Campaign immediately because the leader is transferring leadership to this node. Ignore a stale message."""
+    # A stale message must not depose a leader that has aborted the transfer (raft-rs #234). A leader appends an empty
+    # entry when it aborts. If we have that entry, our log no longer ends at `last_index`. If we lack it, the other
+    # voters' logs are ahead of ours, and we cannot win.
     if raft.role is Role.FOLLOWER and sender == raft.leader and message.last_index == raft.log.last:
         campaign(raft, TRANSFER)
 
 
 def leader_unreachable(raft: Raft, leader: NodeId) -> None:
-    """Replace `leader`, whose process is provably gone; see `Raft.leader_unreachable`."""
+    """Start replacing `leader`, whose process is known to be dead."""
     if leader == 0 or leader != raft.leader or raft.role is Role.LEADER:
         return
     raft.candidacy.evidence = True
-    _give_up_leader(raft, leader)
+    _abandon_leader(raft, leader)
 
 
-def _give_up_leader(raft: Raft, leader: NodeId) -> None:
+def _abandon_leader(raft: Raft, leader: NodeId) -> None:
     """Forget `leader` and schedule a campaign."""
-    ignored = raft.candidacy.ignored_pre_votes
+    ignored_pre_votes = raft.candidacy.ignored_pre_votes
     raft.candidacy.ignored_pre_votes = {}
     raft.set_leader(0)
     _schedule_by_rank(raft, leader)
-    # The pre-votes that were ignored because of that leader are answered now, as if they had just arrived.
-    for sender, (tick, request, store) in ignored.items():
+    # Process the pre-votes that were ignored while the leader seemed alive, as if they had just arrived.
+    for sender, (tick, request, store) in ignored_pre_votes.items():
         if sender != leader and raft.now - tick < raft.config.election_ticks and request.term > raft.term:
-            raft.sender_store = store  # as `Raft.step` does
+            raft.sender_store = store  # `on_pre_vote` reads this attribute
             on_pre_vote(raft, sender, request)
 
 
 def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
-    """Schedule a campaign after a delay that grows with this node's rank, so that the remaining voters campaign one
-    after the other."""
+    """Schedule a campaign after a delay that grows with this node's rank, so that the voters campaign in turn."""
     if not promotable(raft):
         return
     config = raft.config
-    delay = _rank(raft, raft.node_id, lost_leader) * config.evidence_rank_ticks
-    delay += raft.random.randint(0, config.evidence_random_ticks)
+    rank = _rank(raft, raft.node_id, lost_leader)
+    delay = rank * config.evidence_rank_ticks + raft.random.randint(0, config.evidence_random_ticks)
+    if rank == 0 and raft.candidacy.evidence:
+        delay = 0  # jitter would only move the first campaign closer to the second
     if delay:
         raft.candidacy.campaign_delay = delay
     else:
         raft.candidacy.campaign_delay = -1
-        campaign(raft, _silence_or_evidence(raft))
+        campaign(raft, _campaign_reason(raft))
 
 
-def _silence_or_evidence(raft: Raft) -> str:
-    """Why this node campaigns without having been asked to."""
+def _campaign_reason(raft: Raft) -> str:
+    """Return the reason to report for a campaign that this node starts on its own."""
     return EVIDENCE if raft.candidacy.evidence else TIMEOUT
 
 
 def _rank(raft: Raft, node: NodeId, lost_leader: NodeId = 0) -> int:
-    """The position of `node` in the order in which the voters other than the lost leader campaign. All nodes compute
-    the same order, and it rotates with the term."""
+    """Return the position of `node` in the order in which voters campaign, excluding `lost_leader`.
+
+    All nodes compute the same order, and the order rotates with the term.
+    """
     voters = sorted({*raft.conf.voters, *raft.conf.outgoing} - {lost_leader})
     return (voters.index(node) - raft.term) % len(voters) if node in voters else len(voters)
 
 
 def tick(raft: Raft) -> None:
-    """One tick has passed for a node that is not the leader."""
+    """Advance the election timers of a follower, pre-candidate or candidate by one tick."""
     candidacy = raft.candidacy
     timeout = raft.election_timeout
     if raft.leader:
         raft.election_elapsed += 1
         raft.learned_timeout.tick()
+        # Use the adaptive timeout once it is known.
         if raft.election_elapsed < (raft.learned_timeout.ticks or timeout):
             return
         raft.learned_timeout.leader_suspected(raft.leader, raft.election_elapsed)
         if raft.learned_timeout.ticks:
             raft.election_elapsed = 0
-            _give_up_leader(raft, raft.leader)  # by rank, because the others have lost it at about the same time
+            # The adaptive timeout is not randomized, so all followers time out at about the same time. Stagger their
+            # campaigns by rank.
+            _abandon_leader(raft, raft.leader)
             return
         raft.set_leader(0)
     elif raft.ready_builder.durable_vote == (raft.term, raft.vote):
-        # Our requests for votes leave only when our term and vote are durable, so the time before that does not count.
+        # Vote requests are sent only once our term and vote are durable, so the timer starts only then.
         raft.election_elapsed += 1
         if raft.role is not Role.PRE_CANDIDATE:
             timeout += raft.disk_latencies.vote_ticks  # voters must write their votes before they answer
@@ -391,17 +417,17 @@ def tick(raft: Raft) -> None:
         candidacy.campaign_delay -= 1
         if candidacy.campaign_delay == 0:
             candidacy.campaign_delay = -1
-            campaign(raft, _silence_or_evidence(raft))
+            campaign(raft, _campaign_reason(raft))
             return
     if raft.conf.voters == (raft.node_id,) and not raft.conf.joint:
-        # A single voter need not wait for others. But if it seems to start for the first time, it may have lost its
-        # disk, and other nodes may know a cluster that has grown. So it gives them time to say so.
+        # A sole voter normally campaigns immediately. A sole founder waits for possible peers to connect, because it
+        # may have lost its disk and really belong to a larger cluster.
         timeout = raft.config.election_ticks if raft.conf.founders else 1
     if raft.election_elapsed >= timeout:
         raft.election_elapsed = 0
-        campaign(raft, _silence_or_evidence(raft))
+        campaign(raft, _campaign_reason(raft))
     elif raft.role is Role.PRE_CANDIDATE:
-        candidacy.pre_vote_retry -= 1
-        if candidacy.pre_vote_retry <= 0:
-            candidacy.pre_vote_retry = raft.config.evidence_retry_ticks
-            _ask_pre_votes(raft)
+        candidacy.pre_vote_retry_ticks -= 1
+        if candidacy.pre_vote_retry_ticks <= 0:
+            candidacy.pre_vote_retry_ticks = raft.config.evidence_retry_ticks
+            _request_pre_votes(raft)

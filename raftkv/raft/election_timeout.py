@@ -1,19 +1,20 @@
-"""How long a follower waits for a silent leader, as learned from the leader's normal behaviour.
+"""An adaptive election timeout, learned from the gaps between the leader's messages.
 
-A fixed election timeout is too long for a quiet machine and too short for a busy one. So a follower remembers the
-longest silence between two messages of its leader, and suspects the leader after `MARGIN` times that silence. Two
-limits apply:
+A fixed election timeout is too long for an idle machine and too short for a busy one. A follower therefore tracks the
+longest *silence* (gap between two messages from its leader), and suspects a failure after `MARGIN` times that silence.
+Three adjustments apply:
 
-- At least `HEARTBEATS_MISSED_MIN` heartbeats must be missing. If a remembered silence was longer than that, the excess
-  counts double, because a leader that can be silent for that long is sometimes silent for much longer.
-- The learned timeout never exceeds `TIMEOUTS_MAX` times `election_ticks`.
+- The timeout is at least `HEARTBEATS_MISSED_MIN` heartbeat intervals.
+- A leader with long pauses occasionally has much longer pauses. So the part of a silence above the minimum timeout
+  counts twice. With a minimum of 15 ticks, a silence of 20 ticks counts as 15 + 2 * 5 = 25.
+- The learned timeout never exceeds `TIMEOUTS_MAX` times the ordinary election timeout, `election_ticks`.
 
-The follower learns in periods of 1 s, 2 s, 4 s and so on up to about 4 minutes, because rare delays show only in a long
-period. During the first period, it uses the ordinary election timeout. Only the current and the previous period count,
-so a single long pause of a machine is forgotten.
+The follower measures in consecutive periods, each twice as long as the last: 1 s, 2 s, 4 s, up to about 4 minutes. Long
+periods are needed to catch rare delays. During the first period, the follower uses the ordinary election timeout. Only
+the current and the previous period count, so a one-off pause is eventually forgotten.
 
-A wrong suspicion does little harm, because voters that hear the leader ignore pre-votes. The follower also learns from
-a wrong suspicion: if the suspected leader is heard again, the silence was normal.
+A false suspicion does little harm, because voters that are still in contact with the leader ignore pre-votes. If the
+suspected leader turns out to be alive, its silence is recorded and can lengthen the timeout.
 """
 
 from __future__ import annotations
@@ -35,24 +36,32 @@ PERIOD_GROWTH_MAX = 256
 
 
 class ElectionTimeout:
-    """The learned timeout of one node. Times are ticks."""
+    """The learned timeout of one node. All times, including the clock `raft.now`, are in ticks."""
 
-    __slots__ = ("_period", "_period_elapsed", "_previous_longest", "_raft", "_suspected", "longest_silence", "ticks")
+    __slots__ = (
+        "_last_suspicion",
+        "_period",
+        "_period_elapsed",
+        "_previous_longest",
+        "_raft",
+        "longest_silence",
+        "ticks",
+    )
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._period = FIRST_PERIOD_HEARTBEATS * raft.config.heartbeat_ticks
         self._period_elapsed = 0  # ticks of the period so far; only time with a known leader counts
         self._previous_longest = 0  # the longest silence of the previous period
-        # The last suspicion: the term, its leader, and the tick at which that leader was last heard.
-        self._suspected: tuple[Term, NodeId, int] = (0, 0, 0)
+        # The latest suspicion, as (term, suspected leader, tick of that leader's last message).
+        self._last_suspicion: tuple[Term, NodeId, int] = (0, 0, 0)
         self.longest_silence = 0
-        """The longest silence of this period. Shorter ones need not be recorded."""
+        """The longest silence in the current period. Callers may skip `record_silence` for shorter silences."""
         self.ticks = 0
-        """After this much silence the leader is suspected; 0 while nothing is learned yet."""
+        """The learned timeout, or 0 during the first period."""
 
     def tick(self) -> None:
-        """One tick has passed for a follower that knows its leader."""
+        """Advance the measurement period by one tick. Call this only while a leader is known."""
         self._period_elapsed += 1
         if self._period_elapsed >= self._period:
             self._period_elapsed = 0
@@ -60,28 +69,28 @@ class ElectionTimeout:
                 2 * self._period, PERIOD_GROWTH_MAX * FIRST_PERIOD_HEARTBEATS * self._raft.config.heartbeat_ticks
             )
             self._previous_longest, self.longest_silence = self.longest_silence, 0
-            self._learn()
+            self._update_timeout()
 
     def record_silence(self, silence: int) -> None:
-        """The leader was silent for `silence` ticks, and has been heard again."""
+        """Record a gap of `silence` ticks between two messages from the leader."""
         if silence > self.longest_silence:
             self.longest_silence = silence
             if self.ticks:
-                self._learn()
+                self._update_timeout()
 
     def leader_suspected(self, leader: NodeId, silence: int) -> None:
-        """The follower gives up its leader after `silence` ticks."""
-        self._suspected = (self._raft.term, leader, self._raft.now - silence)
+        """Record that the follower suspects `leader` of having failed, after `silence` ticks without a message."""
+        self._last_suspicion = (self._raft.term, leader, self._raft.now - silence)
 
     def leader_accepted(self, leader: NodeId) -> None:
-        """The leader of this term is heard. If it was suspected in this term, the suspicion was wrong."""
-        term, suspected, last_heard = self._suspected
-        if (term, suspected) == (self._raft.term, leader):
-            self.record_silence(self._raft.now - last_heard)
-        self._suspected = (0, 0, 0)
+        """Record contact with `leader`. If it was falsely suspected in this term, record how long it was silent."""
+        term, suspected_leader, last_message_tick = self._last_suspicion
+        if (term, suspected_leader) == (self._raft.term, leader):
+            self.record_silence(self._raft.now - last_message_tick)
+        self._last_suspicion = (0, 0, 0)
 
-    def _learn(self) -> None:
+    def _update_timeout(self) -> None:
         config, longest = self._raft.config, max(self._previous_longest, self.longest_silence)
-        least = HEARTBEATS_MISSED_MIN * config.heartbeat_ticks
-        timeout = MARGIN * (longest + max(0, longest - least))
-        self.ticks = max(least, min(timeout, TIMEOUTS_MAX * config.election_ticks))
+        min_ticks = HEARTBEATS_MISSED_MIN * config.heartbeat_ticks
+        timeout = MARGIN * (longest + max(0, longest - min_ticks))
+        self.ticks = max(min_ticks, min(timeout, TIMEOUTS_MAX * config.election_ticks))

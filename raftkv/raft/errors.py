@@ -1,4 +1,4 @@
-"""The errors of consensus. A call that raises one has changed nothing."""
+"""Exceptions of the Raft core. A call that raises any of them leaves the state unchanged."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class ConfigError(ValueError):
 
 
 class RaftRefused(Exception):
-    """Base of the errors with which consensus refuses a call."""
+    """Base class for errors raised when the Raft core rejects a call."""
 
 
 class NoLeader(RaftRefused):
@@ -23,9 +23,9 @@ class NoLeader(RaftRefused):
 
 
 class InvalidTransferee(RaftRefused):
-    """Leadership cannot be transferred to `target`. `why` completes the message that begins with `node ID`."""
+    """Leadership cannot be transferred to `target`."""
 
-    def __init__(self, target: NodeId, why: str = "is no voter") -> None:
+    def __init__(self, target: NodeId, why: str = "is not a voter") -> None:
         super().__init__(f"node {target} {why}")
         self.target = target
 
@@ -35,7 +35,7 @@ class ProposalRefused(RaftRefused):
 
 
 class NotLeader(ProposalRefused):
-    """This node does not lead. `leader` is the node that does (0: unknown)."""
+    """This node is not the leader. `leader` is the current leader's id, or 0 if unknown."""
 
     def __init__(self, leader: NodeId) -> None:
         super().__init__(f"not the leader; the leader is {leader or 'unknown'}")
@@ -43,14 +43,14 @@ class NotLeader(ProposalRefused):
 
 
 class Overloaded(ProposalRefused):
-    """With this proposal, more than `limit` bytes would be uncommitted. The same proposal can be accepted later.
+    """The proposal would push the uncommitted bytes above `limit`. A later retry can succeed.
 
     Attributes:
-        uncommitted_bytes: what is uncommitted without this proposal.
+        uncommitted_bytes: the size of the uncommitted entries, excluding this proposal.
     """
 
     def __init__(self, uncommitted_bytes: int, limit: int) -> None:
-        super().__init__(f"{uncommitted_bytes} bytes are uncommitted, at most {limit}")
+        super().__init__(f"{uncommitted_bytes} bytes are uncommitted; the limit is {limit}")
         self.uncommitted_bytes = uncommitted_bytes
         self.limit = limit
 
@@ -64,9 +64,13 @@ class TransferInProgress(ProposalRefused):
 
 
 class ConfChangePending(ProposalRefused):
-    """An earlier conf change is not applied, or this term has committed nothing, or the cluster is still being
-    formed."""
+    """No membership change is allowed yet, for one of these reasons:
+
+    - An earlier change has not been applied.
+    - The leader has not committed an entry in its term.
+    - The cluster is new, and is still establishing its initial voters.
+    """
 
 
 class InvalidConfChange(ProposalRefused):
-    """The current conf state does not allow the change, or no majority would answer after it."""
+    """The current membership does not allow the change, or the change would leave no responsive majority."""

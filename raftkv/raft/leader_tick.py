@@ -1,7 +1,7 @@
-"""The leader's half of `Raft.tick`: heartbeats, and the reasons to give up leadership.
+"""The leader's part of `Raft.tick`: schedule heartbeats and decide whether to step down.
 
-A leader steps down when it has heard no majority for `election_ticks` (check-quorum). It hands over when its own disk
-has stalled and another voter has a better one (see `disk_latencies`).
+A leader steps down if no majority has responded for `election_ticks` (check-quorum). It transfers leadership if its own
+disk has stalled and another voter has a faster disk (see `Raft.disk_latencies`).
 
 See: Ongaro 3.4, 6.2.
 """
@@ -17,15 +17,16 @@ if TYPE_CHECKING:
 
 
 def tick(raft: Raft) -> None:
-    """One tick has passed for the leader."""
+    """Advance the leader's timers by one tick."""
     config = raft.config
-    better = raft.disk_latencies.voters_with_better_disk()
-    if better:
-        # With a stalled disk, this node could lead for ever, as long as the others' disks are a majority. Once a commit
-        # needs this node's disk too, the cluster would hang (hashicorp/raft #503).
-        transfer.hand_over(raft, "disk stalled", better)
+    faster_voters = raft.disk_latencies.voters_with_better_disk()
+    if faster_voters:
+        # A leader with a stalled disk keeps committing as long as its followers alone form a majority. But the cluster
+        # would hang as soon as a commit also needed the leader's disk (hashicorp/raft #503).
+        transfer.hand_over(raft, "disk stalled", faster_voters)
         return
     transfer.tick(raft)
+    # Thrifty replication saves work by sending entries to only a majority. The tick catches up the other followers.
     raft.thrifty.tick()
     raft.heartbeat_elapsed += 1
     if raft.heartbeat_elapsed < config.heartbeat_ticks:
@@ -33,17 +34,18 @@ def tick(raft: Raft) -> None:
     raft.heartbeat_elapsed = 0
     if config.check_quorum and not _quorum_active(raft):
         raft.event("quorum_lost")
-        raft.become_follower(raft.term, 0, "no quorum answers")
+        raft.become_follower(raft.term, 0, "no quorum answers")  # 0: no known leader
         return
     raft.heartbeat_due = True
-    transfer.send_timeout_now(raft)  # again, because the first one may be lost
-    automatic_changes.tick(raft)
+    transfer.send_timeout_now(raft)  # during a transfer, resend TimeoutNow in case it was lost
+    automatic_changes.tick(raft)  # proposes conf changes that are due, such as promoting a learner
 
 
 def _quorum_active(raft: Raft) -> bool:
-    """Whether the leader has heard a quorum within the last `election_ticks`, or has only just been elected."""
-    since = raft.now - raft.config.election_ticks
-    if raft.leader_since > since:
-        return True  # a majority has just elected this node; with slow disks, the first answers take a while
-    heard = {peer: int(progress.active_tick > since) for peer, progress in raft.progress.items()}
-    return stores.agreed_value(raft, 1, heard) == 1
+    """Return whether a quorum has responded within the last `election_ticks`. A recent election win counts too."""
+    cutoff_tick = raft.now - raft.config.election_ticks
+    if raft.leader_since > cutoff_tick:
+        return True  # a majority has just elected this node; with slow disks, the first replies take a while
+    # Active nodes, including this leader, get the value 1. The agreed value is 1 exactly when they form a quorum.
+    active_flags = {peer: int(progress.active_tick > cutoff_tick) for peer, progress in raft.progress.items()}
+    return stores.agreed_value(raft, 1, active_flags) == 1

@@ -1,25 +1,35 @@
-"""The log as consensus sees it: entries on disk, newer ones in memory, and the commit index.
+"""The Raft log: durable entries on disk, recent entries in memory, and the commit index.
 
-    compacted | on disk ............................ | being written ... | not written yet |
-                ^first                       stable^        in_progress^             last^
-                       ^applied  ^applying  ^commit
+Entries to write and entries to apply are *handed out* to the caller in numbered batches called Readys. The log tracks
+these indexes:
 
-`applying` is the last entry that the driver has been given to apply.
+    first          the first entry that is not compacted
+    stable         the last entry that is durable on disk
+    in_progress    the last entry that was handed out to be written
+    last           the last entry
 
-Recent entries are kept in memory (up to `cache_bytes_max`), and so are all entries after `stable`. Older ones are read
-through `LogReader`.
+    applied        the last entry that the caller has applied
+    applying       the last entry that was handed out to be applied
+    commit         the last committed entry
 
-Invariants: applied <= applying <= commit <= last; applying <= stable, so only entries that are durable here are
-applied; stable <= in_progress <= last; indexes have no gaps, and terms never fall (R6). One exception: while a received
-snapshot is being installed, `stable` is 0.
+Entries after `stable` are always in memory. Recent durable entries stay cached, up to `cache_bytes_max`. Older entries
+are read through `LogReader`.
 
-Several writes may be under way at once, and a truncation may replace entries that are being written. When such a write
-is done, only its entries before the replaced ones count as durable. So each write has a last index that it makes
-durable (`_Write.last`), and every truncation lowers it. To compare terms when the write is done would not be enough: an
-entry can be replaced and then appended again, while the write of its replacement is still under way and will remove it
-from the disk.
+Invariants (ids such as R6 refer to docs/invariants.md):
 
-See: Ongaro 3.5, 3.6, 5.1; docs/invariants.md for R6, R7 and R10.
+- applied <= applying <= commit <= last, and stable <= in_progress <= last.
+- applying <= stable, so only locally durable entries are applied. (Exception: `stable` is 0 during a snapshot install.)
+- Indexes have no gaps, and terms never decrease (R6).
+
+Several disk writes may be in flight, and a truncation may replace entries that are still being written. The replaced
+entries must not count as durable when their write completes. Each write therefore tracks the last index that it makes
+durable (`_Write.last`), and a truncation lowers that index.
+
+Comparing terms when a write completes would not be enough. Suppose that three writes are in flight for the same index:
+entry A, entry B, and entry A again. When the first write completes, its term matches the entry in memory. But A is not
+durable yet, because the second write is about to overwrite it with B.
+
+See: Ongaro 3.5, 3.6, 5.1.
 """
 
 from __future__ import annotations
@@ -34,18 +44,18 @@ ENTRY_OVERHEAD_BYTES = 32
 
 
 def entry_bytes(entry: Entry) -> int:
-    """The size of an entry, as limits count it."""
+    """Return the size of an entry for the purpose of byte limits."""
     return len(entry.data) + ENTRY_OVERHEAD_BYTES
 
 
 class _Write:
-    """A write of one Ready that is not durable yet."""
+    """The in-flight disk write of one Ready."""
 
     __slots__ = ("last", "number")
 
     def __init__(self, number: int, last: Index) -> None:
-        self.number = number  # the number of the Ready
-        self.last = last  # entries up to here are durable when the write is done; truncation lowers it
+        self.number = number  # the Ready's sequence number
+        self.last = last  # the last index that this write makes durable; lowered by truncation
 
 
 class Log:
@@ -55,7 +65,8 @@ class Log:
         self._storage = storage
         self._cache_bytes_max = cache_bytes_max
         self.first = storage.first_index()
-        self._compacted_term = storage.term(self.first - 1) if self.first > 1 else 0  # of the entry before `first`
+        # The term of the entry before `first`.
+        self._compacted_term = storage.term(self.first - 1) if self.first > 1 else 0
         self.last: Index = storage.last_index()
         assert self.last >= self.first - 1, f"log ends at {self.last}, before its beginning at {self.first}"
         self.last_term: Term = storage.term(self.last) if self.last >= self.first else self._compacted_term
@@ -63,22 +74,22 @@ class Log:
         self._replaced_last: Index = 0  # the end of the old log on disk, while a received snapshot is replacing it
         self.in_progress = self.last
         assert self.first - 1 <= applied <= self.last, (
-            f"the state has applied {applied}, the log holds {self.first}..{self.last}"
+            f"the state machine has applied {applied}, which is outside the log range {self.first}..{self.last}"
         )
-        # A new commit index alone causes no write, so the one in the hard state may be less than the applied index.
+        # The commit index is saved only along with other writes, so the saved value may be behind the applied index.
         self.commit = max(min(hard_state.commit, self.last), applied)
         self.applied = applied
         self.applying = applied
-        self.install: SnapshotMeta | None = None  # a received snapshot that no Ready has carried yet
+        self.install: SnapshotMeta | None = None  # a received snapshot, to be handed out in the next Ready
         self._offset = self.last + 1  # index of _entries[0]; _offset - 1 <= stable
         self._entries: list[Entry] = []  # the entries in memory
-        self._bytes = 0  # their size, as limits count it
+        self._bytes = 0  # total `entry_bytes` of `_entries`
         self._writes: deque[_Write] = deque()
 
     # Queries.
 
     def term(self, index: Index) -> Term | None:
-        """The term of the entry at `index`; None if it is compacted or does not exist yet."""
+        """Return the term of the entry at `index`, or None if the entry is compacted or does not exist yet."""
         if index == self.last:
             return self.last_term
         position = index - self._offset
@@ -92,19 +103,22 @@ class Log:
             return None
 
     def matches(self, index: Index, term: Term) -> bool:
-        """Whether the entry at `index` has this term. While nothing is compacted, (0, 0) matches too."""
+        """Return whether the entry at `index` has this term. Until the first compaction, index 0 has term 0."""
         return self.term(index) == term
 
     def up_to_date(self, last_index: Index, last_term: Term) -> bool:
-        """Whether a log that ends with (last_index, last_term) is at least as up to date as this one (Ongaro 3.6.1)."""
+        """Return whether the given log is at least as up to date as ours (Ongaro 3.6.1)."""
         return last_term > self.last_term or (last_term == self.last_term and last_index >= self.last)
 
     def in_memory(self, index: Index) -> bool:
-        """Whether the entries from `index` on can be read without disk access."""
+        """Return whether the entries from `index` on can be read without disk access."""
         return index >= self._offset
 
     def slice(self, low: Index, high: Index, bytes_max: int) -> tuple[Entry, ...] | None:
-        """The entries in [low, high), limited to `bytes_max` but at least one; None if `low` is compacted."""
+        """Return the entries in [low, high), or None if `low` is compacted.
+
+        The result is limited to `bytes_max`, but includes the first entry whatever its size.
+        """
         if low >= high:
             return ()
         position = low - self._offset
@@ -127,27 +141,28 @@ class Log:
         return tuple(entries[position:stop])
 
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
-        """The index and term of the last entry at or before `index` whose term is at most `term`. The returned term is
-        0 if that entry is compacted.
+        """Return the index and term of our last entry that may match a peer's log, searching back from `index`.
 
-        If another log has `term` at `index`, the two logs can match at most up to the returned entry. So one refused
-        append skips a whole term (Ongaro 3.5, after the proof). Terms never fall along the log, so the search is
-        binary.
+        `term` is the term of the peer's entry at `index`. The returned term is 0 if our entry is compacted.
+
+        The peer's earlier terms are at most `term`, so our entries with higher terms cannot match. Skipping them
+        lets one rejected append rule out whole terms instead of a single entry (Ongaro 3.5). Terms never decrease along
+        the log, which allows a binary search.
         """
         low, high = self.first - 1, min(index, self.last)
         if high < low or (self.term(low) or 0) > term:
             return max(min(low - 1, high), 0), 0
         while low < high:
             middle = (low + high + 1) // 2
-            found = self.term(middle)
-            if found is not None and found > term:
+            middle_term = self.term(middle)
+            if middle_term is not None and middle_term > term:
                 high = middle - 1
-            else:  # `found` is None if `middle` was compacted meanwhile; the entry is then above it
+            else:  # a term of None means that `middle` has just been compacted
                 low = middle
         return low, self.term(low) or 0
 
     def has_conf_change(self, low: Index, high: Index, bytes_max: int = 1 << 20) -> bool:
-        """Whether [low, high) holds a conf change; also True if these entries are compacted."""
+        """Return whether [low, high) holds a conf change; also True if these entries are compacted."""
         while low < high:
             entries = self.slice(low, high, bytes_max)
             if not entries:
@@ -159,38 +174,38 @@ class Log:
 
     @property
     def durable(self) -> Index:
-        """The last index on disk. While a received snapshot is being installed, that is the end of the old log,
-        although `stable` is already 0."""
+        """The last index on disk. During a snapshot install, this is the end of the old log."""
         return self.stable or self._replaced_last
 
     # Changes.
 
     def append(self, entries: Sequence[Entry]) -> int:
-        """Add entries after the last one. Returns their size in bytes."""
+        """Add entries after the last one. Return their size in bytes."""
         last, term, size = self.last, self.last_term, 0
         for entry in entries:
-            assert entry.index == last + 1, f"a hole in the log: {entry.index} after {last}"  # R6
-            assert entry.term >= term, f"terms fall: {entry.term} after {term} at {entry.index}"  # R6
+            assert entry.index == last + 1, f"gap in the log: entry {entry.index} follows entry {last}"  # R6
+            assert entry.term >= term, f"the term decreases from {term} to {entry.term} at entry {entry.index}"  # R6
             last, term = entry.index, entry.term
             size += len(entry.data) + ENTRY_OVERHEAD_BYTES
         self._entries.extend(entries)
         self.last, self.last_term = last, term
         self._bytes += size
         if self._bytes > self._cache_bytes_max:
-            self._trim()
+            self._trim_cache()
         return size
 
     def truncate(self, start: Index) -> None:
-        """Remove all entries from `start` on, because the leader has other entries there."""
-        assert self.commit < start <= self.last, f"truncation at {start} of {self.commit}..{self.last}"  # R7
+        """Remove all entries from `start` on, because they conflict with the leader's log."""
+        # R7: committed entries are never removed.
+        assert self.commit < start <= self.last, f"cannot truncate at {start}: commit={self.commit}, last={self.last}"
         if start <= self._offset:
             self._entries.clear()
             self._offset = start
             self._bytes = 0
         else:
-            gone = self._entries[start - self._offset :]
+            removed_entries = self._entries[start - self._offset :]
             del self._entries[start - self._offset :]
-            self._bytes -= sum(map(entry_bytes, gone))
+            self._bytes -= sum(map(entry_bytes, removed_entries))
         term = self.term(start - 1) if start > self.first else self._compacted_term
         assert term is not None, f"no entry at {start - 1}"
         self.last, self.last_term = start - 1, term
@@ -200,15 +215,15 @@ class Log:
             write.last = min(write.last, self.last)
 
     def commit_to(self, index: Index) -> bool:
-        """Raise the commit index; returns whether it rose."""
+        """Advance the commit index to `index`. Return whether it changed."""
         if index <= self.commit:
-            return False  # R7: never falls
-        assert index <= self.last, f"commit {index} beyond the end {self.last}"  # R7
+            return False  # R7: the commit index never decreases
+        assert index <= self.last, f"cannot commit index {index}: the log ends at {self.last}"  # R7
         self.commit = index
         return True
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Replace the log by a received snapshot. The next Ready carries it to the disk."""
+        """Replace the log with a received snapshot, which the next Ready hands out to be persisted."""
         assert meta.index > self.commit, f"snapshot {meta.index} is behind commit {self.commit}"  # R10
         self._entries.clear()
         self._bytes = 0
@@ -225,10 +240,10 @@ class Log:
             write.last = 0
 
     def compacted(self, index: Index) -> None:
-        """The log on disk has dropped all entries up to `index`; recent ones may still be in memory."""
+        """Record that the on-disk log was compacted up to `index`. Compacted entries may remain cached in memory."""
         if index < self.first:
             return
-        assert index <= self.applied, f"compacted to {index}, applied {self.applied}"
+        assert index <= self.applied, f"the log was compacted up to {index}, but applied only up to {self.applied}"
         term = self.term(index)
         if term is None:  # the log on disk has been compacted further meanwhile
             meta = self._storage.snapshot()
@@ -240,16 +255,16 @@ class Log:
 
     @property
     def writing(self) -> bool:
-        """Whether a write is under way."""
+        """Whether a disk write is in flight."""
         return bool(self._writes)
 
     @property
     def oldest_write(self) -> int:
-        """The number of the oldest write under way; 0 if there is none. A write has the number of its Ready."""
+        """The Ready number of the oldest in-flight write, or 0 if there is none."""
         return self._writes[0].number if self._writes else 0
 
     def take_unstable(self) -> tuple[Entry, ...]:
-        """Take all entries that have not been handed to the disk."""
+        """Return the entries whose write has not started yet, and mark them as in progress."""
         if self.in_progress == self.last:
             return ()
         entries = tuple(self._entries[self.in_progress + 1 - self._offset :])
@@ -257,28 +272,28 @@ class Log:
         return entries
 
     def take_install(self) -> SnapshotMeta | None:
-        """Take the received snapshot to install next, before any entries."""
+        """Return and clear the received snapshot, if any. The caller must install it before writing entries."""
         meta, self.install = self.install, None
         return meta
 
     def write_begins(self, number: int) -> None:
-        """Write `number` has begun. It includes what `take_unstable` and `take_install` have just returned."""
+        """Record the start of write `number`, which covers the latest results of `take_unstable` and `take_install`."""
         self._writes.append(_Write(number, self.in_progress))
 
     def persisted(self, number: int) -> bool:
-        """Write `number` and all earlier ones are durable; returns whether `stable` rose."""
+        """Record that all writes up to `number` are durable. Return whether `stable` advanced."""
         stable = self.stable
         while self._writes and self._writes[0].number <= number:
             stable = max(stable, self._writes.popleft().last)
         if stable == self.stable:
             return False
         assert self.stable < stable <= self.in_progress, (
-            f"durable {self.stable} -> {stable}, in_progress {self.in_progress}"
+            f"the new stable index {stable} must be above {self.stable} and at most {self.in_progress}"
         )
         self.stable = stable
-        self.applied = max(self.applied, min(self.first - 1, stable))  # an installed snapshot is applied
+        self.applied = max(self.applied, min(self.first - 1, stable))  # an installed snapshot counts as applied
         if self._bytes > self._cache_bytes_max:
-            self._trim()
+            self._trim_cache()
         return True
 
     @property
@@ -287,27 +302,29 @@ class Log:
         return self.applying < self.commit and self.applying < self.stable
 
     def take_committed(self, bytes_max: int) -> tuple[Entry, ...]:
-        """Take the entries to apply next: committed, and durable on this node."""
+        """Return the next committed and locally durable entries, and mark them as being applied."""
         high = min(self.commit, self.stable)
         if self.applying >= high:
             return ()
         entries = self.slice(self.applying + 1, high + 1, bytes_max)
-        assert entries, f"{self.applying + 1} was compacted before it was applied"
+        assert entries, f"entry {self.applying + 1} was compacted before it was applied"
         self.applying = entries[-1].index
         return entries
 
     def applied_to(self, index: Index) -> None:
-        """The state machine has applied all entries up to `index`."""
-        assert index <= self.applying, f"applied {index}, handed out {self.applying}"
+        """Record that the state machine has applied all entries up to `index`."""
+        assert index <= self.applying, (
+            f"entry {index} was applied, but only entries up to {self.applying} were handed out"
+        )
         self.applied = max(self.applied, index)
 
-    def _trim(self) -> None:
+    def _trim_cache(self) -> None:
         """Drop the oldest durable entries from memory until a quarter of the cache is free."""
-        target = self._cache_bytes_max - self._cache_bytes_max // 4
+        target_bytes = self._cache_bytes_max - self._cache_bytes_max // 4
         count = 0
         size = self._bytes
         for entry in self._entries:
-            if size <= target or entry.index > self.stable:
+            if size <= target_bytes or entry.index > self.stable:
                 break
             size -= entry_bytes(entry)
             count += 1

@@ -1,10 +1,16 @@
 """Membership changes: proposing, checking and applying them.
 
-A change takes effect on each node when it is applied, not when it is appended as in Ongaro 4.1 (see docs/raft.md). So
-truncating the log never reverts one. A leader has at most one change that is not applied, and proposes none before an
-entry of its own term is committed (C2; the erratum of Ongaro 4.1).
+A change takes effect when a node applies it, so truncating the log never reverts a change. This differs from Ongaro
+4.1, where appending suffices (see docs/raft.md).
 
-`conf_changes` has the rules for conf states. `automatic_changes` has the changes that a leader proposes by itself.
+A leader has at most one unapplied change at a time. It must commit an entry in its own term before it proposes a change
+(invariant C2; see the erratum to Ongaro 4.1).
+
+`conf_changes` has the rules for *conf states* (the sets of voters and learners). `automatic_changes` has the changes
+that a leader proposes by itself.
+
+The conf state also records each voter's data directory, called its *store*. A voter is `on_record` while it still uses
+that directory (see `stores`).
 
 See: Ongaro 4.2, 4.3; C2 in docs/invariants.md.
 """
@@ -25,81 +31,90 @@ if TYPE_CHECKING:
 
 
 def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
-    """Check a conf change and append it.
+    """Check a conf change and append it. Return its term and index.
 
     Raises:
         InvalidConfChange, ConfChangePending: see `Raft.propose_conf_change`.
     """
     if raft.pending_conf_index > raft.log.applied:
         raise ConfChangePending(f"the change at index {raft.pending_conf_index} is not applied yet")
-    if raft.log.commit < raft.term_start:
-        raise ConfChangePending("this term has committed nothing yet")
+    if raft.log.commit < raft.term_start:  # `term_start` is the index of this term's first entry
+        raise ConfChangePending("no entry has been committed in this term yet")
     if raft.conf.founders:
         raise ConfChangePending("the cluster is still being formed")
     if raft.conf.stores and change.changes:
         change = replace(change, stores=stores.records_for(raft, change))
-    after = conf_changes.conf_after(raft.conf, change)
+    new_conf = conf_changes.conf_after(raft.conf, change)
     if raft.config.strict_conf_change and change.changes:
-        _require_enough_active(raft, after)
+        _require_enough_active(raft, new_conf)
     return append(raft, change)
 
 
 def append(raft: Raft, change: ConfChange) -> tuple[int, int]:
-    """Append a CONF_CHANGE entry without the checks of `propose`; returns its term and index."""
+    """Append a CONF_CHANGE entry without the checks of `propose`. Return its term and index."""
     assert raft.pending_conf_index <= raft.log.applied  # C2
     assert raft.log.commit >= raft.term_start  # C2
     entry = Entry(raft.log.last + 1, raft.term, EntryKind.CONF_CHANGE, change.encode())
     raft.pending_conf_index = entry.index
-    raft.append_own([entry])
-    raft.thrifty.require_all()  # a member that is removed gets nothing after this entry, so it must get it now
+    raft.append_as_leader([entry])
+    # In *thrifty* replication, new entries first go only to a majority. Send this entry to all members now, because a
+    # removed member cannot receive it later.
+    raft.thrifty.require_all()
     return entry.term, entry.index
 
 
-def _require_enough_active(raft: Raft, after: ConfState) -> None:
-    """Refuse a change after which every majority would include voters that are silent or far behind (etcd #3477).
+def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
+    """Check that enough members of `new_conf` are *healthy*: responsive and up to date (etcd #3477).
 
     Raises:
-        InvalidConfChange: no majority of the new voters is active and up to date, or too few members are for
-            `ConfState.copies_needed`.
+        InvalidConfChange: the healthy voters are not a majority, or too few members are healthy to store
+            `copies_needed` copies of an entry.
     """
-    answers = {raft.node_id: True}  # whether each member is active and up to date
+    is_healthy = {raft.node_id: True}
     for peer, progress in raft.progress.items():
         active = raft.now - progress.active_tick < raft.config.election_ticks
-        # A voter with another data directory than the recorded one does not count (see `stores`). For a learner, the
-        # change itself makes the record.
-        counts = progress.on_record or peer not in raft.conf.voters
-        answers[peer] = active and counts and progress.match >= raft.term_start
-    if not quorum.has_quorum(ConfState(after.voters), answers):
-        silent = [voter for voter in after.voters if not answers.get(voter)]
-        raise InvalidConfChange(f"no majority would answer: {silent} are silent or behind; add them as learners first")
-    silent = [member for member in after.members() if not answers.get(member)]
-    if len(after.members()) - len(silent) < after.copies_needed:
-        raise InvalidConfChange(f"each entry needs {after.copies_needed} copies, but {silent} are silent or behind")
+        # A voter counts only if it is on record. A learner is exempt, because its store is not recorded until the
+        # learner is promoted.
+        vote_counts = progress.on_record or peer not in raft.conf.voters
+        is_healthy[peer] = active and vote_counts and progress.match >= raft.term_start
+    if not quorum.has_quorum(ConfState(new_conf.voters), is_healthy):
+        unhealthy_ids = [voter for voter in new_conf.voters if not is_healthy.get(voter)]
+        raise InvalidConfChange(
+            f"no majority would answer: {unhealthy_ids} are unresponsive or lagging; add them as learners first"
+        )
+    unhealthy_ids = [member for member in new_conf.members() if not is_healthy.get(member)]
+    if len(new_conf.members()) - len(unhealthy_ids) < new_conf.copies_needed:
+        raise InvalidConfChange(
+            f"each entry needs {new_conf.copies_needed} copies, but {unhealthy_ids} are unresponsive or lagging"
+        )
 
 
 def may_be_member(raft: Raft, node: NodeId) -> bool:
-    """Whether `node` is a member or may become one by a change in the log; see `Raft.may_be_member`."""
+    """Return whether `node` is a member or may become one by a change in the log.
+
+    This implements `Raft.may_be_member`, which explains the special cases.
+    """
     if node in raft.conf.members() or not raft.conf.members() or raft.conf.founders:
         return True
-    # Look for a change that names the node and is not applied yet.
-    low, log = raft.log.applied + 1, raft.log
-    while low <= log.last:
-        entries = log.slice(low, log.last + 1, 1 << 20)
+    # Search the unapplied entries for a conf change that mentions the node.
+    next_index, log = raft.log.applied + 1, raft.log
+    while next_index <= log.last:
+        entries = log.slice(next_index, log.last + 1, 1 << 20)
         if not entries:
-            return True  # compacted meanwhile: the change that adds the node may have been there
+            return True  # the entries were compacted in the meantime, and one of them may have added the node
         for entry in entries:
             if entry.kind is EntryKind.CONF_CHANGE:
                 with contextlib.suppress(ValueError):
-                    if any(node == named for _, named in ConfChange.decode(entry.data).changes):
+                    if any(node == changed_node for _, changed_node in ConfChange.decode(entry.data).changes):
                         return True
-        low += len(entries)
+        next_index += len(entries)
     return False
 
 
 def context_of(raft: Raft, entry: Entry) -> bytes:
-    """The `ConfChange.context` in `entry`, the next entry to apply; empty if the change is invalid.
+    """Return the proposer's opaque data (`ConfChange.context`) from `entry`, or b"" if the change is invalid.
 
-    All nodes get the same answer.
+    `entry` must be the next entry to apply. The result is the same on all nodes.
     """
     if conf_changes.conf_after_entry(raft.conf_at(entry.index - 1), entry) is None:
         return b""
@@ -108,38 +123,37 @@ def context_of(raft: Raft, entry: Entry) -> bytes:
 
 def apply(raft: Raft, entry: Entry) -> ConfState:
     """Apply a CONF_CHANGE entry; return the conf state after it."""
-    if entry.index <= raft.conf_history.last[0]:
+    if entry.index <= raft.conf_history.last[0]:  # the index at which the newest conf state took effect
         return raft.conf  # a snapshot received meanwhile already includes the change
-    after = conf_changes.conf_after_entry(raft.conf, entry)
-    if after is None:
-        raft.event("conf_changed", detail="unchanged, the entry is void")
+    new_conf = conf_changes.conf_after_entry(raft.conf, entry)
+    if new_conf is None:
+        raft.event("conf_changed", detail="unchanged, because the entry is invalid")
         return raft.conf
-    raft.conf_history.add(entry.index, after)
-    switch_to_conf(raft, after)
-    return after
+    raft.conf_history.add(entry.index, new_conf)
+    switch_to_conf(raft, new_conf)
+    return new_conf
 
 
 def switch_to_conf(raft: Raft, conf: ConfState) -> None:
-    """Put `conf` into effect. A leader also adapts its progress table, and hands over if it can no longer lead."""
+    """Put `conf` into effect. A leader also updates its progress table, and steps down if it can no longer lead."""
     raft.conf = conf
     stores.conf_changed(raft)
     raft.event("conf_changed", detail=f"voters={conf.voters} outgoing={conf.outgoing} learners={conf.learners}")
     if raft.role is not Role.LEADER:
         return
-    # Removed members must learn that their removal is committed. This is the last chance, because `sync_progress`
-    # forgets them.
+    # Tell removed members that their removal is committed, before `sync_progress` forgets them.
     replication.notify_commit(raft, raft.progress)
     sync_progress(raft)
     if raft.lead_transferee and not conf.is_voter(raft.lead_transferee):
         transfer.abort(raft)
     if not conf.is_voter(raft.node_id) or not (raft.on_record or raft.reunion):
-        # This node may not lead: it is no voter (Ongaro 4.2.2), or the conf state names another data directory for it.
-        # In a reunion, the latter is allowed (see `stores`).
+        # A leader must be a voter (Ongaro 4.2.2). It must also be on record, unless it won a *reunion*: a unanimous
+        # election after the cluster was copied to new disks.
         transfer.hand_over(raft, "removed from the voters")
         return
     replication.maybe_commit(raft)  # the new majority may be smaller
-    raft.reads.confirm_rounds()
-    raft.append_due = True
+    raft.reads.confirm_rounds()  # pending reads may now have a majority too
+    raft.append_due = True  # send appends with the next Ready
 
 
 def sync_progress(raft: Raft) -> None:
@@ -149,10 +163,11 @@ def sync_progress(raft: Raft) -> None:
     for member in raft.conf.members():
         if member == raft.node_id:
             continue
-        known = raft.progress.get(member)
-        if known is None:
+        member_progress = raft.progress.get(member)
+        if member_progress is None:
             inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
-            known = Progress(raft.log.last + 1, raft.now, inflights)
-            known.on_record = not raft.conf.stores  # with store records, the member counts once its store is known
-        progress[member] = known
+            member_progress = Progress(raft.log.last + 1, raft.now, inflights)
+            # If stores are recorded, the member counts only after it has reported its store.
+            member_progress.on_record = not raft.conf.stores
+        progress[member] = member_progress
     raft.progress = progress

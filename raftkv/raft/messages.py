@@ -1,8 +1,10 @@
-"""The messages between nodes.
+"""The messages that Raft nodes exchange.
 
-`term` is the sender's term, except in `PreVote` and a granted `PreVoteReply`. Sender and receiver are passed beside the
-message. A message may be lost, late or duplicated, or arrive after a restart of either side. So its handler must rely
-on nothing but the fields of the message.
+`term` is the sender's term, except in `PreVote` and a granted `PreVoteReply`. The sender and receiver ids are passed
+separately from the message. A message may be lost, delayed or duplicated, or arrive after a restart of either side. A
+handler must therefore rely only on the fields of the message.
+
+Citations such as "Ongaro 9.6" refer to sections of Ongaro's Raft dissertation.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class PreVote:
-    """Asks whether the receiver would vote for the sender in `term`, the term after the sender's (Ongaro 9.6).
+    """Asks whether the receiver would vote for the sender in `term`, the sender's next term (Ongaro 9.6).
 
     The last entry of the sender's log is (last_index, last_term).
     """
@@ -42,11 +44,13 @@ class PreVote:
 
 @dataclass(frozen=True, slots=True)
 class PreVoteReply:
-    """The answer to a `PreVote`. If it is granted, `term` is the requested term; otherwise the voter's own.
+    """The response to a `PreVote`. `term` is the requested term if granted, and the voter's own term otherwise.
 
-    A refusal carries the voter's commit index and the term of that entry. If the candidate has this entry, it learns
-    that the entry is committed. A granted reply carries in `disk_ticks` how many ticks a disk write of the voter takes,
-    so that the candidate waits long enough for votes.
+    A rejection carries the voter's commit index and the term of that entry. A candidate that has the entry can mark
+    it committed.
+
+    A granted reply carries the voter's disk write latency, `disk_ticks`, so that the candidate waits long enough for
+    votes.
     """
 
     term: Term
@@ -60,8 +64,8 @@ class PreVoteReply:
 class Vote:
     """Requests a vote (Ongaro 3.4). The last entry of the sender's log is (last_index, last_term).
 
-    `transfer`: the leader itself has asked for this election, so voters consider the request even if they hear a leader
-    (Ongaro 3.10).
+    `transfer` is set if the leader requested this election. Voters then consider the request even if they have a live
+    leader (Ongaro 3.10).
     """
 
     term: Term
@@ -72,8 +76,10 @@ class Vote:
 
 @dataclass(frozen=True, slots=True)
 class VoteReply:
-    """The answer to a `Vote`. A vote is sent once it is durable. A refusal carries the commit index as `PreVoteReply`
-    does."""
+    """The response to a `Vote`.
+
+    A granted vote is sent only once it is durable. A rejection carries the commit index, as in `PreVoteReply`.
+    """
 
     term: Term
     granted: bool
@@ -85,7 +91,7 @@ class VoteReply:
 class Append:
     """Entries that follow the entry (prev_index, prev_term), and the leader's commit index.
 
-    Without entries, the leader asks whether the follower has the entry (prev_index, prev_term).
+    An append without entries probes whether the follower has the entry (prev_index, prev_term).
     """
 
     term: Term
@@ -97,16 +103,18 @@ class Append:
 
 @dataclass(frozen=True, slots=True)
 class AppendReply:
-    """The answer to an `Append`.
+    """The response to an `Append`.
 
     Accepted: all entries up to `index` are on the follower's disk and equal the leader's.
 
-    Rejected: the follower has no entry (prev_index, prev_term); `index` is that prev_index. The logs can match up to
-    `hint_index` at most, where the follower's entry has the term `hint_term` (0: unknown).
+    Rejected: the follower lacks the entry (prev_index, prev_term), and `index` echoes prev_index. `hint_index` is the
+    highest index at which the logs could match, and `hint_term` is the follower's term at that index (0 if unknown).
 
-    A follower also rejects the commit index of a `Heartbeat` if no append has shown that its log equals the leader's up
-    to there; `index` is then that commit index. A leader of an earlier term gets a rejection with index 0, from which
-    it learns the later term.
+    Rejections have two more uses:
+
+    - A follower rejects a `Heartbeat` if it cannot confirm that the logs match up to `Heartbeat.commit`. The reply's
+      `index` echoes `Heartbeat.commit`.
+    - A rejection with index 0 tells a stale leader about the newer term.
     """
 
     term: Term
@@ -118,10 +126,10 @@ class AppendReply:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """The leader's sign of life, with a commit index that is safe for the follower.
+    """The leader's periodic keepalive, with a commit index that the follower can safely adopt.
 
-    The follower returns `token`, the number of the heartbeat round. A heartbeat with token 0 is a *commit notice*: the
-    leader sends it as soon as the commit index has risen, and needs no reply.
+    The follower echoes `token`, the sequence number of the heartbeat round. A heartbeat with token 0 is a *commit
+    notice*: the leader sends it as soon as the commit index has advanced, and expects no reply.
     """
 
     term: Term
@@ -131,11 +139,10 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatReply:
-    """The answer to a `Heartbeat`. It shows that the follower still followed this leader after the round `token` had
-    begun.
+    """The response to a `Heartbeat`. It proves that the follower still accepted this leader during round `token`.
 
-    A reply with token 0 answers no heartbeat: the follower asks for a commit notice at once. `wants_commit_notice`: a
-    client of the follower waits for commits. `disk_ticks`: how many ticks a disk write of the follower takes.
+    `wants_commit_notice` is set while a client of the follower is waiting for commits. `disk_ticks` is the follower's
+    disk write latency. To request an immediate commit notice, a follower sends an unprompted reply with token 0.
     """
 
     term: Term
@@ -146,8 +153,10 @@ class HeartbeatReply:
 
 @dataclass(frozen=True, slots=True)
 class InstallSnapshot:
-    """A snapshot has been received, verified and written to the disk. This message is not sent between nodes: the
-    receiver of the snapshot passes it to its own `Raft.step`."""
+    """Reports that a snapshot has been received, verified and written to disk.
+
+    This message is not sent between nodes. The snapshot's receiver passes the message to its own `Raft.step`.
+    """
 
     term: Term
     meta: SnapshotMeta
@@ -163,7 +172,7 @@ class TimeoutNow:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndex:
-    """A follower requests a read index for a batch of reads (Ongaro 6.4). `context` is its number for the batch."""
+    """A follower requests a read index for a batch of reads (Ongaro 6.4). `context` identifies the batch."""
 
     term: Term
     context: int
@@ -171,7 +180,7 @@ class ReadIndex:
 
 @dataclass(frozen=True, slots=True)
 class ReadIndexReply:
-    """The answer to a `ReadIndex`: the reads of batch `context` may be served once `index` is applied."""
+    """The response to a `ReadIndex`: the reads of batch `context` may be served once `index` is applied."""
 
     term: Term
     context: int

@@ -1,15 +1,17 @@
-"""What the leader knows about one follower.
+"""The leader's replication state for one follower. A follower is in one of three states:
 
-PROBE: the leader does not know up to where the logs match, so it sends one append at a time.
+PROBE: the leader does not know how far the logs match, so it sends one append at a time.
 REPLICATE: the leader knows where the logs match and pipelines appends, so `next` runs ahead of `match`.
 SNAPSHOT: the follower needs entries that are compacted, so the leader sends it a snapshot first.
 
-    PROBE --accepted--> REPLICATE --rejected, unreachable--> PROBE
-    PROBE --needs a compacted entry--> SNAPSHOT --done, failed--> PROBE
+    PROBE     -> REPLICATE   the follower accepts an append
+    REPLICATE -> PROBE       the follower rejects an append or is unreachable
+    PROBE     -> SNAPSHOT    the follower needs a compacted entry
+    SNAPSHOT  -> PROBE       the snapshot transfer completes or fails
 
 Invariant: 0 <= match < next.
 
-See: Ongaro 3.5, 10.2.2; R15 and D8 in docs/invariants.md.
+See: Ongaro 3.5, 10.2.2; invariants R15 and D8 in docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ class Inflights:
     def __init__(self, appends_max: int, bytes_max: int) -> None:
         self.appends_max = appends_max
         self.bytes_max = bytes_max
-        self._appends: deque[tuple[Index, int]] = deque()
+        self._appends: deque[tuple[Index, int]] = deque()  # (last index, size in bytes) of each append
         self.bytes = 0  # total size of _appends
 
     def __len__(self) -> int:
@@ -48,13 +50,13 @@ class Inflights:
         return len(self._appends) >= self.appends_max or self.bytes >= self.bytes_max
 
     def add(self, last: Index, size: int) -> None:
-        """Note an append that is sent. Its last entry has the index `last`."""
+        """Record a sent append of `size` bytes whose last entry has the index `last`."""
         assert len(self._appends) < self.appends_max, "too many appends in flight"  # R15
         self._appends.append((last, size))
         self.bytes += size
 
     def free_to(self, index: Index) -> None:
-        """The follower has acknowledged all entries up to `index`."""
+        """Release the appends covered by an acknowledgement of `index`."""
         appends = self._appends
         while appends and appends[0][0] <= index:
             self.bytes -= appends.popleft()[1]
@@ -88,41 +90,41 @@ class Progress:
 
     def __init__(self, next_index: Index, tick: int, inflights: Inflights) -> None:
         self.state = ProgressState.PROBE
-        self.match: Index = 0  # up to here the follower has the leader's log on disk
+        self.match: Index = 0  # the last index known to be replicated on the follower's disk
         self.next: Index = next_index  # the next entry to send
         self.paused = False  # send nothing until the follower answers
-        self.pending_snapshot: Index = 0  # the follower waits for a snapshot that includes this entry; 0: it does not
+        self.pending_snapshot: Index = 0  # the snapshot being sent reaches at least this index; 0 if none
         self.inflights = inflights
-        self.active_tick = tick  # when the follower was last heard in this term
-        self.acked_since_heartbeat = False  # whether it has acknowledged entries since its last heartbeat reply
-        self.commit_sent: Index = 0  # the greatest commit index sent to it
-        self.commit_notice: Index = 0  # the commit index to send as soon as the follower has that entry; 0: none
-        self.wants_commit_notice = False  # a client of the follower waits for commits
-        self.refusals = 0  # how often in a row it has refused an index that it had acknowledged
-        self.token = 0  # the greatest heartbeat token that it has returned
-        self.store = UNKNOWN_STORE  # the store that the follower uses
-        self.on_record = True  # whether acknowledgements with that store count; see `stores`
+        self.active_tick = tick  # the tick of the follower's latest reply in this term
+        self.acked_since_heartbeat = False  # whether the follower acknowledged entries since its last heartbeat reply
+        self.commit_sent: Index = 0  # the greatest commit index sent to the follower
+        self.commit_notice: Index = 0  # a commit index to announce when the follower reaches it; 0 if none
+        self.wants_commit_notice = False  # whether a client of the follower is waiting for commits
+        self.refusals = 0  # consecutive rejections of an index that the follower had already acknowledged
+        self.token = 0  # the latest heartbeat round that the follower has acknowledged
+        self.store = UNKNOWN_STORE  # the identity of the follower's data directory
+        self.on_record = True  # the follower's acks count only if the membership lists `store`
 
     def become_probe(self) -> None:
-        """Find out again up to where the logs match. If a snapshot was being sent, begin at its end."""
+        """Go back to probing for the last matching index. After a snapshot, start at the snapshot's last index."""
         if self.state is ProgressState.SNAPSHOT:
             self.next = max(self.match + 1, self.pending_snapshot + 1)
         else:
             self.next = self.match + 1
-        self._enter(ProgressState.PROBE)
+        self._enter_state(ProgressState.PROBE)
 
     def become_replicate(self) -> None:
-        """The logs are known to match up to `match`: pipeline appends from there."""
+        """Start pipelining appends after `match`."""
         self.next = self.match + 1
-        self._enter(ProgressState.REPLICATE)
+        self._enter_state(ProgressState.REPLICATE)
 
     def become_snapshot(self, index: Index) -> None:
-        """The follower needs compacted entries, so it gets a snapshot that includes at least `index`."""
-        self._enter(ProgressState.SNAPSHOT)
+        """Pause appends during a snapshot transfer. The snapshot reaches at least `index`."""
+        self._enter_state(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.paused = True
 
-    def _enter(self, state: ProgressState) -> None:
+    def _enter_state(self, state: ProgressState) -> None:
         self.state = state
         self.paused = False
         self.pending_snapshot = 0
@@ -130,7 +132,7 @@ class Progress:
         self.inflights.clear()
 
     def sent(self, last: Index, size: int) -> None:
-        """An append has been sent.
+        """Record that an append was sent.
 
         Args:
             last: the index of its last entry.
@@ -145,7 +147,7 @@ class Progress:
             self.paused = self.inflights.full
 
     def accepted(self, index: Index) -> bool:
-        """The follower has acknowledged all entries up to `index`; returns whether that raised `match`."""
+        """Record an acknowledgement of all entries up to `index`. Return whether `match` advanced."""
         self.refusals = 0
         if index <= self.match:
             return False
@@ -156,24 +158,24 @@ class Progress:
         return True
 
     def rejected(self, index: Index, match_hint: Index) -> bool:
-        """The follower refused an append after `index`; returns whether to probe again at once.
+        """Handle the rejection of an append. Return whether to probe again immediately.
 
-        `match` never falls, because what a follower acknowledges within a term is on its disk. (If a follower has lost
-        its disk, the leader begins a new `Progress`; see `stores`.)
+        `match` never decreases, because acknowledged entries are on the follower's disk. (If a follower has lost its
+        disk, the leader creates a new `Progress`; see `raftkv.raft.stores`.)
 
         Args:
-            index: the index before the refused entries.
+            index: the `prev_index` of the rejected append.
             match_hint: the last index at which the logs can match, according to the follower.
         """
         if self.state is ProgressState.REPLICATE:
-            # The follower has restarted and needs verification again, or this is a late reply.
+            # The follower may have restarted, or the reply may be stale.
             self.become_probe()
             return True
         if self.state is ProgressState.SNAPSHOT or index != self.next - 1:
             return False
         if self.next == self.match + 1:
-            # The follower refuses an index that it has acknowledged. To probe at once each time would never end. So
-            # from the second refusal on, the leader waits for the next heartbeat reply before it probes again.
+            # The follower rejects an index that it has already acknowledged. Retrying immediately could loop forever.
+            # After the second rejection the leader waits for a heartbeat reply before each probe.
             self.refusals += 1
             if self.refusals > 1:
                 return False

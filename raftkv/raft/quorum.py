@@ -1,9 +1,9 @@
-"""What a quorum has agreed on.
+"""Quorum calculations for elections and for the commit index.
 
-A joint conf state needs a majority of both sets of voters, separately (Ongaro 4.3). While a cluster is being formed,
-all of its founders must agree; see `automatic_changes`.
+A joint configuration needs a majority of the new voters (`ConfState.voters`) and a majority of the old voters
+(`ConfState.outgoing`). While a new cluster is forming, all founding members (`ConfState.founders`) must agree.
 
-See: Ongaro 3.4, 3.6.
+See: Ongaro 3.4, 3.6, 4.3.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ class VoteResult(enum.Enum):
     PENDING = "pending"
     WON = "won"
     LOST = "lost"
-    """Too many voters have refused for it to be won."""
+    """So many voters have rejected the candidate that it can no longer win."""
 
 
 def quorum_size(voters: int) -> int:
-    """How many nodes are a majority of `voters` nodes."""
+    """Return the size of the smallest majority of `voters` nodes."""
     return voters // 2 + 1
 
 
 def agreed_value(conf: ConfState, values: Mapping[NodeId, int]) -> int:
-    """The greatest value that a quorum has reached. A missing value counts as 0.
+    """Return the greatest value that a quorum has reached. A missing value counts as 0.
 
-    If each value is the last index on a node's disk, the result is the last index that a quorum has on disk.
+    For example, if three voters have the values 5, 7 and 9, the result is 7.
     """
     if conf.founders:
         return min([values.get(founder, 0) for founder in conf.founders])
@@ -42,7 +42,7 @@ def agreed_value(conf: ConfState, values: Mapping[NodeId, int]) -> int:
 
 
 def vote_result(conf: ConfState, votes: Mapping[NodeId, bool]) -> VoteResult:
-    """The result of an election after `votes`. A voter that is not in `votes` has not answered."""
+    """Return the election result given `votes`. Voters missing from `votes` have not replied yet."""
     if conf.founders:
         return unanimous(conf.founders, votes)
     result = _majority_vote(conf.voters, votes)
@@ -50,14 +50,14 @@ def vote_result(conf: ConfState, votes: Mapping[NodeId, bool]) -> VoteResult:
 
 
 def joint_result(one: VoteResult, other: VoteResult) -> VoteResult:
-    """The result if two sets of voters must agree, each of which has the given result."""
+    """Combine the results of two sets of voters that must both agree."""
     if VoteResult.LOST in (one, other):
         return VoteResult.LOST
     return one if one is other else VoteResult.PENDING
 
 
 def unanimous(nodes: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
-    """The result if each of `nodes` must agree."""
+    """Return the result of an election that needs the vote of every node in `nodes`."""
     answers = [votes.get(node) for node in nodes]
     if False in answers:
         return VoteResult.LOST
@@ -65,21 +65,21 @@ def unanimous(nodes: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteResu
 
 
 def has_quorum(conf: ConfState, nodes: Mapping[NodeId, bool]) -> bool:
-    """Whether the nodes marked True are a quorum."""
+    """Return whether the nodes marked True are a quorum."""
     return vote_result(conf, nodes) is VoteResult.WON
 
 
 def _majority_value(voters: tuple[NodeId, ...], values: Mapping[NodeId, int]) -> int:
     if not voters:
         return 0
-    reached = sorted([values.get(voter, 0) for voter in voters])
-    return reached[len(voters) - quorum_size(len(voters))]
+    sorted_values = sorted([values.get(voter, 0) for voter in voters])
+    return sorted_values[len(voters) - quorum_size(len(voters))]
 
 
 def _majority_vote(voters: tuple[NodeId, ...], votes: Mapping[NodeId, bool]) -> VoteResult:
-    need = quorum_size(len(voters))
-    granted = sum(1 for voter in voters if votes.get(voter) is True)
-    if granted >= need:
+    majority = quorum_size(len(voters))
+    granted_count = sum(1 for voter in voters if votes.get(voter) is True)
+    if granted_count >= majority:
         return VoteResult.WON
-    refused = sum(1 for voter in voters if votes.get(voter) is False)
-    return VoteResult.LOST if len(voters) - refused < need else VoteResult.PENDING
+    rejected_count = sum(1 for voter in voters if votes.get(voter) is False)
+    return VoteResult.LOST if len(voters) - rejected_count < majority else VoteResult.PENDING

@@ -1,16 +1,17 @@
 """Linearizable reads without writing to the log (ReadIndex, Ongaro 6.4).
 
-The leader notes its commit index and then checks that it still leads: a majority must answer a heartbeat sent after the
-read arrived. Each round of heartbeats has a number, its *token*, which rises strictly within the term and never comes
-from a client. So an answer to an earlier heartbeat cannot confirm a later read (etcd #20418). An answer to a later
-heartbeat confirms all earlier reads, so a lost heartbeat need not be repeated.
+The leader records its commit index and then checks that it still leads: a majority must answer a heartbeat sent after
+the read arrived. Each round of heartbeats has a sequence number, its *token*, which the replies echo. Only the leader
+chooses tokens, and they strictly increase within a term. So a late reply to an old heartbeat cannot confirm a newer
+read (etcd #20418). A confirmed round also confirms all earlier rounds, so a lost heartbeat need not be resent.
 
-    leader:    waiting --round begins (own term committed)--> in a round --majority answered--> confirmed
-    follower:  queued --one message for each Ready--> forwarded --reply--> confirmed
-    either:    leader or term changed --> dropped, the driver requests the read again
+- On the leader, a read waits for the next round. The leader must first commit an entry of its own term.
+- A follower forwards its queued reads to the leader, in one message per `Ready`. The leader's reply confirms them.
+- If the leader or the term changes, unconfirmed reads are dropped, and the caller must request them again.
 
-A follower forwards reads in batches and numbers them, beginning at a random number after each restart. So a late reply
-to an earlier process of the node cannot confirm a read of the present one.
+The caller identifies each read by an integer, its *context*. A follower forwards reads in numbered batches. The numbers
+start at a random value after each restart, so that a delayed reply from before the restart cannot confirm a new read.
+In `ReadIndex` and `ReadIndexReply` messages, the field `context` holds the batch number.
 """
 
 from __future__ import annotations
@@ -39,22 +40,22 @@ class _Round:
 
 
 class ReadIndexQueue:
-    """The pending reads of this node and, on a leader, those that followers forward."""
+    """The pending reads of this node. On a leader, this includes reads forwarded by followers."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        # The reads that join the next round, in order: (0, context) for a read of this node, (follower, batch) for a
-        # batch that a follower has forwarded.
+        # An ordered set of the reads waiting for the next round. The key is (0, context) for a local read, and
+        # (follower id, batch number) for a forwarded batch.
         self._waiting: dict[tuple[NodeId, int], None] = {}
-        self._rounds: deque[_Round] = deque()  # under way, the oldest first
-        self._queued: list[int] = []  # contexts of a follower's reads, to forward
+        self._rounds: deque[_Round] = deque()  # in-flight rounds, oldest first
+        self._queued: list[int] = []  # on a follower: contexts of the reads not forwarded yet
         self._forwarded: dict[int, tuple[list[int], int]] = {}  # batch -> (contexts, tick when last requested)
         self._next_batch = raft.random.getrandbits(62)
-        self.confirmed: list[tuple[int, Index]] = []  # `Ready.reads` of the next Ready
-        self.dropped: list[int] = []  # `Ready.dropped_reads` of the next Ready
+        self.confirmed: list[tuple[int, Index]] = []  # (context, read index) pairs for the next `Ready.reads`
+        self.dropped: list[int] = []  # contexts for the next `Ready.dropped_reads`
 
     def add(self, context: int) -> None:
-        """A client of this node requests a linearizable read. `context` is the driver's number for it.
+        """Queue a local linearizable read, identified by `context`.
 
         Raises:
             NoLeader: no leader is known.
@@ -74,7 +75,8 @@ class ReadIndexQueue:
         return (
             bool(self._waiting)
             and len(self._rounds) < raft.config.read_rounds_max
-            and raft.log.commit >= raft.term_start  # before that, the commit index may be out of date (Ongaro 6.4)
+            # A new leader's commit index may be out of date until it commits an entry of its own term (Ongaro 6.4).
+            and raft.log.commit >= raft.term_start  # the index of this term's first entry
         )
 
     @property
@@ -84,11 +86,11 @@ class ReadIndexQueue:
 
     @property
     def has_rounds(self) -> bool:
-        """Whether a round for reads is under way."""
+        """Whether any reads are waiting for an in-flight heartbeat round."""
         return bool(self._rounds)
 
     def begin_round(self, token: int) -> None:
-        """The heartbeat round `token` begins. All waiting reads join it if this term has committed an entry."""
+        """Attach all waiting reads to the new heartbeat round `token`, if an entry of this term is committed."""
         raft = self._raft
         if self._waiting and raft.log.commit >= raft.term_start:
             self._rounds.append(_Round(token, raft.log.commit, self._waiting))
@@ -110,45 +112,47 @@ class ReadIndexQueue:
         if not self._rounds:
             return
         tokens = {peer: progress.token for peer, progress in raft.progress.items()}
-        agreed = stores.agreed_value(raft, raft.token, tokens)
-        while self._rounds and self._rounds[0].token <= agreed:
-            finished = self._rounds.popleft()
-            for origin, context in finished.reads:
+        # Find the greatest token that a quorum has echoed. The leader contributes its latest token, `raft.token`.
+        quorum_token = stores.agreed_value(raft, raft.token, tokens)
+        while self._rounds and self._rounds[0].token <= quorum_token:
+            confirmed_round = self._rounds.popleft()
+            for origin, context in confirmed_round.reads:
                 if origin == 0:
-                    self.confirmed.append((context, finished.index))
+                    self.confirmed.append((context, confirmed_round.index))
                 else:
-                    raft.send(origin, ReadIndexReply(raft.term, context, finished.index))
-                    raft.include_in_next_append(origin)  # it can serve the read once it has applied that index
+                    raft.send(origin, ReadIndexReply(raft.term, context, confirmed_round.index))
+                    raft.include_in_next_append(origin)  # the follower needs the entries up to the read index
 
     def on_read_index(self, sender: NodeId, message: ReadIndex) -> None:
-        """A follower forwards a batch of reads."""
+        """Queue a batch of reads that a follower has forwarded."""
         raft = self._raft
-        # A correct follower has only a few batches under way, so only a faulty one reaches the limit. Followers repeat
-        # requests that are ignored here.
+        # A healthy follower has only a few batches in flight, so only a faulty follower can reach `reads_max`.
+        # Dropping a request is safe because followers retry.
         if raft.role is Role.LEADER and len(self._waiting) < raft.config.reads_max:
             self._waiting[sender, message.context] = None
 
     def on_read_index_reply(self, sender: NodeId, message: ReadIndexReply) -> None:
-        """The leader has confirmed a batch of this follower's reads."""
+        """Mark a forwarded batch of reads as confirmed by the leader."""
         if sender == self._raft.leader:
             contexts, _ = self._forwarded.pop(message.context, ((), 0))
             self.confirmed.extend((context, message.index) for context in contexts)
 
     def tick(self) -> None:
-        """Repeat forwarded batches that the leader has not answered."""
+        """Resend forwarded batches that the leader has not answered."""
         raft = self._raft
         if not self._forwarded or raft.leader == 0:
             return
-        # The batch keeps its number. An answer to either request is valid, because its round began after the reads.
-        for batch, (contexts, requested) in self._forwarded.items():
-            if raft.now - requested >= raft.config.read_retry_ticks:
+        # A retry reuses the batch number. A reply to either attempt is valid, because both attempts were sent after the
+        # reads arrived.
+        for batch, (contexts, sent_tick) in self._forwarded.items():
+            if raft.now - sent_tick >= raft.config.read_retry_ticks:
                 self._forwarded[batch] = (contexts, raft.now)
                 raft.send(raft.leader, ReadIndex(raft.term, batch))
 
     def drop(self) -> None:
-        """The leader or the term has changed: drop all reads that are not confirmed."""
+        """Drop all unconfirmed reads, after a change of leader or term."""
         if self._waiting or self._rounds:
-            for reads in (*(begun.reads for begun in self._rounds), self._waiting):
+            for reads in (*(pending_round.reads for pending_round in self._rounds), self._waiting):
                 self.dropped.extend(context for origin, context in reads if origin == 0)
             self._waiting = {}
             self._rounds.clear()

@@ -1,20 +1,22 @@
-"""`Ready`: what the driver must do next, and in which order.
+"""`Ready`: a batch of work that the Raft core hands to its *driver*, the code that performs the I/O.
 
-The driver calls `Raft.ready` and does this with the result:
+The driver calls `Raft.ready` and processes the fields of the result as follows:
 
-    1. Persist `install`, then `hard_state` and `entries`, as one atomic and synced write. `entries` replace all that
-       the log has from `entries[0].index` on. The write may run in the background; meanwhile, the driver may take and
-       write further Readys, in order. When the write is durable, call `Raft.persisted(number)`.
-    2. Send `messages` at once, in parallel with the disk.
-    3. Send `messages_when_durable` once this Ready and all before it are durable: votes, acknowledgements, and
-       everything in a term that is not on disk yet (D1, R14). A Ready with nothing to persist has such messages only
-       while an earlier write is under way.
-    4. Apply `committed`, in order; for a CONF_CHANGE entry call `Raft.apply_conf_change`. Then call `Raft.applied_to`.
+    1. Persist the snapshot in `install`, then `hard_state` and `entries`, as one atomic and synced write. The new
+       entries replace any existing entries from `entries[0].index` on. The write may run in the background; meanwhile,
+       the driver may take and write further Readys, in order. When the write is durable, pass this Ready's `number` to
+       `Raft.persisted`.
+    2. Send `messages` immediately, in parallel with the disk write.
+    3. Send `messages_when_durable` once this Ready and all earlier Readys are durable. These messages are votes,
+       acknowledgements, and any message whose term is not on disk yet. A Ready with nothing to persist can still have
+       messages that wait for an earlier write.
+    4. Apply the entries in `committed`, in order. For a CONF_CHANGE entry, call `Raft.apply_conf_change`.
+       Finally, call `Raft.applied_to`.
 
-A new commit index alone never causes a write, because a restarted node learns it again. It is persisted with the next
-write that something else causes.
+A new commit index alone never causes a write, because a restarted node learns it again. The commit index is saved as
+part of the next write.
 
-See: D1 and R14 in docs/invariants.md.
+Step 3 upholds the invariants D1 and R14 in docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -27,61 +29,65 @@ from raftkv.raft.types import Entry, HardState, Index, NodeId, SnapshotMeta, Ter
 
 @dataclass(frozen=True, slots=True)
 class RaftEvent:
-    """Something that happened, to be reported in the log output of the node. `kind` is one of EVENT_KINDS."""
+    """An event for the node's diagnostic log. `kind` is one of EVENT_KINDS."""
 
     kind: str
     term: Term
     leader: NodeId = 0
-    """The leader that this node knew then; 0 if none."""
+    """The known leader at the time of the event, or 0 if none."""
     by: NodeId = 0
-    """The other node concerned."""
+    """The other node involved. EVENT_KINDS describes its role in each kind of event."""
     detail: str = ""
 
 
 EVENT_KINDS = frozenset(
     {
-        "pre_campaign",  # this node asks for pre-votes; detail: why
-        "campaign",  # it asks for votes; detail: why
-        "vote_granted",  # to `by`
+        "pre_campaign",  # this node requests pre-votes; `detail` is the reason
+        "campaign",  # this node requests votes; `detail` is the reason
+        "vote_granted",  # this node voted for node `by`
         "became_leader",
-        "stepped_down",  # from leader or candidate; detail: why
-        "leader_changed",  # `leader` 0: lost
-        "leader_doubted",  # `by` wants to replace `leader`, which this node still hears: probe it
-        "quorum_lost",  # a leader hears no majority
-        "disk_stalled",  # this node's disk finishes no write; detail: for how long
-        "transfer_started",  # to `by`
-        "transfer_aborted",  # to `by`
-        "conf_changed",  # detail: the new conf state
-        "snapshot_needed",  # `by` needs compacted entries
+        "stepped_down",  # a leader or candidate became a follower; `detail` is the reason
+        "leader_changed",  # `leader` is the new leader, or 0 if the leader was lost
+        # Node `by` suspects that `leader` has failed, but this node still hears from the leader.
+        # The driver should probe the leader.
+        "leader_doubted",
+        "quorum_lost",  # the leader has lost contact with a majority
+        "disk_stalled",  # a local disk write is stuck; `detail` gives the duration
+        "transfer_started",  # a leadership transfer to node `by` started
+        "transfer_aborted",  # a leadership transfer to node `by` was aborted
+        "conf_changed",  # `detail` is the new membership
+        "snapshot_needed",  # node `by` needs entries that this node has already compacted
         "snapshot_accepted",  # a received snapshot replaces log and state
         "snapshot_ignored",  # the log already covers a received snapshot
-        "store_lost",  # the store of `by` lacks entries it had acknowledged, so its votes do not count; detail: which
-        "message_ignored",  # from `by`, with impossible content; detail: what
+        "store_lost",  # node `by` lost entries that it had acknowledged (see `detail`), so its votes no longer count
+        "message_ignored",  # node `by` sent an invalid message; `detail` describes the problem
     }
 )
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """What the driver must do. The docstring of this module says in which order."""
+    """One batch of work for the driver. The module docstring specifies the processing order."""
 
     number: int
-    """Rises by one with each Ready."""
+    """A sequence number that increases by one with each Ready."""
     hard_state: HardState | None
     """None if there is nothing to persist."""
     entries: tuple[Entry, ...]
     install: SnapshotMeta | None
     """A received snapshot that replaces log and state."""
     messages: tuple[tuple[NodeId, Message], ...]
+    """(recipient, message) pairs."""
     messages_when_durable: tuple[tuple[NodeId, Message], ...]
     committed: tuple[Entry, ...]
     reads: tuple[tuple[int, Index], ...]
-    """(context, read index): serve the read once that index is applied."""
+    """Confirmed reads, as (context, read index) pairs. The context is the id that was passed to `Raft.read_index`.
+    Serve each read once its index is applied."""
     dropped_reads: tuple[int, ...]
-    """Contexts of reads to request again, because the leader has changed."""
+    """Contexts of the reads that must be retried because the leader has changed."""
     send_snapshots: tuple[tuple[NodeId, Index], ...]
-    """(peer, index): in the current term, stream to `peer` a snapshot that includes at least `index`. Then call
-    `Raft.snapshot_sent`."""
+    """Snapshots to send in the current term, as (peer, minimum snapshot index). Call `Raft.snapshot_sent` after
+    each."""
     events: tuple[RaftEvent, ...]
     must_sync: bool
     """Whether there is anything to persist."""

@@ -1,7 +1,7 @@
-"""Builds Readys, and holds messages back until what they depend on is durable.
+"""Builds each `Ready`: a batch of writes, messages and committed entries for the caller to process.
 
-A message may be sent only when the sender's term and vote are durable (R14), and an acknowledgement only when the
-acknowledged entries are durable too.
+A message may be sent only when the sender's term and vote are durable (invariant R14). An acknowledgement must also
+wait until the acknowledged entries are durable.
 
 See: Ongaro 3.8, 10.2.1; R14 in docs/invariants.md.
 """
@@ -20,18 +20,19 @@ if TYPE_CHECKING:
 
 
 class ReadyBuilder:
-    """What one node's consensus has produced since its last Ready."""
+    """Collects the output of the Raft core until the next Ready is taken."""
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self.messages: list[tuple[NodeId, Message]] = []
-        self.messages_when_durable: list[tuple[NodeId, Message]] = []
-        self.send_snapshots: list[tuple[NodeId, Index]] = []
-        self.events: list[RaftEvent] = []
-        self._number = 0  # the number of the last Ready
-        self._handed_out: tuple[Term, NodeId] = (raft.term, raft.vote)  # what the driver was last given to write
-        self.durable_vote = self._handed_out  # the term and the vote on disk
-        self._writes: deque[tuple[int, tuple[Term, NodeId]]] = deque()  # (number of the Ready, its new term and vote)
+        self.messages_when_durable: list[tuple[NodeId, Message]] = []  # to send once the pending writes are on disk
+        self.send_snapshots: list[tuple[NodeId, Index]] = []  # (peer, minimum snapshot index)
+        self.events: list[RaftEvent] = []  # for the caller to log
+        self._number = 0  # the sequence number of the last Ready
+        self._submitted_vote: tuple[Term, NodeId] = (raft.term, raft.vote)  # the latest (term, vote) put in a Ready
+        self.durable_vote = self._submitted_vote  # the term and the vote on disk
+        # In-flight writes that change the term or the vote, as (Ready number, (term, vote)).
+        self._vote_writes: deque[tuple[int, tuple[Term, NodeId]]] = deque()
 
     @property
     def pending(self) -> bool:
@@ -39,37 +40,39 @@ class ReadyBuilder:
         raft, log = self._raft, self._raft.log
         return bool(
             self.messages
-            or log.in_progress < log.last
-            or log.has_committed
+            or log.in_progress < log.last  # some entries have not been handed out for writing
+            or log.has_committed  # some committed entries can be handed out for applying
             or self.messages_when_durable
-            or self._handed_out != (raft.term, raft.vote)
-            or log.install is not None
+            or self._submitted_vote != (raft.term, raft.vote)
+            or log.install is not None  # a received snapshot waits to be installed
             or self.send_snapshots
             or self.events
         )
 
     def take(self) -> Ready:
-        """Return the next Ready, and begin to collect the one after it."""
+        """Return the collected output as a Ready, and reset the builder."""
         raft, log = self._raft, self._raft.log
         self._number += 1
         install = log.take_install()
         entries = log.take_unstable()
         term_and_vote = (raft.term, raft.vote)
-        must_sync = bool(entries) or install is not None or term_and_vote != self._handed_out
+        must_sync = bool(entries) or install is not None or term_and_vote != self._submitted_vote
         hard_state = None
         if must_sync:
-            # The commit index is part of the write. So a node that has a conf change on disk also knows that the
-            # previous change is committed. This keeps the conf states that two nodes use at most one change apart.
+            # Conf changes rely on saving the commit index with the entries. The leader appends change B only after the
+            # previous change A is committed. So a node that restarts with B in its log knows that it may apply A.
+            # Once the node has applied its committed entries, its conf state lags its log by at most one change.
+            # That limit keeps majorities overlapping (see docs/raft.md).
             hard_state = HardState(raft.term, raft.vote, log.commit)
             log.write_begins(self._number)
-            if term_and_vote != self._handed_out:
-                self._writes.append((self._number, term_and_vote))
-                self._handed_out = term_and_vote
+            if term_and_vote != self._submitted_vote:
+                self._vote_writes.append((self._number, term_and_vote))
+                self._submitted_vote = term_and_vote
         messages, when_durable = self.messages, self.messages_when_durable
         if term_and_vote != self.durable_vote:
             messages, when_durable = [], messages + when_durable  # R14: send nothing in a term that is not durable
         elif when_durable and not log.writing:
-            messages, when_durable = messages + when_durable, []  # the write has finished already
+            messages, when_durable = messages + when_durable, []  # no disk write is in flight, so no message waits
         ready = Ready(
             self._number,
             hard_state,
@@ -78,8 +81,8 @@ class ReadyBuilder:
             tuple(messages),
             tuple(when_durable),
             log.take_committed(raft.config.committed_bytes_max),
-            tuple(raft.reads.confirmed),
-            tuple(raft.reads.dropped),
+            tuple(raft.reads.confirmed),  # ReadIndex requests that now have their read index
+            tuple(raft.reads.dropped),  # ReadIndex requests to retry, because the leader has changed
             tuple(self.send_snapshots),
             tuple(self.events),
             must_sync,
@@ -91,7 +94,7 @@ class ReadyBuilder:
         reads = self._raft.reads
         self.messages = []
         self.messages_when_durable = []
-        # These lists are empty in most Readys, so only those with content are replaced.
+        # These lists are usually empty, so avoid allocating new lists unless necessary.
         if reads.confirmed:
             reads.confirmed = []
         if reads.dropped:
@@ -102,9 +105,9 @@ class ReadyBuilder:
             self.events = []
 
     def persisted(self, number: int) -> bool:
-        """Ready `number` and all before it are durable; returns whether the durable log has grown."""
+        """Record that all Readys up to `number` are durable. Return whether the durable log has grown."""
         self._raft.disk_latencies.write_done()
-        writes = self._writes
+        writes = self._vote_writes
         while writes and writes[0][0] <= number:
             self.durable_vote = writes.popleft()[1]
         return self._raft.log.persisted(number)

@@ -1,4 +1,4 @@
-"""The follower's side of a snapshot: a received snapshot replaces the log.
+"""Handles a snapshot on a follower. The snapshot may replace the follower's log.
 
 See: Ongaro 5.3; docs/raft.md.
 """
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) -> None:
-    """A complete, verified snapshot is on this node's disk: install it, unless the log already covers it.
+    """Install a snapshot that was fully received and verified, unless the log already covers it.
 
-    The content of a snapshot is committed. So the snapshot is accepted even if its sender is no longer the leader.
-    Accepting a snapshot does not make its sender the leader.
+    A snapshot contains only committed data, so it is accepted even if its sender is no longer the leader. This node
+    therefore does not assume that the sender leads.
     """
     if raft.role is Role.LEADER:
         return
@@ -30,7 +30,7 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
     if not 0 < meta.term <= message.term or meta.index > INDEX_MAX or not meta.conf.voters:
         fault = f"snapshot {meta.term}/{meta.index} in term {message.term} with voters {meta.conf.voters}"
     elif raft.node_id not in meta.conf.members():
-        fault = f"snapshot {meta.index} of a cluster we are not in"
+        fault = f"snapshot {meta.index} does not list this node as a member"
     if fault:
         raft.report_ignored(sender, fault)
         return
@@ -39,16 +39,19 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
         replication.reply_append(raft, sender, log.commit)
         return
     if log.matches(meta.index, meta.term):
-        # The log holds everything in the snapshot, and perhaps more (R10 in docs/invariants.md).
+        # The log already contains the snapshot's entries. Keep the log, because it may also contain later entries (R10
+        # in docs/invariants.md).
         raft.event("snapshot_ignored", by=sender, detail=f"the log holds {meta.term}/{meta.index}")
         log.commit_to(meta.index)
     else:
         if raft.role is not Role.FOLLOWER:
-            raft.become_follower(raft.term, 0, "a snapshot replaces the log")
+            raft.become_follower(raft.term, 0, "a snapshot replaces the log")  # 0: no known leader
         log.restore(meta)
-        # Earlier conf states are kept, because the state machine is at an older index until the snapshot is installed.
+        # The history keeps the earlier memberships, because the state machine stays at an older index until the
+        # snapshot is installed.
         raft.conf_history.add(meta.index, meta.conf)
         membership.switch_to_conf(raft, meta.conf)
         raft.event("snapshot_accepted", by=sender, detail=f"{meta.term}/{meta.index}")
+    # `verified` is the last index at which this log is known to match the leader's.
     raft.verified = max(raft.verified, meta.index)
     replication.reply_append(raft, sender, meta.index)

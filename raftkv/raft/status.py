@@ -13,23 +13,23 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class ProgressStatus:
-    """What the leader knows about one follower. Fields without a docstring are as in `Progress` and `Inflights`."""
+    """The replication state of one follower, as the leader sees it."""
 
-    match: Index
-    next: Index
+    match: Index  # Raft's matchIndex
+    next: Index  # Raft's nextIndex
     state: str
-    """"probe", "replicate" or "snapshot"."""
-    paused: bool
-    inflight_appends: int
+    """One of "probe", "replicate" or "snapshot"."""
+    paused: bool  # True while the leader waits for an answer before sending more entries
+    inflight_appends: int  # the number of append messages that are not acknowledged yet
     inflight_bytes: int
-    pending_snapshot: Index
+    pending_snapshot: Index  # a lower bound on the index of the snapshot in transit, or 0 if there is none
     active: bool
-    """Whether the leader has heard the follower within the last `election_ticks`."""
+    """Whether the follower has responded within the last election timeout."""
     learner: bool
     store: Store
-    """The store that the follower uses."""
+    """The identity of the follower's data directory."""
     on_record: bool
-    """Whether this is the store on record for the follower, so that its votes and acknowledgements count."""
+    """Whether the membership lists `store`. If not, the follower's votes and acknowledgements do not count."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,33 +50,33 @@ class RaftStatus:
     last_term: Term
     stable: Index
     """The last index that is durable on this node; 0 while a received snapshot is being installed."""
-    conf: ConfState
+    conf: ConfState  # the cluster's membership
     lead_transferee: NodeId
     """The voter that leadership is being transferred to; 0 if none."""
-    uncommitted_bytes: int
-    disk_stalled: bool
+    uncommitted_bytes: int  # the total size of the proposals that are not committed yet
+    disk_stalled: bool  # whether the current disk write is taking much longer than usual
     progress: dict[NodeId, ProgressStatus]
-    """The other members; empty unless this node is the leader."""
+    """The replication state of each peer; empty unless this node is the leader."""
 
 
 def status_of(raft: Raft) -> RaftStatus:
-    """The current status of `raft`."""
+    """Return the current status of `raft`."""
     log = raft.log
     progress = {
         peer: ProgressStatus(
-            match=known.match,
-            next=known.next,
-            state=known.state.value,
-            paused=known.paused,
-            inflight_appends=len(known.inflights),
-            inflight_bytes=known.inflights.bytes,
-            pending_snapshot=known.pending_snapshot,
-            active=raft.now - known.active_tick < raft.config.election_ticks,
+            match=follower.match,
+            next=follower.next,
+            state=follower.state.value,
+            paused=follower.paused,
+            inflight_appends=len(follower.inflights),
+            inflight_bytes=follower.inflights.bytes,
+            pending_snapshot=follower.pending_snapshot,
+            active=raft.now - follower.active_tick < raft.config.election_ticks,
             learner=not raft.conf.is_voter(peer),
-            store=known.store,
-            on_record=known.on_record,
+            store=follower.store,
+            on_record=follower.on_record,
         )
-        for peer, known in raft.progress.items()
+        for peer, follower in raft.progress.items()
     }
     return RaftStatus(
         id=raft.node_id,

@@ -1,25 +1,26 @@
-"""Which votes and acknowledgements count: a voter is identified by its node id and its store together.
+"""Decides which votes and acknowledgements count, based on the sender's data directory.
 
-A *store* is a data directory, known by a random id. Votes and acknowledgements are promises that depend on the store. A
-node whose data directory was emptied, or replaced by an older copy, has forgotten its promises, so its answers must not
-count. The conf state records the store of each voter; that store is *on record*. A candidate counting votes, and a
-leader counting acknowledgements, ignore answers from any other store.
+A *store* is a data directory, identified by a random id. Votes and acknowledgements are promises that are saved in the
+store. A node whose data directory was emptied, or replaced by an older copy, has forgotten its promises, so its replies
+must not count. The conf state (the cluster membership) records the store of each voter; that store is *on record*.
+Votes and acknowledgements from any other store are ignored.
 
-A store is *lost* (`Raft.lost_stores`) if its log no longer reaches an index that it had acknowledged. Answers from a
-lost store do not count either, although the conf state still names it.
+A store is *lost* (`Raft.lost_stores`) if its log no longer reaches an index that it had acknowledged. Replies from a
+lost store do not count either, although the conf state still lists that store.
 
-Raft's proof holds if the pair (node, store) is seen as the server. A lost store is then a server that has failed for
-good, and another store under the same node id is a new server. So it is taken in like one: the node becomes a learner,
-catches up, and becomes a voter again with the new store on record.
+Raft's safety proof still holds if each (node, store) pair is treated as a separate server. A lost store is then a
+permanently failed server, and a different store under the same node id is a new server. Like any new server, the node
+joins as a learner, catches up, and is then promoted with its new store on record.
 
-In all other respects, a node whose store is not on record is treated as usual: it gets the log, serves reads, and may
-be asked for its vote. A node answers every request, whatever the sender's store. It could not judge the store, because
-it may have been away, and its conf state may be out of date (Ongaro 4.1).
+A node whose store is not on record still receives the log, serves reads, and may be asked for its vote.
 
-*Reunion*: when a whole cluster is copied to other disks, too few voters are left with their recorded store. Then all
-voters together may elect a leader, each with its recorded store or a copy of it. Since every voter takes part, the
-leader has every entry that still exists on any of their disks. It records the new stores, in an entry that all must
-acknowledge.
+The sender's store is checked for replies, but not for requests. A node that was offline may have outdated records, so
+it could wrongly reject requests from a legitimate leader or candidate (Ongaro 4.1).
+
+A copy of a store gets a new id. So when a whole cluster is copied to new disks, too few stores are on record to form a
+majority. The voters may then elect a leader unanimously, each using its recorded store or a copy of it. This is called
+a *reunion*. Since every voter takes part, the leader has every entry that still exists on any of their disks. The
+leader records the new stores in an entry that all voters must acknowledge.
 
 `docs/membership.md` has the full argument, including how a cluster is formed.
 """
@@ -53,26 +54,26 @@ if TYPE_CHECKING:
 
 
 def is_on_record(raft: Raft, node: NodeId, store: Store) -> bool:
-    """Whether votes and acknowledgements of `node` count if it uses `store`."""
-    if not raft.store_records:
+    """Return whether votes and acknowledgements of `node` count if it uses `store`."""
+    if not raft.store_records:  # the cluster is still being formed, or was formed by an older version
         return True
     record = raft.store_records.get(node)
     return record is not None and record.store == store.id and store.id not in raft.lost_stores
 
 
 def is_recorded_or_copy(raft: Raft, node: NodeId, store: Store) -> bool:
-    """Whether `store` is the recorded store of `node`, or a copy of it."""
+    """Return whether `store` is the recorded store of `node`, or a copy of it."""
     record = raft.store_records.get(node)
-    return record is not None and _descends(store, record.store)
+    return record is not None and _descends_from(store, record.store)
 
 
-def _descends(store: Store, origin: StoreId) -> bool:
-    """Whether `origin` is the id of `store`, or one of its earlier ids."""
+def _descends_from(store: Store, origin: StoreId) -> bool:
+    """Return whether `origin` is the id of `store`, or one of its earlier ids."""
     return origin in (store.id, *store.origins)
 
 
 def conf_changed(raft: Raft) -> None:
-    """A new conf state is in effect: decide again for each member whether its store is on record."""
+    """Recompute which members' stores are on record, after the conf state has changed."""
     raft.store_records = {record.node: record for record in raft.conf.stores}
     raft.on_record = is_on_record(raft, raft.node_id, raft.store)
     if raft.on_record:
@@ -87,9 +88,9 @@ def conf_changed(raft: Raft) -> None:
 
 
 def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
-    """The progress of the follower `sender`, whose reply is being handled.
+    """Return the progress of a reply's `sender`. Reset the progress if the sender's store has changed.
 
-    None if this node is not the leader, or if `sender` is not a member.
+    Return None if this node is not the leader, or if `sender` is not a member.
     """
     progress = raft.progress.get(sender)
     if raft.role is not Role.LEADER or progress is None:
@@ -105,53 +106,55 @@ def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
 
 
 def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
-    """Reset the progress of the follower `peer`: it uses another store than before, or its store has lost entries."""
+    """Reset and return the progress of `peer`, which has switched to another store or has lost entries."""
     config = raft.config
     progress = Progress(raft.log.last + 1, raft.now, Inflights(config.inflight_appends_max, config.inflight_bytes_max))
     progress.store = store
     progress.on_record = is_on_record(raft, peer, store)
     raft.progress[peer] = progress
-    raft.append_due = True
+    raft.append_due = True  # send appends with the next Ready
     return progress
 
 
 def agreed_value(raft: Raft, own: int, values: Mapping[NodeId, int]) -> int:
-    """The greatest value that a quorum has reached, or that all voters have reached in a reunion.
+    """Return the greatest value that a quorum has reached, counting only stores that are on record.
 
-    A value is a match index, a heartbeat token, or 1 for a node that was heard lately.
+    In a reunion, copied stores count too, but only for a value that every voter has reached.
+
+    The values can be match indexes, heartbeat rounds, or activity flags (1 if the node responded recently).
 
     Args:
         own: the value of this node.
         values: the values of all other members, including those whose store does not count.
     """
-    counted = {peer: value for peer, value in values.items() if raft.progress[peer].on_record}
+    counted_values = {peer: value for peer, value in values.items() if raft.progress[peer].on_record}
     if raft.on_record:
-        counted[raft.node_id] = own
-    agreed = quorum.agreed_value(raft.conf, counted)
+        counted_values[raft.node_id] = own
+    quorum_value = quorum.agreed_value(raft.conf, counted_values)
     if raft.reunion:
-        others = [
+        voter_values = [
             value if is_recorded_or_copy(raft, peer, raft.progress[peer].store) else 0
             for peer, value in values.items()
             if raft.conf.is_voter(peer)
         ]
-        agreed = max(agreed, min([own, *others]))
-    return agreed
+        quorum_value = max(quorum_value, min([own, *voter_values]))
+    return quorum_value
 
 
 def vote_result(raft: Raft) -> tuple[VoteResult, bool]:
-    """The current result of the election, and whether the reunion rule decides it."""
+    """Return the current result of the election, and whether it was won as a reunion."""
     candidacy = raft.candidacy
     if raft.store_records:
         result, reunion = _result_on_record(raft, raft.conf, on_record=raft.on_record)
     else:
         result, reunion = quorum.vote_result(raft.conf, candidacy.votes), False
-    if candidacy.uncommitted_conf is not None:
+    if candidacy.uncommitted_conf is not None:  # see the function `uncommitted_conf`
         result = quorum.joint_result(result, _result_on_record(raft, candidacy.uncommitted_conf, on_record=True)[0])
     return result, reunion
 
 
 def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[VoteResult, bool]:
-    """The result by the stores that `conf` records, and whether the reunion rule decides it.
+    """Return the election result under the store records of `conf`, and whether it was won as a reunion.
 
     Args:
         on_record: whether this node's store is the recorded one. If not, only a reunion can elect this node.
@@ -160,52 +163,58 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
     records = {record.node: record.store for record in conf.stores}
     result = VoteResult.PENDING
     if on_record:
-        counted = {
+        counted_votes = {
             voter: granted
             for voter, granted in votes.items()
             if records.get(voter) == voter_stores[voter].id and voter_stores[voter].id not in raft.lost_stores
         }
-        result = quorum.vote_result(conf, counted)
+        result = quorum.vote_result(conf, counted_votes)
     if result is not VoteResult.WON:
-        with_copies = {
-            voter: granted for voter, granted in votes.items() if _descends(voter_stores[voter], records.get(voter, 0))
+        votes_including_copies = {
+            voter: granted
+            for voter, granted in votes.items()
+            if _descends_from(voter_stores[voter], records.get(voter, 0))
         }
-        if quorum.unanimous({*conf.voters, *conf.outgoing}, with_copies) is VoteResult.WON:
+        # `outgoing` holds the old voters during joint consensus.
+        if quorum.unanimous({*conf.voters, *conf.outgoing}, votes_including_copies) is VoteResult.WON:
             return VoteResult.WON, True
     return result, False
 
 
 def uncommitted_conf(raft: Raft) -> ConfState | None:
-    """A conf state from the end of the log that may be committed, and that records other stores for voters; or None.
+    """Find an uncommitted conf change that records a new store for a voter. Return its conf state, or None.
 
-    A restart can set this node's commit index back. So a change at the end of the log may be committed although this
-    node does not know it, and other nodes may already use the new conf state. A candidate then needs a majority by the
-    new one too. Otherwise, it could win with the vote of a store that the new record has replaced.
+    A restart can lower this node's commit index. A change that looks uncommitted here may therefore be committed and
+    already in use on other nodes. A candidate must then also win a majority under the new conf state. Otherwise, it
+    could win with the vote of a store that has been replaced.
     """
-    log, known = raft.log, raft.store_records
-    low = log.commit + 1
-    while low <= log.last:
-        entries = log.slice(low, log.last + 1, 1 << 20)
+    log, records = raft.log, raft.store_records
+    next_index = log.commit + 1
+    while next_index <= log.last:
+        entries = log.slice(next_index, log.last + 1, 1 << 20)
         if not entries:
             break
         for entry in entries:
-            after = conf_changes.conf_after_entry(raft.conf, entry) if entry.kind is EntryKind.CONF_CHANGE else None
-            if after is None:
+            new_conf = conf_changes.conf_after_entry(raft.conf, entry) if entry.kind is EntryKind.CONF_CHANGE else None
+            if new_conf is None:
                 continue
-            if any(not known or known.get(record.node, record).store != record.store for record in after.stores):
-                return after
-        low += len(entries)
+            if any(not records or records.get(record.node, record).store != record.store for record in new_conf.stores):
+                return new_conf
+        next_index += len(entries)
     return None
 
 
 def records_for(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...]:
-    """The stores to record along with `change`, one for each voter and for each learner that it promotes."""
+    """Return the store records to attach to `change`: one for each voter and each promoted learner."""
     nodes = {*raft.conf.voters, *(node for kind, node in change.changes if kind is ConfChangeKind.ADD_VOTER)}
     return tuple([record for node in sorted(nodes) if (record := current_record(raft, node)) is not None])
 
 
 def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
-    """A record of the store that `node` has now, as the leader knows it; None if it is unknown or has lost entries."""
+    """Return the leader's up-to-date record of the store of `node`, or None if the store is unknown or lost.
+
+    A record consists of the node's id, the store's id, and the last log index known to be durable in that store.
+    """
     if node == raft.node_id:
         return StoreRecord(node, raft.store.id, raft.log.stable) if raft.store.id else None
     progress = raft.progress.get(node)
@@ -215,29 +224,31 @@ def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
 
 
 def expected_store(raft: Raft, peer: NodeId) -> tuple[int, Index]:
-    """The store that `peer` should have, and the index up to which its log must reach; (0, 0) if unknown.
+    """Return the store id expected of `peer` and the index that its log must reach, or (0, 0) if unknown.
 
-    This node tells `peer` both. If the log of `peer` does not reach the index, `peer` gives its store a new id. For a
-    store that has lost entries, the index is `INDEX_MAX`, so that the store gets a new id even if it has caught up.
+    The peer receives both values, and gives its store a new id if its log is too short. A lost store needs a new id
+    even after catching up, so the required index is `INDEX_MAX`.
     """
     record, progress = raft.store_records.get(peer), raft.progress.get(peer)
     if progress is not None and progress.store.id in raft.lost_stores:
         return progress.store.id, INDEX_MAX
     if record is None:
         return 0, 0
+    # `record.last` was the store's last log index when the record was made.
     return record.store, INDEX_MAX if record.store in raft.lost_stores else record.last
 
 
 def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Index, *, blank: bool) -> None:
-    """Check whether the store of `peer` lacks entries that this node knows it had acknowledged.
+    """Check whether a newly connected peer needs a snapshot or has lost entries that it had acknowledged.
 
-    The arguments are those of `Raft.peer_connected`.
+    `store`, `term` and `last` (the last durable index) are reported by the peer. `blank` means that the peer is joining
+    without knowing the cluster's initial conf state.
     """
-    if not store.id:
+    if not store.id:  # the peer runs an older version, which reports no store
         return
-    # A node that gets the whole log must have begun with the same conf state as the cluster. If an older version formed
-    # the cluster, that conf state has no founders. A node with an empty store begins with founders, so it needs a
-    # snapshot instead.
+    # A peer can replay the log from index 1 only if it starts from the same conf state as the cluster did. A peer with
+    # an empty store starts with `founders` (the members that must agree to form a new cluster). Such a peer needs a
+    # snapshot if an older version formed the cluster without `founders`.
     formed_by_older_version = raft.log.first == 1 and raft.log.commit and not raft.conf_at(0).founders
     if blank or (last == 0 and formed_by_older_version):
         raft.stores_needing_snapshot.add(store.id)
@@ -245,20 +256,19 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
         raft.stores_needing_snapshot.discard(store.id)
     record, progress = raft.store_records.get(peer), raft.progress.get(peer)
     if progress is not None and progress.store.id not in (0, store.id):
-        progress = reset_progress(raft, peer, store)  # so that a change proposed now does not record the old store
-    # The index that the log of `peer` must reach.
-    required = record.last if record is not None and record.store == store.id else 0
-    lacks_entries = last < required
+        progress = reset_progress(raft, peer, store)  # new conf changes must not record the old store
+    required_index = record.last if record is not None and record.store == store.id else 0
+    lacks_entries = last < required_index
     if progress is not None and progress.match and progress.store.id == store.id and term <= raft.term:
-        # The store has acknowledged `match` in this node's term. If `peer` is in an earlier term now, its store has
-        # forgotten that. If `peer` is in a later term, it may rightly have removed uncommitted entries, so this check
-        # is left out.
-        required = max(required, progress.match)
-        lacks_entries = last < required or term < raft.term
+        # The peer acknowledged `match` in our current term. It has lost data if it now reports a shorter log or an
+        # earlier term. The check is skipped for a peer in a later term, which may have legitimately truncated
+        # uncommitted entries.
+        required_index = max(required_index, progress.match)
+        lacks_entries = last < required_index or term < raft.term
     if not lacks_entries:
         return
     if record is not None and record.store == store.id and store.id not in raft.lost_stores:
-        raft.lost_stores[store.id] = required
-        raft.event("store_lost", by=peer, detail=f"its log ends at {last}, it had acknowledged {required}")
+        raft.lost_stores[store.id] = required_index
+        raft.event("store_lost", by=peer, detail=f"its log ends at {last}, but it had acknowledged {required_index}")
     if progress is not None:
         reset_progress(raft, peer, store)

@@ -1,22 +1,17 @@
-"""Thrifty replication: a single small entry goes to a bare majority first, and to the other followers later.
+"""Thrifty replication: a single small entry goes to a minimal majority first, and to the other followers later.
 
-Every follower that gets an entry pays for a message, a synced write and an apply, but the leader needs only a majority.
-So while the leader is not busy, it sends each entry first to its *preferred* followers. The skipped followers get what
-they lack in one message at the next tick, or earlier if the driver asks (`send_skipped`). If the entry is not committed
-within two ticks, it goes to all followers, and those that acknowledge it first become the preferred ones. The
-heartbeats that confirm a linearizable read are sent in the same way.
+Every follower that gets an entry must parse it, sync it to disk and apply it, but the leader needs only a majority.
+So while the leader is not busy, it sends each entry first to its *preferred* followers, which are just enough to form a
+majority with the leader. The skipped followers receive the missing entries in one message at the next tick, or earlier
+if `send_skipped` is called. If the entry is not committed within two ticks, it goes to all followers, and the first
+followers to acknowledge it become preferred. The heartbeats that confirm a linearizable read are sent in the same way.
 
-    single entry --> preferred followers --acknowledged--> committed
-                        | not within two ticks
-                        v
-                     all followers; the first to acknowledge are preferred from then on
+Skipping followers is safe because only the timing changes. Raft lets a leader send at any time (Ongaro 3.5), and an
+entry still commits only when a majority has it.
 
-Only the time of sending changes. A leader may send whenever it likes (Ongaro 3.5), and it still commits an entry only
-when a majority has it.
-
-A follower is not skipped if a client of it waits for the entry, if it wants commit notices, or if it is catching up. No
-follower is skipped while entries are large, while more than one is uncommitted, at the first entry of a term, at a conf
-change, during a joint change, and during a leadership transfer.
+A follower that is catching up is never skipped. Neither is a follower with a waiting client, such as a writer or a
+watcher. Skipping is disabled entirely for large entries, for the first entry of a term, and for conf changes. It is
+also disabled while several entries are uncommitted, in a joint conf state, and during a leadership transfer.
 
 See: "thrifty" operation in Moraru et al., There Is More Consensus in Egalitarian Parliaments, 2013; docs/raft.md.
 """
@@ -39,49 +34,48 @@ class ThriftyReplication:
 
     __slots__ = (
         "_all_required",
+        "_has_skipped_entries",
+        "_has_skipped_heartbeats",
         "_preferred",
         "_raft",
-        "_required",
         "_required_match",
-        "_skipped_entries",
-        "_skipped_round",
+        "_required_peers",
         "_waited_a_tick",
         "sent_to_all",
     )
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._preferred: tuple[NodeId, ...] = ()  # with the leader they are a majority; empty while unknown
-        self._required: set[NodeId] = set()  # followers that must get the next append
+        self._preferred: tuple[NodeId, ...] = ()  # these followers plus the leader form a majority; may be empty
+        self._required_peers: set[NodeId] = set()  # followers that must get the next append
         self._all_required = True  # the next append goes to all followers
-        self._skipped_entries = False  # some followers were not sent the newest entry yet
-        self._skipped_round = False  # since the last tick, a heartbeat round for reads left out some followers
+        self._has_skipped_entries = False  # some followers have not been sent the newest entry yet
+        self._has_skipped_heartbeats = False  # since the last tick, a heartbeat round for reads left out some followers
         self.sent_to_all: Index = 0
-        """The last entry that was broadcast to all followers. A follower whose window was full was not sent all entries
-        up to there. It is catching up, and is never skipped: each of its acknowledgements must lead to the next
-        append."""
-        self._waited_a_tick = False  # the entry under way was not committed at the last tick
-        self._required_match = 0  # a follower without this entry at the next tick is no longer preferred
+        """The last log index when the leader last sent to all followers. A follower that was not sent this index yet
+        is catching up and is never skipped."""
+        self._waited_a_tick = False  # the in-flight entry was still uncommitted at the last tick
+        self._required_match = 0  # followers must reach this index by the next tick to stay preferred
 
     @property
     def preferred(self) -> tuple[NodeId, ...]:
-        """The followers that get a single entry first. Empty while they are unknown; all followers get it then."""
+        """The followers that receive an entry first. If empty, none are chosen yet and no follower is skipped."""
         return self._preferred
 
     def reset(self) -> None:
-        """A term of leadership begins: forget the preferred followers."""
+        """Forget the preferred followers at the start of a new term as leader."""
         self._preferred = ()
-        self._required.clear()
+        self._required_peers.clear()
         self._all_required = True
-        self._skipped_entries = self._skipped_round = self._waited_a_tick = False
+        self._has_skipped_entries = self._has_skipped_heartbeats = self._waited_a_tick = False
         self._required_match = 0
         self.sent_to_all = 0
 
     def require(self, peer: NodeId) -> None:
-        """Include `peer` in the next append, because a client of it waits for the newest entries."""
-        if self._skipped_entries or self._preferred:
-            self._required.add(peer)
-            self._raft.append_due = True
+        """Include `peer` in the next append, because one of its clients is waiting for the newest entries."""
+        if self._has_skipped_entries or self._preferred:
+            self._required_peers.add(peer)
+            self._raft.append_due = True  # send appends with the next Ready
 
     def require_all(self) -> None:
         """Skip no follower in the next append."""
@@ -89,28 +83,33 @@ class ThriftyReplication:
         self._raft.append_due = True
 
     def send_skipped(self) -> None:
-        """Send skipped entries now if they are committed, so that one message carries them and the commit index."""
+        """Send the skipped entries if they are committed. One message then carries the entries and the commit index."""
         raft = self._raft
-        if self._skipped_entries and raft.log.last == raft.log.commit:
-            self._skipped_entries = self._waited_a_tick = False
+        if self._has_skipped_entries and raft.log.last == raft.log.commit:
+            self._has_skipped_entries = self._waited_a_tick = False
             self.require_all()
 
     def append_targets(self) -> Collection[NodeId] | None:
-        """Which followers get entries now; None for all."""
+        """Return the followers to send entries to now, or None for all followers."""
         raft = self._raft
         all_required, self._all_required = self._all_required, False
-        required = self._required
-        if required:
-            self._required = set()
+        required_peers = self._required_peers
+        if required_peers:
+            self._required_peers = set()
         if not all_required and self._may_skip() and self._preferred_are_usable():
-            self._skipped_entries = True
-            waiting = [peer for peer, progress in raft.progress.items() if progress.wants_commit_notice]
-            return required.union(self._preferred, waiting) if required or waiting else self._preferred
+            self._has_skipped_entries = True
+            # `wants_commit_notice`: a client of that follower is waiting for commits.
+            waiting_peers = [peer for peer, progress in raft.progress.items() if progress.wants_commit_notice]
+            return (
+                required_peers.union(self._preferred, waiting_peers)
+                if required_peers or waiting_peers
+                else self._preferred
+            )
         self.sent_to_all = raft.log.last
         return None
 
     def _may_skip(self) -> bool:
-        """Whether at most one entry is uncommitted, it is small, and no leadership transfer is under way."""
+        """Return whether at most one small entry is uncommitted and no leadership transfer is in progress."""
         raft = self._raft
         return (
             raft.log.last - raft.log.commit <= 1
@@ -119,19 +118,24 @@ class ThriftyReplication:
         )
 
     def heartbeat_targets(self) -> Collection[NodeId] | None:
-        """Which followers must confirm the leadership for reads; None for all."""
+        """Return the followers that receive a heartbeat round for reads, or None for all followers."""
         if not self._preferred_are_usable():
             return None
-        self._skipped_round = True
+        self._has_skipped_heartbeats = True
         return self._preferred
 
     def _preferred_are_usable(self) -> bool:
-        """Whether the preferred followers have kept up, and form a majority with the leader."""
+        """Return whether the preferred followers have kept up, and form a majority with the leader."""
         raft = self._raft
         if not self._preferred:
             return False
+        # In these transitional states, a simple majority is not enough for a commit:
+        # - `outgoing`: the configuration is joint.
+        # - `founders`: the cluster is new, and all its founding members must have each entry.
+        # - `copies_needed`: the cluster is new and has a single voter, so learners must have each entry too.
+        # - `reunion`: this leader was elected while some voters ran on copied data directories.
         if raft.conf.outgoing or raft.conf.founders or raft.conf.copies_needed or raft.reunion:
-            return False  # a commit needs more than a simple majority now
+            return False
         commit, voters = raft.log.commit, raft.conf.voters
         if len(self._preferred) + 1 != quorum.quorum_size(len(voters)) or raft.node_id not in voters:
             return False
@@ -143,40 +147,40 @@ class ThriftyReplication:
                 or progress.match < commit
                 or progress.state is not ProgressState.REPLICATE
                 or progress.paused
-                or not progress.on_record
+                or not progress.on_record  # its data directory was replaced, so its acknowledgements do not count
             ):
                 return False
         return True
 
     def commit_advanced(self) -> None:
-        """The commit index rose. If no followers are preferred, prefer those that have the committed entry already."""
+        """If no followers are preferred, choose voters that have the newly committed entry."""
         raft = self._raft
-        if self._preferred or not raft.config.thrifty_bytes_max:
+        if self._preferred or not raft.config.thrifty_bytes_max:  # a limit of 0 disables thrifty replication
             return
         progress, commit = raft.progress, raft.log.commit
-        needed = quorum.quorum_size(len(raft.conf.voters)) - 1
-        have = [
+        followers_needed = quorum.quorum_size(len(raft.conf.voters)) - 1
+        up_to_date_voters = [
             peer
             for peer in raft.conf.voters
             if peer in progress and progress[peer].on_record and progress[peer].match >= commit
         ]
-        if len(have) >= needed:
-            self._preferred = tuple(have[:needed])
+        if len(up_to_date_voters) >= followers_needed:
+            self._preferred = tuple(up_to_date_voters[:followers_needed])
 
     def tick(self) -> None:
-        """Send skipped followers what they lack, and stop preferring followers that have fallen behind."""
+        """Send skipped followers their missing entries, and stop preferring followers that have fallen behind."""
         raft = self._raft
-        if self._skipped_entries:
+        if self._has_skipped_entries:
             # The entry may have been sent just before this tick, so it has until the next tick to be committed.
             # Otherwise many entries would go to all followers for no reason.
             if raft.log.last > raft.log.commit and not self._waited_a_tick:
                 self._waited_a_tick = True
             else:
-                self._skipped_entries = self._waited_a_tick = False
+                self._has_skipped_entries = self._waited_a_tick = False
                 self.require_all()
-        if self._skipped_round:
-            self._skipped_round = False
-            if raft.reads.has_rounds:  # the preferred followers have not answered yet: ask all
+        if self._has_skipped_heartbeats:
+            self._has_skipped_heartbeats = False
+            if raft.reads.has_rounds:  # reads are still unconfirmed, so send a heartbeat to all followers
                 raft.heartbeat_due = True
         progress = raft.progress
         if self._preferred and (
@@ -184,6 +188,6 @@ class ThriftyReplication:
             or any(peer not in progress or progress[peer].match < self._required_match for peer in self._preferred)
         ):
             self._preferred = ()
-        # Usually it is enough that preferred followers have what is committed. But if they are down, nothing more is
-        # committed. So an entry that has waited for a tick must reach them by the next one.
+        # While an entry is waiting to be committed, the preferred followers must reach that entry. Requiring only the
+        # commit index would hide a dead follower, because its failure stalls the commit index too.
         self._required_match = raft.log.last if self._waited_a_tick else raft.log.commit

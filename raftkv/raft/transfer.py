@@ -1,10 +1,8 @@
 """Leadership transfer: to a chosen voter, or to the best successor when the leader must step down.
 
-    leading --start--> waiting until the target has the whole log --TimeoutNow--> a later term
-       ^                     |
-       +--election timeout---+
-
-While the leader waits, it accepts no proposals, so that the target can catch up.
+The leader waits until the target has the whole log. Meanwhile it accepts no proposals, so that the target can catch up.
+It then sends `TimeoutNow`, and the target campaigns in a later term. If the transfer takes longer than an election
+timeout, the leader aborts it and keeps leading.
 
 See: Ongaro 3.10.
 """
@@ -24,10 +22,11 @@ if TYPE_CHECKING:
 
 
 def start(raft: Raft, target: NodeId) -> None:
-    """Transfer leadership to `target` once it has the whole log. If `target` is this node, abort the present transfer.
+    """Transfer leadership to `target` once it has the whole log. If `target` is this node, abort the current transfer.
 
     Raises:
-        NotLeader, InvalidTransferee: see `Raft.transfer_leadership`.
+        NotLeader: this node is not the leader.
+        InvalidTransferee: `target` is not a voter, or cannot lead at present.
     """
     if raft.role is not Role.LEADER:
         raise NotLeader(raft.leader)
@@ -39,10 +38,11 @@ def start(raft: Raft, target: NodeId) -> None:
         return
     if target == raft.lead_transferee:
         return
-    # While the cluster is being formed, a leader that loses its disk may be elected again in the same term. Then it
-    # must append the same entries again. The entry of an aborted transfer would be missing, so no transfer may begin.
+    # While the cluster is being formed, a leader that loses its disk may win the same term twice. It must append the
+    # same entries both times. A transfer could break this rule, because `abort` appends an extra entry.
     if raft.conf.founders:
         raise InvalidTransferee(target, "cannot lead yet: the cluster is still being formed")
+    # A voter's *store* is its data directory. The store is *on record* if the cluster configuration lists it.
     if not raft.progress[target].on_record:
         raise InvalidTransferee(target, "cannot lead: its store is not the one on record")
     if raft.lead_transferee:
@@ -51,12 +51,12 @@ def start(raft: Raft, target: NodeId) -> None:
     raft.transfer_elapsed = 0
     raft.event("transfer_started", by=target)
     if not send_timeout_now(raft):
-        raft.progress[target].paused = False  # send what it lacks without waiting for an answer
-        raft.thrifty.require_all()
+        raft.progress[target].paused = False  # send the missing entries without waiting for a reply
+        raft.thrifty.require_all()  # send the next append to all followers, not just to a majority
 
 
 def send_timeout_now(raft: Raft) -> bool:
-    """If the target has the whole log, tell it to campaign; returns whether it has the whole log."""
+    """Send `TimeoutNow` to the transfer target if it has the whole log. Return whether the message was sent."""
     progress = raft.progress.get(raft.lead_transferee)
     if progress is None or progress.match != raft.log.last:
         return False
@@ -65,29 +65,30 @@ def send_timeout_now(raft: Raft) -> bool:
 
 
 def tick(raft: Raft) -> None:
-    """One tick has passed for the leader: abort a transfer that takes too long."""
+    """Advance the transfer timer by one tick, and abort the transfer if it has timed out."""
     if raft.lead_transferee:
         raft.transfer_elapsed += 1
+        # `vote_ticks` is the time that a majority needs to write its votes to disk.
         if raft.transfer_elapsed >= raft.config.election_ticks + raft.disk_latencies.vote_ticks:
             abort(raft)
 
 
 def abort(raft: Raft) -> None:
-    """Give up the transfer and stay leader."""
+    """Cancel the transfer and remain leader."""
     raft.event("transfer_aborted", by=raft.lead_transferee)
     raft.lead_transferee = 0
-    # A `TimeoutNow` may still arrive at the target. An entry that is appended here makes it harmless: if the target has
-    # the entry, its log no longer ends at `TimeoutNow.last_index`, and if it lacks the entry, it cannot win once a
-    # majority has it.
-    raft.append_own([Entry(raft.log.last + 1, raft.term, EntryKind.NORMAL, b"")])
+    # A delayed `TimeoutNow` may still reach the target. Appending an empty entry makes that message harmless. If the
+    # target has the entry, it ignores the message because its log no longer ends at `TimeoutNow.last_index`. If the
+    # target lacks the entry, it cannot win an election once a majority has the entry.
+    raft.append_as_leader([Entry(raft.log.last + 1, raft.term, EntryKind.NORMAL, b"")])
 
 
 def hand_over(raft: Raft, why: str, among: Collection[NodeId] | None = None) -> None:
-    """Step down, and tell the best successor to campaign at once: the voter that was sent most of the log.
+    """Step down, and send `TimeoutNow` to the voter that has been sent the most entries.
 
     Args:
         raft: the leader.
-        why: the reason, for the log event.
+        why: the reason for stepping down, which is logged.
         among: the voters to choose from; None for all.
     """
     successors = [
@@ -98,8 +99,8 @@ def hand_over(raft: Raft, why: str, among: Collection[NodeId] | None = None) -> 
         and progress.state is ProgressState.REPLICATE
     ]
     if successors:
-        # The successor was perhaps sent entries that it has not acknowledged. They arrive before this message. The
-        # others get theirs too, and vote only for a log that is as long, so the last entry that was sent decides.
+        # Compare sent entries, not acknowledged entries, because in-flight entries arrive before the election. The
+        # successor then has the longest log, so no other follower rejects it.
         last_sent, _, successor = max(successors)
         raft.send(successor, TimeoutNow(raft.term, last_sent))
     raft.become_follower(raft.term, 0, why)

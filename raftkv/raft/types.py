@@ -1,5 +1,7 @@
-"""The values of consensus: entries, hard state, conf state (etcd's `ConfState`: the members), identities of data
-directories, and the interface to the stored log.
+"""Raft's data types: entries, hard state, conf state, stores, and the interface to the durable log.
+
+The *conf state* is the cluster's membership, as in etcd. A *store* is a node's data directory. A new cluster is *being
+formed* until its first conf change. "Ongaro 3.5" means section 3.5 of Ongaro's Raft dissertation.
 
 Indexes and terms start at 1; 0 means "none". All values are immutable and shared, never copied.
 """
@@ -22,14 +24,14 @@ StoreId = int
 NODE_ID_MAX = (1 << 64) - 1
 
 TERM_MAX = (1 << 62) - 1
-"""No cluster reaches this by elections. A message with a greater term is ignored, so term + 1 always fits uint64."""
+"""No real term gets this high. Nodes ignore messages with a higher term, so term + 1 fits in a uint64."""
 
 INDEX_MAX = (1 << 62) - 1
 """No log grows this long. A received snapshot with a greater index is ignored."""
 
 
 class EntryKind(enum.IntEnum):
-    """What the data of an entry is."""
+    """The type of an entry's payload."""
 
     NORMAL = 0
     """Commands for the state machine. If the data is empty, the entry is the no-op of a new leader."""
@@ -51,9 +53,9 @@ class Entry:
 class HardState:
     """Term, vote and commit index, as written to disk.
 
-    A node writes its term and vote before it sends a message that depends on them. The term never falls, and within a
-    term the vote changes at most once, from 0. `commit` only speeds up a restart: it may be lower than the commit index
-    that the node had reached.
+    A node writes its term and vote before it sends a message that depends on them. The term never decreases, and within
+    a term the vote changes at most once, from 0. `commit` only speeds up a restart: it may be lower than the commit
+    index that the node had reached.
     """
 
     term: Term
@@ -62,15 +64,14 @@ class HardState:
 
 
 ORIGINS_MAX = 16
-"""How many earlier ids a `Store`, the identity of a data directory, remembers. The oldest ones are dropped."""
+"""The maximum number of earlier ids kept for a data directory (see `Store`). The oldest ids are dropped."""
 
 
 class Store(NamedTuple):
     """The identity of one data directory.
 
-    A node's votes and the entries that it has acknowledged are in its data directory. If some of them may be missing,
-    the directory gets a new id: when it is a copy of another one, or when it was found to lack entries. `origins` then
-    has the old id.
+    A data directory holds a node's votes and acknowledged entries. A copy may lack some of them, so the copy gets a
+    new id. A directory that has lost entries also gets a new id. The old id moves to `origins`.
     """
 
     id: StoreId = 0
@@ -78,12 +79,12 @@ class Store(NamedTuple):
     """Earlier ids, the latest first; at most `ORIGINS_MAX`."""
 
     def renewed(self, store_id: StoreId) -> Store:
-        """The same identity with the new id `store_id`; the present id becomes the first of `origins`."""
+        """Return a copy with the id `store_id`, and with the current id prepended to `origins`."""
         return Store(store_id, (self.id, *self.origins)[:ORIGINS_MAX])
 
 
 UNKNOWN_STORE = Store()
-"""The store of a node that does not tell its store, because it runs a version without store records."""
+"""The placeholder for a node that reports no store because it runs an older version."""
 
 
 class StoreRecord(NamedTuple):
@@ -92,51 +93,54 @@ class StoreRecord(NamedTuple):
     node: NodeId
     store: StoreId
     last: Index
-    """When the record was made, the store had all entries up to this index. If its log ends earlier now, it has lost
-    entries."""
+    """The store's last log index when the record was made. If the log is shorter now, the store has lost entries."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConfState:
     """The members: voters with their stores, and learners.
 
-    Invariant: tuples are sorted and free of duplicates; a learner is in neither set of voters; `learners_next` is a
-    subset of `outgoing`; each node in `joining` is also in `learners` or `learners_next`; `stores` is empty or names
-    every voter of both sets.
+    Invariants:
+
+    - All tuples are sorted and free of duplicates.
+    - A learner is in neither `voters` nor `outgoing`.
+    - `learners_next` is a subset of `outgoing`.
+    - Each node in `joining` is also in `learners` or `learners_next`.
+    - `stores` is either empty or has a record for every node in `voters` and `outgoing`.
     """
 
     voters: tuple[NodeId, ...]
-    """During a joint change: the new voters."""
+    """The voters. During a joint change, these are the new voters."""
     outgoing: tuple[NodeId, ...] = ()
     """During a joint change: the old voters. Otherwise empty."""
     learners: tuple[NodeId, ...] = ()
     learners_next: tuple[NodeId, ...] = ()
     """Old voters that become learners when the joint change ends."""
     auto_leave: bool = False
-    """Whether the leader ends the joint change by itself."""
+    """Whether the leader leaves the joint conf state automatically."""
     joining: tuple[NodeId, ...] = ()
     """Learners that the leader promotes to voters once they have caught up."""
     stores: tuple[StoreRecord, ...] = ()
-    """The store of each voter. Empty if the cluster was formed by an older version, or is still being formed. While it
-    is empty, votes and acknowledgements count with any store."""
+    """The store of each voter. A cluster has no records while it is being formed, or if an older version formed it.
+    Votes and acknowledgements from any store then count."""
     founders: tuple[NodeId, ...] = ()
-    """While the cluster is being formed: the members that must all take part in every election and commit. Empty
-    afterwards. See `raftkv.raft.automatic_changes`."""
+    """While the cluster is being formed, every election and every commit needs all these members. Afterwards the tuple
+    is empty. See `raftkv.raft.automatic_changes`."""
     copies_needed: int = 0
-    """While a new cluster has a single voter: how many members must have an entry before it is committed. Otherwise 0.
+    """While a new cluster has a single voter, an entry needs this many copies to commit. Otherwise the value is 0.
     See `raftkv.raft.automatic_changes`."""
 
     @property
     def joint(self) -> bool:
-        """Whether a joint change is under way, so that two sets of voters must agree."""
+        """Whether a joint change is in progress, so that two sets of voters must agree."""
         return bool(self.outgoing)
 
     def is_voter(self, node: NodeId) -> bool:
-        """Whether `node` is in either set of voters."""
+        """Return whether `node` is in either set of voters."""
         return node in self.voters or node in self.outgoing
 
     def members(self) -> tuple[NodeId, ...]:
-        """All nodes that get the log, sorted."""
+        """Return the sorted ids of all voters and learners."""
         return tuple(sorted({*self.voters, *self.outgoing, *self.learners, *self.learners_next}))
 
 
@@ -163,19 +167,19 @@ class ConfChangeKind(enum.IntEnum):
     """What a conf change does with one node."""
 
     ADD_VOTER = 0
-    """Also promotes a learner."""
+    """Adds a voter, or promotes an existing learner."""
     ADD_LEARNER = 1
-    """Also demotes a voter."""
+    """Adds a learner, or demotes an existing voter."""
     REMOVE = 2
     JOIN = 3
-    """Adds a learner that the leader promotes once it has caught up. A voter that has lost its store returns this way:
-    the change turns it into such a learner."""
+    """Adds a learner that the leader promotes once it has caught up. A voter that has lost its store rejoins the
+    same way, as a learner."""
 
 
-_CHANGE_COUNT = struct.Struct(">H")  # also the number of store records
+_CHANGE_COUNT = struct.Struct(">H")  # the number of changes, or of store records
 _CHANGE = struct.Struct(">BQ")  # kind, node
 _STORE = struct.Struct(">QQQ")  # the fields of a `StoreRecord`
-_WITH_STORES = 1 << 15  # flag in the number of changes: store records follow
+_WITH_STORES = 1 << 15  # this bit of the change count means that store records follow
 CHANGES_MAX = 64
 """How many nodes one `ConfChange` may name; decoding fails if there are more."""
 
@@ -186,20 +190,20 @@ class ConfChange:
 
     The number of `changes` decides what happens:
 
-    - several: the cluster enters a joint conf state, and the leader ends it. The founding change (see
-      `raftkv.raft.automatic_changes`) is the exception: it takes effect directly.
-    - one: it takes effect directly.
+    - several: the cluster enters a joint conf state, which the leader leaves automatically. As an exception, the very
+      first change of a new cluster takes effect directly (see `raftkv.raft.automatic_changes`).
+    - one: the change takes effect directly.
     - none: if there are `stores`, they replace the store records. Otherwise the cluster leaves the joint conf state.
     """
 
     changes: tuple[tuple[ConfChangeKind, NodeId], ...] = ()
     context: bytes = b""
-    """Data of the proposer, which consensus does not interpret."""
+    """Opaque data from the proposer, which Raft does not interpret."""
     stores: tuple[StoreRecord, ...] = ()
     """The stores to record for the voters."""
 
     def encode(self) -> bytes:
-        """The data of a CONF_CHANGE entry."""
+        """Serialize this change as the data of a CONF_CHANGE entry."""
         parts = [_CHANGE_COUNT.pack(len(self.changes) | (_WITH_STORES if self.stores else 0))]
         parts.extend(_CHANGE.pack(kind, node) for kind, node in self.changes)
         if self.stores:
@@ -210,7 +214,7 @@ class ConfChange:
 
     @classmethod
     def decode(cls, data: bytes) -> ConfChange:
-        """The change in the data of a CONF_CHANGE entry.
+        """Parse the data of a CONF_CHANGE entry.
 
         Raises:
             ValueError: `data` is not an encoded change.
@@ -219,7 +223,7 @@ class ConfChange:
             (count,) = _CHANGE_COUNT.unpack_from(data)
             with_stores, count = count & _WITH_STORES, count & ~_WITH_STORES
             if count > CHANGES_MAX:
-                raise ValueError(f"{count} changes in one entry, at most {CHANGES_MAX}")
+                raise ValueError(f"{count} changes in one entry, but at most {CHANGES_MAX} are allowed")
             changes = []
             offset = _CHANGE_COUNT.size
             for _ in range(count):
@@ -239,39 +243,41 @@ class ConfChange:
 
 
 class Compacted(LookupError):
-    """The log no longer has the entry: it is compacted into a snapshot."""
+    """The entry has been compacted into a snapshot and is no longer in the log."""
 
 
 class LogReader(Protocol):
-    """The durable log, as consensus reads it.
+    """Read-only access to the durable log.
 
-    Consensus reads only entries that were reported durable (`Raft.persisted`) and not overwritten since. So while a
-    write is under way, an implementation may answer with the log as it was before the write.
+    Raft reads only entries that were reported durable (`Raft.persisted`) and not overwritten since. So while a write is
+    in flight, an implementation may return the log as it was before the write.
     """
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """The hard state, and the conf state in effect at `snapshot().index`."""
+        """Return the hard state, and the conf state in effect at `snapshot().index`."""
 
     def first_index(self) -> Index:
-        """The index after the compacted prefix; 1 if nothing is compacted."""
+        """Return the index after the compacted prefix; 1 if nothing is compacted."""
 
     def last_index(self) -> Index:
-        """The index of the last entry, or the end of the compacted prefix if there is none."""
+        """Return the index of the last entry, or of the last compacted entry if the log is empty."""
 
     def term(self, index: Index) -> Term:
-        """The term of an entry, or of the last compacted one.
+        """Return the term of the entry at `index`. This also works for the last compacted entry.
 
         Raises:
             LookupError: the log does not have the entry (`Compacted`, or not yet written).
         """
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """The entries in [low, high), limited to `bytes_max` but at least one.
+        """Return as many entries in [low, high) as fit in `bytes_max`, but always at least one.
 
         Raises:
             LookupError: the log does not have `low`.
         """
 
     def snapshot(self) -> SnapshotMeta:
-        """The last compacted entry and the conf state after it. If nothing is compacted: index 0 and the first conf
-        state."""
+        """Return the position and conf state of the last compacted entry.
+
+        If nothing is compacted, return index 0 and the initial conf state.
+        """

@@ -1,8 +1,8 @@
-"""Semaphores, queues and other tools for processes that work together, built on the client. They work with etcd too.
+"""Distributed semaphores, queues and other coordination recipes. They work with raftkv and with etcd.
 
 The recipes here are for asyncio and take a `raftkv.AsyncClient`. The recipes in `raftkv.recipes.blocking` are for
-threads and take a `raftkv.Client`. The recipes call only the client, and can be read as examples. docs/recipes.md lists
-them by task.
+threads and take a `raftkv.Client`. All recipes are built on ordinary client calls, so they also serve as examples.
+docs/recipes.md lists the recipes by use case.
 """
 
 from __future__ import annotations

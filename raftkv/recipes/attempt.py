@@ -1,4 +1,9 @@
-"""`Attempt`: one run of a `once` function or of a saga's step, and the writes that are committed with its result."""
+"""`Attempt`: one run of a user's function.
+
+The function is a step of a saga, or is decorated with `@once`, which deduplicates calls by request id.
+
+A `Guard` allows a write only while a particular lock is held.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +16,12 @@ from raftkv.client.txn import Comparison, Op
 
 
 class Attempt:
-    """Collects writes. The recipe commits them in one transaction with the function's result, so they happen once.
+    """Buffers the function's writes. One transaction commits the writes and the function's result, exactly once.
 
-    No method waits, so the class is the same for asyncio and for threads.
+    No method blocks, so the same class serves asyncio and threads.
 
     Attributes:
-        id: the same in every attempt at this work. Give it to other services as their idempotency key.
+        id: stays the same when the function is retried. Pass it to other services as an idempotency key.
     """
 
     def __init__(self, id: str, guard: Guard) -> None:
@@ -24,11 +29,11 @@ class Attempt:
         self._guard = guard
         self._ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []
-        self._locks: list[BaseLock[Any]] = []
-        self._ended = False
+        self._locks: list[BaseLock[Any] | BlockingBaseLock] = []
+        self._has_ended = False
 
     def write(self, *ops: Op) -> None:
-        """Carry out these operations when the function has returned. If it raises, they are dropped."""
+        """Queue operations to be committed after the function returns. If the function raises, they are discarded."""
         self._check_open()
         for op in ops:
             if not isinstance(op, Op):
@@ -36,32 +41,35 @@ class Attempt:
         self._ops += ops
 
     def require(self, *conditions: Comparison | Guard) -> None:
-        """Commit the result and the writes only if these comparisons and guards hold at that moment."""
+        """Commit only if all conditions are true. Use `lock.guard()` to get the guard of a lock."""
         self._check_open()
         for condition in conditions:
             if not isinstance(condition, (Comparison, Guard)):
-                raise TypeError(f"require() takes comparisons of Key(...) and guards, not {condition!r}")
+                raise TypeError(f"require() takes Key(...) comparisons and guards, not {condition!r}")
         self._conditions += conditions
 
     def hold(self, lock: BaseLock[Any] | BlockingBaseLock) -> None:
-        """Take over an acquired lock: require its guard, and release it when the attempt has ended.
+        """Take over an acquired lock. The attempt commits only under the lock, and then releases it.
 
-        A `with` block in the function would release the lock before the writes are committed.
+        Use this method instead of `with lock:`, which would release the lock before the writes are committed.
         """
         self._check_open()
-        self._locks.append(lock._twin if isinstance(lock, BlockingBaseLock) else lock)
+        self._locks.append(lock)
         self.require(lock.guard())
 
     def guard(self) -> Guard:
-        """For `guards=[...]` of a write that cannot wait. It is refused once this worker has lost the work."""
+        """Return a guard for a direct write, as in `client.put(..., guards=[attempt.guard()])`.
+
+        The cluster rejects that write if this worker no longer owns the request or saga.
+        """
         return self._guard
 
     def _check_open(self) -> None:
-        if self._ended:
-            raise ConfigError("attempt", "it has ended, so nothing more can be committed with it")
+        if self._has_ended:
+            raise ConfigError("attempt", "the attempt has finished and accepts no more writes or conditions")
 
     def _end(self) -> None:
-        """Release the locks in the background. Call it in the client's event loop."""
-        self._ended = True
+        """Reject further writes and release the locks in the background. Must run in the client's event loop."""
+        self._has_ended = True
         while self._locks:
-            self._locks.pop()._give_up()
+            self._locks.pop().abandon()

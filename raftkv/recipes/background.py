@@ -1,4 +1,4 @@
-"""The background tasks of one recipe."""
+"""Helpers for the background tasks of a recipe, such as a distributed queue."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class Background:
-    """Keeps tasks until they end. They serve many callers, so they inherit no context, such as a `deadline`."""
+    """A set of running tasks. The tasks do not inherit the caller's context variables, such as its deadline."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -26,7 +26,7 @@ class Background:
         return task
 
     async def stop(self) -> None:
-        """Cancel all tasks, and wait until they have ended."""
+        """Cancel all tasks and wait for them to finish."""
         for task in self._tasks:
             task.cancel()
         if self._tasks:

@@ -1,11 +1,14 @@
-"""What `Cache` and `KeyCache` share: reading through, one load at a time for a key, expiry, and the watch.
+"""`BaseCache`: the read-through loading, expiry and watch-based invalidation shared by `Cache` and `KeyCache`.
 
-Three rules keep an old value from staying in the cache:
+A cache holds data from a *source*. The source of a `KeyCache` is the cluster, while a `Cache` can use any system.
+Both learn of changes through a watch on the cluster. Concurrent misses for a key share one load, called a *flight*.
 
-1. A change of a key drops its *flight*, the load in progress. The callers that wait for it get its result, but the
-   cache does not keep it, and later callers begin a new load.
-2. A write drops the entry instead of replacing it. Of two concurrent writers, neither knows which was the last.
-3. Whenever the watch begins, at first or after a compaction, everything is dropped.
+Three rules prevent an outdated value from staying in the cache:
+
+1. If a key changes during a flight, the flight's result is not cached. Callers that are already waiting still get
+   that result. Later callers start a new load.
+2. A write invalidates the entry instead of updating it, because concurrent writers cannot tell which write came last.
+3. The whole cache is cleared whenever the watch starts, or restarts after a compaction.
 """
 
 from __future__ import annotations
@@ -22,19 +25,20 @@ from time import monotonic
 from typing import Any, Final, Generic, Self, TypedDict
 
 from raftkv.client import AsyncClient, Closed, Compacted, ConfigError, Event, InvalidRequest, RaftkvError
-from raftkv.client.keys import Text, to_bytes
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.background import Background, wait_at_most
-from raftkv.recipes.cache_entries import ENTRY_BYTES, Entries, Entry, V, estimate_size
+from raftkv.recipes.cache_entries import ENTRY_BYTES, CacheEntry, Entries, V, estimate_size
 from raftkv.recipes.deadlines import deadline
-from raftkv.recipes.forks import tell_of_forks
-from raftkv.recipes.mixups import check_client
+from raftkv.recipes.forks import register_for_fork
 from raftkv.recipes.names import check_count
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.write_behind import WriteBehind
 
 LOG: Final = logging.getLogger("raftkv")
-WATCH_WAIT_S: Final = 5.0  # the first loads wait this long for the watch; then the cache works without it meanwhile
-RELOAD_S: Final = 1.0  # while a stale answer is served, the source is asked for its key this often
+WATCH_WAIT_S: Final = 5.0  # how long loads wait for the watch to start before they proceed without it
+RELOAD_S: Final = 1.0  # interval between attempts to reload a stale entry
 
 
 class CacheOptions(TypedDict, total=False):
@@ -53,11 +57,11 @@ class CacheOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class CacheStats:
-    """What a cache has done since it was made, and what it holds."""
+    """A cache's cumulative counters and current size."""
 
     hits: int
     loads: int
-    stale_answers: int
+    stale_answers: int  # reads that returned an expired value because the source failed
     evictions: int
     items: int
     bytes: int
@@ -71,28 +75,31 @@ class _Flight(Generic[V]):
 
 
 def key_text(key: Text) -> str:
-    """A key as the cache knows it. Bytes that are not UTF-8 are escaped as in file names."""
+    """Return `key` as text. Bytes that are not valid UTF-8 become surrogate escapes."""
     return to_bytes(key, "key").decode(errors="surrogateescape")
 
 
 def key_bytes(key: str) -> bytes:
-    """The reverse of `key_text`."""
+    """Convert the result of `key_text` back to bytes."""
     return key.encode(errors="surrogateescape")
 
 
 class BaseCache(abc.ABC, Generic[V]):
-    """A cache in this process. It begins its watch with the first read; `close` or `async with` ends it.
+    """An in-process cache. Its watch starts on the first read, and stops on `close` or when `async with` exits.
+
+    `V` is the type of the cached values.
 
     Args:
         prefix: the keys to watch.
-        ttl: seconds for which a value is served, from the start of its load. It bounds the age while the watch is cut.
-        miss_ttl: the same for the answer that a key does not exist, but at most `ttl`; 0 does not remember misses.
-        stale_ttl: seconds after that for which the old answer is served if the source fails.
-        jitter: each time to live is shortened at random by up to this share.
-        max_items, max_bytes: what the cache holds at most. As much again may wait to be written behind.
-        size_of: the bytes of a value.
-        load_timeout: a `deadline` for each load.
-        write_behind: writes return at once, and reach the source after this many seconds; None writes through.
+        ttl: seconds to serve a value, counted from the start of its load. The TTL limits staleness while the watch is
+            disconnected.
+        miss_ttl: seconds to remember that a key does not exist, capped at `ttl`. 0 disables negative caching.
+        stale_ttl: seconds to keep serving an expired entry if the source fails.
+        jitter: shortens each TTL randomly. For example, 0.1 shortens it by 0 to 10%.
+        max_items, max_bytes: the capacity of the cache. The same limits apply separately to the write-behind buffer.
+        size_of: returns the size of a value in bytes.
+        load_timeout: seconds allowed for each load.
+        write_behind: writes return immediately, and reach the source after this many seconds; None writes through.
     """
 
     def __init__(
@@ -116,7 +123,7 @@ class BaseCache(abc.ABC, Generic[V]):
             if seconds != 0:
                 check_seconds(field, seconds)
         if type(jitter) not in (int, float) or not 0 <= jitter < 1:
-            raise ConfigError("jitter", f"{jitter!r} is not a share from 0 to below 1")
+            raise ConfigError("jitter", f"{jitter!r} must be a number that is at least 0 and less than 1")
         limits = check_count("max_items", max_items, sys.maxsize), check_count("max_bytes", max_bytes, sys.maxsize)
         check_client(client, AsyncClient)
         self._client = client
@@ -126,125 +133,131 @@ class BaseCache(abc.ABC, Generic[V]):
         self._size_of = size_of
         self._load_timeout_s = load_timeout
         self._entries: Entries[V] = Entries(*limits)
-        self._pending: Entries[V] = Entries(*limits)  # a key in here has no entry and no flight
-        self._lookup: Callable[[Any], Entry[V] | None] = self._entries.by_key.get
+        # The write-behind buffer. Its keys are in neither `_entries` nor `_flights`.
+        self._pending_writes: Entries[V] = Entries(*limits)
+        self._lookup: Callable[[Any], CacheEntry[V] | None] = self._entries.by_key.get
         self._flights: dict[str, _Flight[V]] = {}
         self._tasks = Background(f"raftkv cache {prefix!r}")
-        self._behind: WriteBehind[V] | None = None
+        self._write_behind: WriteBehind[V] | None = None
         if write_behind is not None:
             check_seconds("write_behind", write_behind)
-            self._behind = WriteBehind(self._write, write_behind, self._pending, self._tasks)
+            self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks)
         self._watcher: asyncio.Task[RaftkvError] | None = None
-        self._watch_answered = asyncio.Event()  # the watch has begun, or failed
-        self._watch_due = 0.0
+        self._watch_settled = asyncio.Event()  # set once the watch has started or failed
+        self._watch_wait_deadline = 0.0
         self._closed = False
         self._hits = self._loads = self._stale_answers = 0
-        tell_of_forks(self)
+        register_for_fork(self)  # a forked child process calls `_after_fork`
 
     @abc.abstractmethod
     async def _read(self, key: str) -> tuple[V | None, int]:
-        """The value at the source, and a revision up to which it has all changes."""
+        """Read a key from the source. Return its value, and a cluster revision up to which that value is current."""
 
     @abc.abstractmethod
     async def _write(self, key: str, value: V | None) -> None:
-        """Change the source, and `_drop` the key; None deletes."""
+        """Write `value` to the source and invalidate the key. A value of None deletes the key."""
 
     @abc.abstractmethod
     def _on_event(self, event: Event) -> None:
-        """Handle an event of the watch."""
+        """Handle a watch event."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
     async def get(self, key: Text) -> V | None:
-        """The value of a key; None if the source has none. All callers get the same object, so do not change it.
+        """Return the key's value, or None if it does not exist. Callers share the object and must not mutate it.
 
         Raises:
-            Exception: what the source raised, unless `stale_ttl` allows an old answer. Errors are not remembered.
+            Exception: the source's error, unless `stale_ttl` allows serving an expired entry. Errors are not cached.
             TimeIsUp: the load took longer than `load_timeout`.
         """
-        entry = self._hit(key)
-        return await self._miss(key) if entry is None else entry.value
+        entry = self._fresh_entry(key)
+        return await self._get_after_miss(key) if entry is None else entry.value
 
-    def _hit(self, key: Text) -> Entry[V] | None:
-        """The entry of a key, if it is fresh. Any thread may call this."""
+    def _fresh_entry(self, key: Text) -> CacheEntry[V] | None:
+        """Return the entry of a key, if it is fresh. Thread-safe."""
         entry = self._lookup(key if type(key) is str else key_text(key))
         if entry is None or monotonic() >= entry.fresh_until:
             return None
-        entry.used = True
+        entry.used = True  # the next eviction spares this entry
         self._hits += 1
         return entry
 
-    async def _miss(self, given: Text) -> V | None:
-        self._check(given)
+    @bounded_by_enclosing_deadline
+    async def _get_after_miss(self, raw_key: Text) -> V | None:
+        self._validate_key(raw_key)
         await self._ensure_watch()
-        key = self._check(given)  # the cache may have been closed meanwhile
-        known = self._pending.by_key.get(key) or self._hit(given)
-        if known is not None:
-            return known.value
-        stale = self._stale(key)
-        if stale is not None and stale.failed_at is not None:  # the source is down: no caller waits for it again
-            if monotonic() - stale.failed_at >= RELOAD_S:
-                self._flight(key)
-            await asyncio.sleep(0)  # a caller's tight loop must let the load run
+        key = self._validate_key(raw_key)  # the cache may have been closed meanwhile
+        cached_entry = self._pending_writes.by_key.get(key) or self._fresh_entry(raw_key)
+        if cached_entry is not None:
+            return cached_entry.value
+        stale_entry = self._stale_entry(key)
+        if stale_entry is not None and stale_entry.failed_at is not None:
+            # The last reload failed, so serve the stale entry and retry in the background.
+            if monotonic() - stale_entry.failed_at >= RELOAD_S:
+                self._ensure_flight(key)
+            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the load
         else:
-            task = self._flight(key)
-            await asyncio.wait((task,))  # cancelling one caller must not cancel the load of all
+            task = self._ensure_flight(key)
+            await asyncio.wait((task,))  # with `await task`, a cancelled caller would cancel the shared load
             if task.cancelled():
                 raise Closed("the load was cancelled, or the cache was closed")
-            stale = self._stale(key)
-            if task.exception() is None or stale is None:
+            stale_entry = self._stale_entry(key)
+            if task.exception() is None or stale_entry is None:
                 return task.result()
-        stale.used = True
+        stale_entry.used = True
         self._stale_answers += 1
-        return stale.value
+        return stale_entry.value
 
-    def _stale(self, key: str) -> Entry[V] | None:
+    def _stale_entry(self, key: str) -> CacheEntry[V] | None:
         entry = self._lookup(key)
         return entry if entry is not None and monotonic() < entry.stale_until else None
 
-    def _flight(self, key: str) -> asyncio.Task[V | None]:
+    def _ensure_flight(self, key: str) -> asyncio.Task[V | None]:
         if key not in self._flights:
             task = self._tasks.start(self._load(key))
-            task.add_done_callback(lambda _: task.cancelled() or task.exception())  # all callers may have left
+            # Retrieve the exception, or asyncio would log it if all callers have been cancelled.
+            task.add_done_callback(lambda _: task.cancelled() or task.exception())
             self._flights[key] = _Flight(task, self._client.revision)
         return self._flights[key].task
 
     async def _load(self, key: str) -> V | None:
-        await asyncio.sleep(0)  # with an eager task factory, the flight is not registered yet
+        # Yield, so that `_ensure_flight` can register this task even under `asyncio.eager_task_factory`.
+        await asyncio.sleep(0)
         self._loads += 1
-        began = monotonic()
+        started_at = monotonic()
         try:
             async with deadline(self._load_timeout_s):
                 value, revision = await self._read(key)
-        except InvalidRequest:  # the source has answered, perhaps that the key may no longer be read
+        except InvalidRequest:  # access may have been revoked, so the stale entry must not be served either
             self._entries.remove(key)
             raise
         except Exception as error:
-            if (stale := self._stale(key)) is not None:
-                if stale.failed_at is None:
-                    LOG.warning("raftkv cache: %r is served stale after %r", key, error)
-                stale.failed_at = monotonic()
+            if (stale_entry := self._stale_entry(key)) is not None:
+                if stale_entry.failed_at is None:
+                    LOG.warning("raftkv cache: serving a stale value for %r because reloading failed: %r", key, error)
+                stale_entry.failed_at = monotonic()
             raise
         finally:
+            # Do not cache the result if this flight was discarded during the load.
             is_current = key in self._flights and self._flights[key].task is asyncio.current_task()
             if is_current:
                 del self._flights[key]
         if is_current:
             ttl_s = self._miss_ttl_s if value is None else self._ttl_s
-            self._keep(key, value, revision, began + ttl_s * (1 - self._jitter * random.random()))
+            self._cache_value(key, value, revision, started_at + ttl_s * (1 - self._jitter * random.random()))
         return value
 
-    def _keep(self, key: str, value: V | None, revision: int, fresh_until: float) -> None:
+    def _cache_value(self, key: str, value: V | None, revision: int, fresh_until: float) -> None:
         if value is None and not self._miss_ttl_s:
             self._entries.remove(key)
         else:
-            self._entries.add(key, self._entry(key, value, revision, fresh_until))
+            self._entries.add(key, self._make_entry(key, value, revision, fresh_until))
 
-    def _entry(self, key: str, value: V | None, revision: int, fresh_until: float) -> Entry[V]:
+    def _make_entry(self, key: str, value: V | None, revision: int, fresh_until: float) -> CacheEntry[V]:
         size = ENTRY_BYTES + sys.getsizeof(key) + (0 if value is None else self._size_of(value))
-        return Entry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s)
+        return CacheEntry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s)
 
-    def _check(self, key: Text) -> str:
+    def _validate_key(self, key: Text) -> str:
         if self._closed:
             raise Closed("this cache was closed")
         return key_text(key)
@@ -252,61 +265,65 @@ class BaseCache(abc.ABC, Generic[V]):
     # --- writing ----------------------------------------------------------------------------------------------------
 
     async def put(self, key: Text, value: V) -> None:
-        """Write a value to the source. This cache shows it from now on, the others when their watch has told them."""
+        """Write a value to the source.
+
+        This cache sees the new value immediately. Other caches see it when their watch reports the change.
+        """
         await self._set(key, value)
 
     async def delete(self, key: Text) -> None:
-        """As `put`, but deletes the key."""
+        """Delete a key from the source. The change becomes visible as described for `put`."""
         await self._set(key, None)
 
-    async def _set(self, given: Text, value: V | None) -> None:
-        key = self._check(given)
-        if self._behind is None:
+    async def _set(self, raw_key: Text, value: V | None) -> None:
+        key = self._validate_key(raw_key)
+        if self._write_behind is None:
             await self._write(key, value)
         else:
-            await self._behind.add(key, self._entry(key, value, 0, math.inf))
-            self._drop(key)
-            self._check(given)  # if the cache was closed while this waited for room, the write may never be made
+            await self._write_behind.add(key, self._make_entry(key, value, 0, math.inf))
+            self._discard(key)
+            self._validate_key(raw_key)  # if the cache was closed while `add` waited, the write may never be flushed
 
+    @bounded_by_enclosing_deadline
     async def flush(self) -> None:
-        """With `write_behind`: return when all earlier writes have reached the source, or raise the error of one."""
-        if self._behind is not None:
-            await self._behind.flush()
+        """Wait until all buffered `write_behind` writes have reached the source. If a write fails, raise its error."""
+        if self._write_behind is not None:
+            await self._write_behind.flush()
 
     # --- the watch --------------------------------------------------------------------------------------------------
 
     async def _ensure_watch(self) -> None:
         if self._watcher is None or self._watcher.done():
-            self._watch_answered.clear()
-            self._watch_due = monotonic() + WATCH_WAIT_S
+            self._watch_settled.clear()
+            self._watch_wait_deadline = monotonic() + WATCH_WAIT_S
             self._watcher = self._tasks.start(self._watch())
         watcher = self._watcher
-        if not self._watch_answered.is_set():
-            await wait_at_most(self._watch_answered, self._watch_due - monotonic())
+        if not self._watch_settled.is_set():
+            await wait_at_most(self._watch_settled, self._watch_wait_deadline - monotonic())
         if watcher.done() and not watcher.cancelled():
             raise watcher.result()
 
     async def _watch(self) -> RaftkvError:
-        """Handle events as long as possible. Returns the reason why that has ended."""
+        """Process watch events until the watch fails or the client closes, and return the corresponding error."""
         try:
             while True:
                 try:
                     async with self._client.watch(self._prefix, prefix=True, timeout=None) as watch:
-                        self._drop_all()
-                        self._watch_answered.set()
+                        self._discard_all()
+                        self._watch_settled.set()
                         async for event in watch:
                             self._on_event(event)
                     return Closed("the client of this cache was closed")
                 except Compacted:
-                    self._drop_all()
+                    self._discard_all()
         except RaftkvError as error:
             return error
         finally:
-            self._drop_all()
-            self._watch_answered.set()
+            self._discard_all()
+            self._watch_settled.set()
 
-    def _drop(self, key: str, revision: float = math.inf) -> Entry[V] | None:
-        """Forget what is known of a key from before `revision`. Returns the entry if it was dropped."""
+    def _discard(self, key: str, revision: float = math.inf) -> CacheEntry[V] | None:
+        """Discard the key's entry and flight if they predate `revision`. Return the discarded entry, if any."""
         if key in self._flights and self._flights[key].revision < revision:
             del self._flights[key]
         entry = self._lookup(key)
@@ -316,26 +333,32 @@ class BaseCache(abc.ABC, Generic[V]):
         return entry
 
     def _after_fork(self) -> None:
-        if self._watcher is not None:  # the child has no watch; freeing the entries would make each fork slow
+        if self._watcher is not None:
+            # The watch does not run in a forked child, so the entries would become outdated. Make every lookup a miss.
+            # Clearing the entries would also work, but would slow down every fork.
             self._lookup = lambda _: None
 
-    def _drop_all(self) -> None:
+    def _discard_all(self) -> None:
         self._flights.clear()
         self._entries.clear()
 
-    # --- the whole --------------------------------------------------------------------------------------------------
+    # --- statistics and shutdown ------------------------------------------------------------------------------------
 
     def stats(self) -> CacheStats:
-        """The counters now."""
+        """Return the current statistics."""
         entries = self._entries
         counts = self._hits, self._loads, self._stale_answers, entries.evictions
-        return CacheStats(*counts, len(entries.by_key), entries.bytes, len(self._pending.by_key))
+        return CacheStats(*counts, len(entries.by_key), entries.bytes, len(self._pending_writes.by_key))
 
     async def close(self) -> None:
-        """`flush`, and end the watch. If writes fail, this raises their error; another `close` tries them again."""
+        """Flush buffered writes and stop the watch.
+
+        If a write fails, raise its error. Calling `close` again retries that write.
+        """
         self._closed = True
         try:
-            await self.flush()
+            with no_deadline():
+                await self.flush()
         finally:
             await self._tasks.stop()
 

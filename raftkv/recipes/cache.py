@@ -1,11 +1,14 @@
-"""A cache of any source behind a function. The cluster carries only the news that a key has changed.
+"""`Cache`: caches the results of a user-supplied function. The cluster carries only invalidations, not values.
 
     users = Cache(client, "users", load_user, store=store_user)
     user = await users.get("42")
 
-A change is *announced* by a put of `<name>/.cache/changed`, with the changed key as its value. A writer may die between
-its change and the announcement. So it first puts a *marker*, `<name>/.cache/changing/<id>/<key>`, with a lease. The
-deletion of a marker is an announcement too, and the cluster makes that one when the lease ends.
+The *source* is the system that holds the real data. A writer *announces* a change by writing the changed key's name to
+`<name>/.cache/changed`, which all caches watch. A write to `<name>/.cache/cleared` invalidates all keys.
+
+A writer could die after changing the source but before announcing the change. It therefore first creates a *marker*,
+`<name>/.cache/changing/<lease id>/<key>`, attached to a lease. If the writer dies, its lease expires and the cluster
+deletes the marker. Caches treat the deletion of a marker as an announcement too.
 """
 
 from __future__ import annotations
@@ -27,21 +30,22 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import no_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
-from raftkv.recipes.cache_entries import V
+from raftkv.recipes.cache_entries import V  # the type of the cached values
 from raftkv.recipes.names import prefix_of
 
 
 class Cache(BaseCache[V]):
-    """The answers of `load`, kept coherent with all caches of the same name.
+    """A cache of the results of `load`, kept coherent with all caches of the same name.
 
     Args:
-        client: of raftkv or etcd.
-        name: caches of the same name tell each other of changes.
+        client: a raftkv or etcd client.
+        name: caches with the same name receive each other's invalidations.
         load: returns the value of a key, or None if there is none.
         store: writes a value to the source, or deletes the key if the value is None. `put` and `delete` need it.
-        writer_ttl: seconds after which the change of a writer that is not heard from is announced.
+        writer_ttl: if a writer dies while changing a key, the key is invalidated after this many seconds.
         options: see `BaseCache`.
     """
 
@@ -60,27 +64,31 @@ class Cache(BaseCache[V]):
         self._load_value = load
         self._store = store
         self._writer_ttl_s = writer_ttl
-        self._changed, self._cleared = self._prefix + b"changed", self._prefix + b"cleared"
-        self._markers = self._prefix + b"changing/"
+        self._changed_key, self._cleared_key = self._prefix + b"changed", self._prefix + b"cleared"
+        self._marker_prefix = self._prefix + b"changing/"
 
     async def invalidate(self, key: Text) -> None:
-        """Tell all caches that a key has changed at the source. After any error, this may be repeated."""
-        text = self._check(key)
-        self._drop(text)
-        await self._client.put(self._changed, key_bytes(text))
+        """Notify all caches that a key has changed at the source. It is safe to retry after any error."""
+        cache_key = self._validate_key(key)
+        self._discard(cache_key)
+        with no_deadline():  # the source has already changed, so notify other caches even after the caller's deadline
+            await self._client.put(self._changed_key, key_bytes(cache_key))
 
     async def invalidate_all(self) -> None:
-        """As `invalidate`, for all keys."""
-        self._drop_all()
-        await self._client.put(self._cleared, "")
+        """Invalidate all keys in all caches."""
+        self._discard_all()
+        with no_deadline():
+            await self._client.put(self._cleared_key, "")
 
     def changing(self, key: Text) -> contextlib.AbstractAsyncContextManager[None]:
-        """For a block that changes a key at the source. All caches drop the key afterwards, even if this process dies.
+        """Return a context manager to wrap around code that changes `key` at the source.
+
+        All caches invalidate the key after the block ends, or after this process dies inside the block.
 
         Raises:
-            Unavailable: the cluster did not answer, and the block was not run.
+            Unavailable: the cluster did not respond, and the block was not run.
         """
-        return self._changing(self._check(key))
+        return self._changing(self._validate_key(key))
 
     @contextlib.asynccontextmanager
     async def _changing(self, key: str) -> AsyncIterator[None]:
@@ -90,50 +98,55 @@ class Cache(BaseCache[V]):
             try:
                 yield
             finally:
-                self._drop(key)
-                await self._announce(key, marker)
+                self._discard(key)
+                with no_deadline():
+                    await self._announce(key, marker)
         finally:
-            lease.abandon()  # each change has its own lease, so that this removes a marker that was left
+            lease.abandon()  # the lease is revoked in the background, so any leftover marker is deleted
 
     async def _put_marker(self, lease: Lease, key: str) -> bytes:
         try:
             await lease.grant()
-            marker = self._markers + b"%x/" % lease.id + key_bytes(key)
+            marker = self._marker_prefix + b"%x/" % lease.id + key_bytes(key)
             await self._client.put(marker, "", lease=lease.id)
-        except (OutcomeUnknown, LeaseNotFound) as error:  # that is about the marker, not about the caller's change
+        except (OutcomeUnknown, LeaseNotFound) as error:  # only the marker is in doubt; the source is unchanged
             raise Unavailable(f"{key!r} was not changed: {error}", code=error.code) from error
         return marker
 
     async def _announce(self, key: str, marker: bytes) -> None:
-        try:  # the put is for a writer that was paused for so long that its marker is gone
-            await self._client.txn().then(Put(self._changed, key_bytes(key)), Delete(marker)).commit()
-        except RaftkvError as error:  # the source has changed, so the caller must not be told that nothing was done
-            LOG.warning("raftkv cache: the change of %r is announced only when its lease ends: %s", key, error)
+        try:  # the Delete alone is not enough: the marker may have expired during a process pause
+            await self._client.txn().then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
+        except RaftkvError as error:  # raising would wrongly suggest that the source was not changed
+            LOG.warning("raftkv cache: other caches will not drop %r until the writer's lease ends: %s", key, error)
 
     async def _read(self, key: str) -> tuple[V | None, int]:
-        revision = self._client.revision
-        return await _result_of(self._load_value(key)), revision
+        """Return the source's value and a cluster revision. The value includes all changes up to that revision."""
+        revision = self._client.revision  # the highest revision that the client has seen
+        return await _await_if_needed(self._load_value(key)), revision
 
-    async def _set(self, given: Text, value: V | None) -> None:
+    async def _set(self, raw_key: Text, value: V | None) -> None:
         if self._store is None:
-            raise ConfigError("store", "put and delete need this function; without it, use changing() or invalidate()")
-        await super()._set(given, value)
+            raise ConfigError("store", "required by put() and delete(); without it, use changing() or invalidate()")
+        await super()._set(raw_key, value)
 
     async def _write(self, key: str, value: V | None) -> None:
-        assert self._store is not None, "`_set` has checked it"
+        assert self._store is not None, "`_set` must reject writes if there is no store function"
         async with self._changing(key):
-            await _result_of(self._store(key, value))
+            await _await_if_needed(self._store(key, value))
 
     def _on_event(self, event: Event) -> None:
+        """Handle a watch event."""
+        # `_discard` drops a cached value only if it is older than the event's revision.
         if event.kind == "delete":
-            if event.key.startswith(self._markers):
-                self._drop(key_text(event.key.removeprefix(self._markers).partition(b"/")[2]), event.revision)
-        elif event.key == self._changed:
-            self._drop(key_text(event.value), event.revision)
-        elif event.key == self._cleared:
-            self._drop_all()
+            if event.key.startswith(self._marker_prefix):
+                self._discard(key_text(event.key.removeprefix(self._marker_prefix).partition(b"/")[2]), event.revision)
+        elif event.key == self._changed_key:
+            self._discard(key_text(event.value), event.revision)
+        elif event.key == self._cleared_key:
+            self._discard_all()
 
 
-async def _result_of(returned: Awaitable[V]) -> V:
-    # A plain function has done its work by now. After an error here, its write behind would be repeated for ever.
-    return await returned if hasattr(returned, "__await__") else cast("V", returned)
+async def _await_if_needed(result: Awaitable[V]) -> V:
+    # The user's `load` or `store` may be synchronous, and awaiting its result would raise TypeError.
+    # A write-behind cache would then retry a successful write forever.
+    return await result if hasattr(result, "__await__") else cast("V", result)

@@ -1,8 +1,8 @@
-"""The entries of a cache, within a limit of items and of bytes.
+"""The entry table of a cache, bounded by item count and by size.
 
-Eviction is by "second chance": a hit only marks its entry, and the oldest entry without a mark goes. So any thread can
-look up an entry without a lock while the event loop changes the table. The caches of cachetools reorder on each hit,
-and would need one.
+Eviction uses the second-chance algorithm: a hit only sets the entry's `used` flag, and the oldest unflagged entry is
+evicted. A hit never reorders the table, so any thread can look up entries without a lock. (`cachetools` would need a
+lock, because it reorders on every hit.)
 """
 
 from __future__ import annotations
@@ -13,43 +13,44 @@ from collections import OrderedDict
 from typing import Final, Generic, TypeVar
 
 V = TypeVar("V")
-ENTRY_BYTES: Final = 300  # about what an entry takes without its key and its value
+ENTRY_BYTES: Final = 300  # approximate overhead per entry, excluding key and value
 
 
 @dataclasses.dataclass(slots=True)
-class Entry(Generic[V]):
-    """One answer of the source. Times are those of `time.monotonic`."""
+class CacheEntry(Generic[V]):
+    """One cached value. All times are `time.monotonic` values."""
 
-    value: V | None  # None: the source has no such key
-    size: int
-    revision: int  # it has all changes that were announced up to this revision
+    value: V | None  # None if the source (the system being cached) has no such key
+    size: int  # in bytes
+    revision: int  # the value reflects all invalidations up to this cluster revision
     fresh_until: float
-    stale_until: float  # until then it may be served while the source is down
+    stale_until: float  # until this time, the expired value may be served if its source is down
     used: bool = False
-    failed_at: float | None = None  # when the last attempt to load it again has failed
+    failed_at: float | None = None  # the time of the last failed reload
 
 
 class Entries(Generic[V]):
     """Entries by key. Only one thread may change them."""
 
     def __init__(self, max_items: int, max_bytes: int) -> None:
-        self.by_key: Final[OrderedDict[str, Entry[V]]] = OrderedDict()
+        self.by_key: Final[OrderedDict[str, CacheEntry[V]]] = OrderedDict()
         self.bytes = 0
         self.evictions = 0
         self._max_items = max_items
         self._max_bytes = max_bytes
 
-    def has_room(self, size: int) -> bool:
-        """Whether one more entry of this size fits without an eviction."""
+    def has_capacity(self, size: int) -> bool:
+        """Return whether one more entry of this size fits without an eviction."""
         return len(self.by_key) < self._max_items and self.bytes + size <= self._max_bytes
 
-    def add(self, key: str, entry: Entry[V]) -> None:
-        """Replace the entry of a key. An entry that is larger than the whole cache is not kept."""
+    def add(self, key: str, entry: CacheEntry[V]) -> None:
+        """Add or replace the entry of a key. An entry that is larger than the whole cache is not kept."""
         self.remove(key)
         if entry.size > self._max_bytes:
             return
-        chances = len(self.by_key)  # limited, because other threads may mark entries as fast as they are unmarked
-        while not self.has_room(entry.size):
+        # Limit the number of second chances, because other threads may set `used` as fast as this loop clears it.
+        chances = len(self.by_key)
+        while not self.has_capacity(entry.size):
             oldest_key, oldest = next(iter(self.by_key.items()))
             if oldest.used and chances:
                 chances -= 1
@@ -74,21 +75,22 @@ class Entries(Generic[V]):
 
 
 def estimate_size(value: object) -> int:
-    """The bytes of a value, with the contents of containers and dataclasses, and the value's own attributes.
+    """Estimate the size of `value` in bytes, including its attributes.
 
-    The attributes of other objects are not followed further: they may lead to a whole program.
+    Nested containers and dataclasses are counted with their contents. The attributes of other nested objects are
+    skipped, because they could reference most of the program's memory.
     """
-    size, seen, todo = 0, set(), [value, getattr(value, "__dict__", None)]
-    while todo:
-        each = todo.pop()
-        if id(each) in seen:
+    size, seen_ids, stack = 0, set(), [value, getattr(value, "__dict__", None)]
+    while stack:
+        current = stack.pop()
+        if id(current) in seen_ids:
             continue
-        seen.add(id(each))
-        size += sys.getsizeof(each)
-        if isinstance(each, dict):
-            todo += (*each, *each.values())
-        elif isinstance(each, (list, tuple, set, frozenset)):
-            todo += each
-        elif dataclasses.is_dataclass(each):
-            todo += (getattr(each, field.name, None) for field in dataclasses.fields(each))
+        seen_ids.add(id(current))
+        size += sys.getsizeof(current)
+        if isinstance(current, dict):
+            stack += (*current, *current.values())
+        elif isinstance(current, (list, tuple, set, frozenset)):
+            stack += current
+        elif dataclasses.is_dataclass(current):
+            stack += (getattr(current, field.name, None) for field in dataclasses.fields(current))
     return size

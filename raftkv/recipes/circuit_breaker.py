@@ -1,12 +1,15 @@
-"""The SDK's circuit breaker, for a user's own calls, from any number of threads and tasks.
+"""`CircuitBreaker`: protects any call with the client SDK's circuit breaker. Safe to share among threads and tasks.
 
     payments = CircuitBreaker("payments")
 
-    with payments.call():         # or `async with`, or `@payments` on a function; raises BreakerOpen while it is open
+    with payments.call():  # raises BreakerOpen while the breaker is open
         ...
 
-Each change of state begins a new epoch of the SDK's `Breaker`. So a slow call from before an outage does not count as a
-trial, and its late failure does not open a breaker that has closed again.
+You can also use `async with`, or decorate a function with `@payments`.
+
+Every state change increments a counter, the *epoch*. The breaker ignores the outcome of a call that started in an
+earlier epoch. For example, a slow call may fail after the breaker has opened and closed again. That failure does not
+count. Likewise, an old call that finishes while the breaker is half-open does not count as a trial call.
 """
 
 from __future__ import annotations
@@ -19,17 +22,17 @@ from raftkv.client import Unavailable
 from raftkv.client.client import DEFAULT_BREAKER
 from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
 from raftkv.recipes.deadlines import as_failure
-from raftkv.recipes.wrapping import LOG, Block, Errors, F, Listeners, in_block, matcher
+from raftkv.recipes.wrapping import LOG, Block, ExceptionFilter, F, Listeners, matcher, wrap_in_block
 
 
 class BreakerOpen(Unavailable):
-    """A breaker has refused the call. `retry_after_s` says when it will let trials through."""
+    """A breaker rejected the call. `retry_after_s` is the time until it allows trial calls."""
 
     retry_after_s: float = 0.0
 
 
 class _Breaker(Breaker):
-    """Adds what the breaker of an endpoint does not need."""
+    """Extends the SDK's per-endpoint breaker."""
 
     def trip(self) -> None:
         self._open()
@@ -40,39 +43,39 @@ class _Breaker(Breaker):
 
 
 class CircuitBreaker:
-    """Refuses calls for a while after several have failed in a row.
+    """Rejects calls for a while after several have failed in a row.
 
     Args:
-        name: what is called, for errors and the log.
-        config: how many failures open it, for how long, and how many trials close it.
-        on: the errors that count as failures. Any other error is an answer, and counts as a success.
+        name: the name of the protected dependency, used in errors and logs.
+        config: the failure threshold, the open duration, and the number of successful trials needed to close.
+        on: the errors that count as failures. Any other error counts as a success, since the dependency responded.
     """
 
-    def __init__(self, name: str, config: BreakerConfig = DEFAULT_BREAKER, *, on: Errors = Exception) -> None:
+    def __init__(self, name: str, config: BreakerConfig = DEFAULT_BREAKER, *, on: ExceptionFilter = Exception) -> None:
         self.name = name
         self._is_failure = matcher(on)
-        self._lock = threading.RLock()  # listeners run under it, so they see the states in order
+        self._lock = threading.RLock()  # held while listeners run, so they see state changes in order
         self._listeners: Listeners[BreakerState] = Listeners()
         self._breaker = _Breaker(config, time.monotonic, self._on_change)
 
     def __call__(self, function: F) -> F:
-        return in_block(function, self.call)
+        return wrap_in_block(function, self.call)
 
     def call(self) -> Block:
-        """The context manager around one call. Entering it raises BreakerOpen if the call is refused."""
+        """Return the context manager around one call. Entering it raises BreakerOpen if the call is rejected."""
         return _Call(self)
 
     @property
     def state(self) -> BreakerState:
-        """The state now. An open breaker turns half-open with the first call after its time."""
+        """The current state. An open breaker becomes half-open on the first call after its open duration."""
         return self._breaker.state
 
     def retry_after(self) -> float:
-        """Seconds until an open breaker lets trials through; otherwise 0."""
+        """Return seconds until an open breaker lets trials through; otherwise 0."""
         return self._breaker.open_for_s()
 
     def on_change(self, listener: Callable[[BreakerState], object]) -> Callable[[], object]:
-        """Call `listener` with each new state; it must not block. Returns a function that removes it."""
+        """Call `listener` with each new state; it must not block. Return a function that removes it."""
         return self._listeners.add(listener)
 
     def trip(self) -> None:
@@ -84,14 +87,15 @@ class CircuitBreaker:
         """If the breaker is open, make it half-open now."""
         with self._lock:
             if self.state is BreakerState.OPEN:
-                self._breaker.connection_ready()
+                self._breaker.connection_ready()  # the SDK's transition from open to half-open
 
     def _on_change(self, state: BreakerState) -> None:
-        self._breaker.connection_epoch += 1
+        self._breaker.connection_epoch += 1  # this counter serves as our epoch
         LOG.info("raftkv breaker %r is %s", self.name, state.value)
-        self._listeners.tell(state)
+        self._listeners.notify(state)
 
     def _admit(self) -> int:
+        """Return the current epoch if a call is allowed. Otherwise raise BreakerOpen."""
         with self._lock:
             if self._breaker.admit():
                 return self._breaker.connection_epoch
@@ -99,19 +103,22 @@ class CircuitBreaker:
             error.retry_after_s = self.retry_after()
         raise error
 
-    def _record(self, epoch: int, error: BaseException | None) -> None:
-        record = self._breaker.release_trial
+    def _record_outcome(self, epoch: int, error: BaseException | None) -> None:
+        # A cancelled call is neither a success nor a failure. If it was a trial, another trial may take its slot.
+        record_outcome = self._breaker.release_trial
         try:
             if error is None:
-                record = self._breaker.succeeded
-            elif (failure := as_failure(error)) is not None:
-                record = self._breaker.failed if self._is_failure(failure) else self._breaker.succeeded
-        finally:  # even if the user's `on` raises, the trial must end
+                record_outcome = self._breaker.succeeded
+            elif (failure := as_failure(error)) is not None:  # None for a cancellation, unless a deadline caused it
+                record_outcome = self._breaker.failed if self._is_failure(failure) else self._breaker.succeeded
+        finally:  # free the trial slot even if the user's `on` predicate raises
             with self._lock:
-                record(epoch)
+                record_outcome(epoch)
 
 
 class _Call(Block):
+    """One protected call. `Block` calls `_begin` on entry and `_end` on exit."""
+
     def __init__(self, breaker: CircuitBreaker) -> None:
         self._breaker = breaker
 
@@ -119,4 +126,4 @@ class _Call(Block):
         self._epoch = self._breaker._admit()
 
     def _end(self, error: BaseException | None) -> None:
-        self._breaker._record(self._epoch, error)
+        self._breaker._record_outcome(self._epoch, error)

@@ -1,4 +1,4 @@
-"""How recipes turn the user's objects into values of keys, and back."""
+"""Serializes user objects for the recipes (coordination helpers), and limits the encoded size."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, Final, Protocol
 from raftkv.client import RequestTooLarge
 from raftkv.client.keys import to_bytes
 
-VALUE_BYTES_MAX: Final = 1 << 20  # leaves room for other operations in a request of 1.5 MiB
+VALUE_BYTES_MAX: Final = 1 << 20  # a request is limited to 1.5 MiB, and must also hold other operations
 
 
 class Codec(Protocol):
@@ -17,13 +17,17 @@ class Codec(Protocol):
         """Encode `value`."""
 
     def loads(self, data: bytes, /) -> Any:
-        """Decode what `dumps` has returned."""
+        """Decode the output of `dumps`."""
 
 
-def encode(codec: Codec, value: object, what: str) -> bytes:
-    """`value` as the value of one key. Raises the codec's errors, and RequestTooLarge, which names `what`."""
-    data = to_bytes(codec.dumps(value), what)
+def encode(codec: Codec, value: object, label: str) -> bytes:
+    """Serialize `value` for storage in one key. `label` names the value in errors.
+
+    Raises:
+        RequestTooLarge: the result exceeds `VALUE_BYTES_MAX`.
+    """
+    data = to_bytes(codec.dumps(value), label)
     if len(data) > VALUE_BYTES_MAX:
-        text = f"{what}: {len(data):,} bytes are more than the limit of {VALUE_BYTES_MAX:,}"
+        text = f"{label}: {len(data):,} bytes exceeds the limit of {VALUE_BYTES_MAX:,}"
         raise RequestTooLarge(text, code="REQUEST_TOO_LARGE")
     return data

@@ -3,9 +3,8 @@
     stock = Counter(client, "stock")
     left = await stock.add(-1, at_least=0)      # ConditionFailed when nothing is left
 
-The number is the value of the key `<name>/.counter/value`, as decimal text. A change is a transaction that succeeds
-only if the number is still the one that was read. If another process was faster, the change is tried again with the new
-number.
+The key `<name>/.counter/value` holds the number as decimal text. Each change is a compare-and-swap. If another process
+changed the number first, the change is retried with the new number.
 """
 
 from __future__ import annotations
@@ -28,22 +27,23 @@ from raftkv.client import (
     Put,
     RangeResult,
 )
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
-from raftkv.client.txn import Branches
+from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
 from raftkv.recipes.names import prefix_of
 from raftkv.recipes.waiting import Deadline
 
-# After a conflict with another process, pause for a random time. Its upper limit doubles with each conflict in a row.
+# Bounds for the randomized exponential backoff after a conflict with another process.
 PAUSE_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.25
 
 
 class Counter:
-    """A counter on a name. Use one object per process, because changes through one object do not conflict.
+    """A named counter. Use one instance per process: an instance makes one change at a time, to avoid conflicts.
 
     Args:
-        client: of raftkv or etcd.
+        client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the counter.
     """
 
@@ -51,17 +51,18 @@ class Counter:
         self._client = client
         self._name = name
         self._key = prefix_of(name, "counter") + b"value"
-        self._changing = asyncio.Lock()  # held during each change, so that changes through this object do not conflict
+        self._mutex = asyncio.Lock()
 
     async def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
-        """The number now; 0 if it was never changed.
+        """Return the current number, or 0 if it was never set.
 
         Raises:
             ConditionFailed: the key's value is not a number (code NOT_A_NUMBER).
             Unavailable: the number was not read.
         """
-        return self._number(await self._client.get(self._key, serializable=False, timeout=timeout))
+        return self._parse_number(await self._client.get(self._key, serializable=False, timeout=timeout))
 
+    @bounded_by_enclosing_deadline
     async def add(
         self,
         amount: int = 1,
@@ -71,74 +72,75 @@ class Counter:
         guards: Sequence[Guard] = (),
         timeout: float | None = 30.0,
     ) -> int:
-        """Add to the number. Returns the number after this change.
+        """Add to the number. Return the number after this change.
 
         Args:
             amount: the number to add; may be negative.
             at_least, at_most: bounds for the number after this change.
-            guards: as in `put`.
-            timeout: seconds for all attempts together. None tries for ever.
+            guards: values of `lock.guard()`. The change is made only if all those locks are still held.
+            timeout: total seconds for all attempts. None retries forever.
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
-                (NOT_A_NUMBER). Nothing was changed; the error's `current` is the key with its present value.
+                (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.
             LockLost: a lock among `guards` is no longer held. Nothing was changed.
-            DeadlineExceeded: other changes were faster every time. Nothing was changed.
-            OutcomeUnknown: the number may have been changed, as in `put`.
+            DeadlineExceeded: every attempt conflicted with another change. Nothing was changed.
+            OutcomeUnknown: the number may have been changed, as in `AsyncClient.put`.
             Unavailable: nothing was changed.
         """
         if timeout is not None:
             check_seconds("timeout", timeout)
         deadline = Deadline(timeout)
-        async with self._turn(deadline):
-            found = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
+        async with self._hold_mutex(deadline):
+            current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
             conflicts = 0
             while True:
-                number = self._number(found) + amount
-                self._check_bounds(number, found, at_least, at_most)
-                unchanged = Key(self._key).mod_revision == (0 if found is None else found.mod_revision)
+                number = self._parse_number(current_item) + amount
+                self._check_bounds(number, current_item, at_least, at_most)
+                # This `==` builds a transaction condition, not a bool.
+                unchanged = Key(self._key).mod_revision == (0 if current_item is None else current_item.mod_revision)
                 branches = Branches((unchanged,), (Put(self._key, str(number)),), (Get(self._key),))
                 result = await self._client.commit(branches, guards=guards, timeout=deadline.remaining())
                 if result.succeeded:
                     return number
-                answer = result.results[0]
-                assert isinstance(answer, RangeResult), "a Get is answered with a range"
-                found = answer.items[0] if answer.items else None
+                read_result = result.results[0]
+                assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+                current_item = read_result.items[0] if read_result.items else None
                 conflicts += 1
                 pause_s = random.uniform(0, min(PAUSE_MAX_S, PAUSE_S * 2 ** min(conflicts, 10)))
                 if deadline.passed:
-                    raise self._contended()
+                    raise self._contention_error()
                 await asyncio.sleep(pause_s)
-                if conflicts > 1:  # after a longer pause, the number that the failed transaction found may be old
-                    found = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
+                if conflicts > 1:  # `current_item` may be stale after a longer backoff
+                    current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
 
     async def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:
-        """Set the number, whatever it was before. A repeated call does no harm. Raises as `put`."""
+        """Set the number unconditionally. The call is idempotent, and raises the same errors as `AsyncClient.put`."""
         await self._client.put(self._key, str(int(value)), guards=guards, timeout=timeout)
 
     @asynccontextmanager
-    async def _turn(self, deadline: Deadline) -> AsyncIterator[None]:
-        """Wait for the other changes through this object, and make them wait for the block."""
+    async def _hold_mutex(self, deadline: Deadline) -> AsyncIterator[None]:
+        """Hold this instance's mutex during the block. Raise DeadlineExceeded if it is not free in time."""
         try:
             async with asyncio.timeout(deadline.remaining()):
-                await self._changing.acquire()
+                await self._mutex.acquire()
         except TimeoutError:
-            raise self._contended() from None
+            raise self._contention_error() from None
         try:
             yield
         finally:
-            self._changing.release()
+            self._mutex.release()
 
-    def _contended(self) -> DeadlineExceeded:
-        return DeadlineExceeded(f"counter {self._name!r}: others were faster", code="CONTENDED")
+    def _contention_error(self) -> DeadlineExceeded:
+        return DeadlineExceeded(f"counter {self._name!r}: timed out due to concurrent updates", code="CONTENDED")
 
-    def _number(self, item: KeyValue | None) -> int:
+    def _parse_number(self, item: KeyValue | None) -> int:
         if item is None:
             return 0
         try:
             return int(item.value)
         except ValueError:
             raise self._condition_failed(
-                f"holds {item.value[:40]!r}, which is no number", item, "NOT_A_NUMBER"
+                f"holds {item.value[:40]!r}, which is not a number", item, "NOT_A_NUMBER"
             ) from None
 
     def _check_bounds(self, number: int, item: KeyValue | None, at_least: int | None, at_most: int | None) -> None:

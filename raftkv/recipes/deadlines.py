@@ -1,9 +1,12 @@
-"""One deadline over all layers of a user's own calls.
+"""`deadline`: a single timeout for a block of code and the calls nested in it.
 
     async with deadline(2.0):
         await handle(request)     # deadlines and retries in here end within the same two seconds
 
-The deadline travels in a context variable. An inner one can shorten the time, but never lengthen it.
+The deadline is propagated in a context variable. A nested deadline can shorten the remaining time but never extend it.
+
+An `async with` block is cancelled at the deadline. A plain `with` block cannot be cancelled, but `interrupt=True` makes
+the raftkv calls in it raise TimeIsUp.
 """
 
 from __future__ import annotations
@@ -11,92 +14,101 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from contextvars import ContextVar
 from types import TracebackType
 from typing import Final
 
-from raftkv.client import RaftkvError
+from raftkv.client.deadline_scope import DeadlineScope, TimeIsUp, current_scope, deadline_error
 from raftkv.client.options import check_seconds
-from raftkv.recipes.wrapping import Block, F, in_block
 
-TIMER_ERROR_S: Final = 0.02  # an event loop's timer may fire early by its clock's resolution
-_current: Final[ContextVar[DeadlineBlock | None]] = ContextVar("raftkv deadline", default=None)
+# A `Block` is a context manager for both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
+from raftkv.recipes.wrapping import Block, F, wrap_in_block
+
+__all__ = ["DeadlineBlock", "TimeIsUp", "as_failure", "deadline", "raise_if_expired", "remaining_s", "time_left"]
+
+TIMER_TOLERANCE_S: Final = 0.02  # an event loop's timer may fire early by its clock's resolution
 
 
-class TimeIsUp(RaftkvError, TimeoutError):
-    """A `deadline` has passed. Unlike `DeadlineExceeded`, this does not say whether the interrupted work was done."""
-
-
-def deadline(seconds: float) -> DeadlineBlock:
+def deadline(seconds: float, *, interrupt: bool = False) -> DeadlineBlock:
     """Limit a block (`with`, `async with`), or each call of a function (as a decorator).
 
-    Asynchronous code is cancelled at the deadline, and TimeIsUp is raised. A thread cannot be interrupted: pass
-    `time_left()` as the timeout of each call that blocks.
+    At the deadline, an `async with` block or async function is cancelled and raises TimeIsUp. A plain `with` block or
+    function cannot be cancelled, so pass `time_left()` as the timeout of each blocking call in it.
+
+    Args:
+        seconds: the time from entering the block to the deadline.
+        interrupt: make raftkv's own calls raise TimeIsUp at the deadline, so that they need no `time_left()`.
     """
     check_seconds("seconds", seconds)
-    return DeadlineBlock(seconds)
+    return DeadlineBlock(seconds, interrupt=interrupt)
 
 
 def time_left() -> float | None:
-    """Seconds until the nearest deadline around the caller, above 0; None if there is none.
+    """Return the seconds until the earliest enclosing deadline (always positive), or None if there is no deadline.
 
     Raises:
-        TimeIsUp: it has passed.
+        TimeIsUp: the deadline has passed.
     """
-    left_s = remaining_s()
-    if left_s <= 0:
-        raise _time_is_up()
-    return None if left_s == math.inf else left_s
+    timeout_s = remaining_s()
+    if timeout_s <= 0:
+        raise deadline_error()
+    return None if timeout_s == math.inf else timeout_s
 
 
 def remaining_s() -> float:
-    """As `time_left`, but infinite without a deadline, and negative after it."""
-    end, block = math.inf, _current.get()
+    """Return the seconds until the earliest enclosing deadline: infinite without one, negative once it has passed."""
+    end, block = math.inf, current_scope.get()  # start at the innermost `deadline` block
     while block is not None:
         end, block = min(end, block.end), block.outer
     return end - time.monotonic()
 
 
 def as_failure(error: BaseException) -> Exception | None:
-    """What an interrupted call failed with; None if it was cancelled, and not because a deadline passed."""
-    if isinstance(error, asyncio.CancelledError) and remaining_s() <= TIMER_ERROR_S:
-        return _time_is_up()
+    """Return the failure that `error` represents, or None for an interruption such as a cancellation.
+
+    A cancellation caused by a deadline does count as a failure, and is returned as TimeIsUp.
+    """
+    if isinstance(error, asyncio.CancelledError) and remaining_s() <= TIMER_TOLERANCE_S:
+        return deadline_error()
     return error if isinstance(error, Exception) else None
 
 
-def _time_is_up() -> TimeIsUp:
-    return TimeIsUp("the deadline has passed", code="TIME_IS_UP")
+def raise_if_expired() -> None:
+    """Raise TimeIsUp if the deadline has passed or is at most `TIMER_TOLERANCE_S` away."""
+    if remaining_s() <= TIMER_TOLERANCE_S:
+        raise deadline_error()
 
 
-class DeadlineBlock(Block):
-    """What `deadline` returns. As a context manager, it can be used once."""
+class DeadlineBlock(Block, DeadlineScope):
+    """The decorator and context manager returned by `deadline`. An instance can be entered only once."""
 
-    def __init__(self, seconds: float) -> None:
+    def __init__(self, seconds: float, *, interrupt: bool = False) -> None:
+        self.interrupts = interrupt
         self._seconds = seconds
-        self._used = False
-        self.end = math.inf  # as `time.monotonic`, while the block runs
-        self.outer: DeadlineBlock | None = None
+        self._was_entered = False
 
     def __call__(self, function: F) -> F:
-        return in_block(function, lambda: DeadlineBlock(self._seconds))
+        return wrap_in_block(function, lambda: DeadlineBlock(self._seconds, interrupt=self.interrupts))
 
     def _begin(self) -> None:
-        if self._used:
-            raise RuntimeError("this deadline was used before: call deadline() for each block")
+        if self._was_entered:
+            raise RuntimeError("this deadline has already been used; call deadline() for each block")
         if min(self._seconds, remaining_s()) <= 0:
-            raise _time_is_up()
-        self._used = True
-        self.end, self.outer = time.monotonic() + self._seconds, _current.get()
-        _current.set(self)
+            raise deadline_error()
+        self._was_entered = True
+        self.end, self.outer = time.monotonic() + self._seconds, current_scope.get()
+        current_scope.set(self)
 
     def _end(self, error: BaseException | None) -> None:
-        self.end = math.inf  # a task that the block has started inherits it, and may live much longer
-        _current.set(self.outer)
+        self.end = math.inf  # lift the deadline for tasks that were started in the block and outlive it
+        self.cancelling_loop = None
+        current_scope.set(self.outer)
 
     async def __aenter__(self) -> None:
         self._begin()
-        left_s = remaining_s()
-        self._timer = asyncio.timeout(None if left_s == math.inf else left_s)
+        # Calls on this event loop need no timer of their own, because this block cancels them.
+        self.cancelling_loop = asyncio.get_running_loop()
+        timeout_s = remaining_s()
+        self._timer = asyncio.timeout(None if timeout_s == math.inf else timeout_s)
         await self._timer.__aenter__()
 
     async def __aexit__(
@@ -106,4 +118,4 @@ class DeadlineBlock(Block):
         try:
             await self._timer.__aexit__(kind, error, traceback)
         except TimeoutError:
-            raise _time_is_up() from error
+            raise deadline_error() from error

@@ -1,14 +1,15 @@
-"""A double barrier: a fixed number of processes, its parties, begin together and end together.
+"""A double barrier makes a fixed number of processes, called *parties*, begin together and end together.
 
     async with DoubleBarrier(client, "round-1", parties=3) as party:
-        ...                            # begins when all three have come; ends when all three are done
+        ...                            # begins when all three have arrived; ends when all three are done
 
-Each party puts a key `<name>/.double-barrier/party/<lease id in hex>`. The last party to come also puts the key
-`<name>/.double-barrier/ready`, for which all others wait. When the parties leave, the party with the oldest key stays
-until the end: it waits until the youngest key is deleted, and repeats this until its own key is the only one left. Each
-other party deletes its own key, and waits until the oldest key is deleted. So the number of wake-ups grows with the
-number of parties, not with its square. The first party of the next round deletes the `ready` key in the transaction
-that puts its own key.
+To enter, each party puts a key `<name>/.double-barrier/party/<lease id in hex>`. The last party to arrive also puts
+`<name>/.double-barrier/ready`, which the other parties wait for.
+
+The party with the oldest key leaves last. It watches the newest remaining key until only its own key is left. Every
+other party deletes its own key and watches the oldest key. The number of wake-ups is therefore linear, not quadratic.
+
+The first party of the next round deletes the `ready` key, in the same transaction that puts its own key.
 
 If a party dies, its key is deleted with its lease. Then another process can take the dead party's place.
 """
@@ -18,7 +19,7 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from raftkv.client import AsyncClient, ConditionFailed, Delete, Get, Key, Put, RangeResult
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Branches
 from raftkv.recipes.names import check_count, check_same_number, prefix_of
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
@@ -30,21 +31,23 @@ PARTIES_MAX: Final = 10_000
 class DoubleBarrier(RecipeLock):
     """One party of a double barrier. Use `async with`, or `acquire` and `leave`.
 
+    The base class treats a place in the barrier as a lock. It provides `acquire` and manages the party's lease.
+
     Args:
-        client: of raftkv or etcd.
-        name: processes that use the same name meet.
+        client: a raftkv or etcd client.
+        name: processes that use the same name share the barrier.
         parties: how many processes meet, 1 to 10,000. The first process that enters stores this number in the cluster.
             A process with a different number gets a ConfigError when it enters.
-        ttl: seconds after which a party that is not heard from counts as gone.
-        owner: stored as the key's value, to show which process it is.
-        timeout: seconds to wait when entering. None waits for ever.
+        ttl: seconds after which an unresponsive party is removed.
+        owner: identifies this process. It is stored as the value of the party's key.
+        timeout: seconds to wait when entering. None waits forever.
 
-    Entering raises LockTimeout if the others do not come in time, and ConditionFailed (code BARRIER_FULL) if there are
-    enough parties already. If the lease is lost inside the block, the body is cancelled and the block raises LockLost.
-    If the body raises an error, the party leaves at once, without waiting for the others.
+    Entering raises LockTimeout if the others do not arrive in time, and ConditionFailed (code BARRIER_FULL) if there
+    are enough parties already. If the lease is lost inside the block, the body is cancelled and the block raises
+    LockLost. If the body raises an error, the party leaves immediately, without waiting for the others.
     """
 
-    _noun = "double barrier"  # what error messages call it
+    _noun = "double barrier"  # used in error messages
 
     def __init__(
         self,
@@ -59,34 +62,35 @@ class DoubleBarrier(RecipeLock):
         super().__init__(client, name, ttl, owner, timeout)
         root = prefix_of(name, "double-barrier")
         self._parties = check_count("parties", parties, PARTIES_MAX)
-        self._parties_key = root + b"parties"  # holds the number of parties, which all of them must give
+        self._parties_key = root + b"parties"  # stores the party count, on which all parties must agree
         self._ready_key = root + b"ready"
         self._prefix = root + b"party/"
-        self._round = 0  # the create revision of the `ready` key of our round
+        self._ready_revision = 0  # the create revision of the `ready` key of our round
 
     async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        """Enter: put our key, and return when all parties have come."""
+        """Put our key, and wait until all parties have arrived. `acquisition` holds this party's lease and key."""
         await check_same_number(self._client, self._parties_key, self._parties, "parties")
         count = await self._put_own_key(acquisition)
         if count > self._parties:
             error = ConditionFailed(
-                f"double barrier {self._name!r} has its {self._parties} parties already", code="BARRIER_FULL"
+                f"double barrier {self._name!r} already has {self._parties} parties", code="BARRIER_FULL"
             )
             error.key = acquisition.key
             raise error
         if count == self._parties:
-            # Our own key must still exist. Otherwise this could put the `ready` key of the next round.
+            # Check that our key still exists (`fence` is its create revision). If the key has expired, a new round may
+            # have begun, and putting `ready` would start that round too early.
             is_ours = Key(acquisition.key).create_revision == acquisition.fence
             await acquisition.commit(Branches(when=(is_ours,), then=(Put(self._ready_key, acquisition.key),)))
-        found = await self._client.range(self._ready_key, keys_only=True, serializable=False)
-        while not found.items:
-            await acquisition.wait(self._ready_key, found.revision, wanted=is_put)
-            found = await self._client.range(self._ready_key, keys_only=True, serializable=False)
-        self._round = found.items[0].create_revision
-        await acquisition.check_key()
+        ready_result = await self._client.range(self._ready_key, keys_only=True, serializable=False)
+        while not ready_result.items:
+            await acquisition.wait(self._ready_key, ready_result.revision, wanted=is_put)
+            ready_result = await self._client.range(self._ready_key, keys_only=True, serializable=False)
+        self._ready_revision = ready_result.items[0].create_revision
+        await acquisition.check_key()  # raises LockLost if our key is gone
 
     async def _put_own_key(self, acquisition: RecipeAcquisition) -> int:
-        """Put our key, and delete the `ready` key of an earlier round. Returns the number of parties, with us."""
+        """Put our key, and return the number of parties including us. The first party deletes the old `ready` key."""
         acquisition.key = self._prefix + b"%x" % acquisition.lease.id
         put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
         reads = (Get(acquisition.key, keys_only=True), Get(self._prefix, prefix=True, count_only=True))
@@ -94,47 +98,48 @@ class DoubleBarrier(RecipeLock):
         result = await acquisition.commit(
             Branches(when=(is_first,), then=(Delete(self._ready_key), put, *reads), otherwise=(put, *reads))
         )
-        found, counts = result.results[-2:]
-        assert isinstance(found, RangeResult), "a Get is answered with a range"
-        assert isinstance(counts, RangeResult), "a Get is answered with a range"
-        acquisition.set_fence(found)
-        return counts.count
+        own_key_result, count_result = result.results[-2:]
+        assert isinstance(own_key_result, RangeResult), "a Get must return a RangeResult"
+        assert isinstance(count_result, RangeResult), "a Get must return a RangeResult"
+        acquisition.set_fence(own_key_result)  # records our key's create revision
+        return count_result.count
 
     async def leave(self) -> None:
         """Leave the barrier, and wait until all other parties have left.
 
         Raises:
             LockLost: the lease was lost before or while waiting.
-            Unavailable: the cluster could not be asked.
+            Unavailable: the cluster was unreachable.
         """
-        acquisition = self._current()
+        acquisition = self._current()  # raises LockLost if this party has not entered
         self._acquisition = None
         try:
-            acquisition.check()
+            acquisition.check()  # raises LockLost if our place in the barrier may be lost
             await self._leave(acquisition)
         except BaseException:
-            self._abandon(acquisition)
+            self._abandon(acquisition)  # gives up our place in the background
             raise
 
     async def _leave(self, acquisition: RecipeAcquisition) -> None:
         while True:
-            oldest, youngest = await self._read_party("create"), await self._read_party("-create")
-            if not oldest.items or not youngest.items:
+            oldest, newest = await self._read_party("create"), await self._read_party("-create")
+            if not oldest.items or not newest.items:
                 break  # our own key is gone
-            if oldest.items[0].key != acquisition.key or youngest.items[0].key == acquisition.key:
-                break  # only the party with the oldest key waits here, until its key is the only one
-            await acquisition.wait(youngest.items[0].key, youngest.revision)
+            if oldest.items[0].key != acquisition.key or newest.items[0].key == acquisition.key:
+                break  # our key is not the oldest, or it is the only key left
+            await acquisition.wait(newest.items[0].key, newest.revision)  # waits for the key's deletion
         acquisition.check()
-        await acquisition.leave()
+        await acquisition.leave()  # revokes our lease, which deletes our key
         while (oldest := await self._read_party("create")).items:
-            # Read `ready` after `oldest`: if the `ready` key of our round still exists, `oldest` is from our round.
+            # `oldest` might belong to the next round, which we must not wait for. If our `ready` key still exists,
+            # the next round has not begun.
             ready = await self._client.get(self._ready_key, serializable=False)
-            if ready is None or ready.create_revision != self._round:
+            if ready is None or ready.create_revision != self._ready_revision:
                 return
             await wait_for_event(self._client.watch(oldest.items[0].key, start_revision=oldest.revision + 1), is_delete)
 
     async def _read_party(self, sort: Literal["create", "-create"]) -> RangeResult:
-        """The key of the oldest or the youngest party, if there is one."""
+        """Read the oldest ("create") or newest ("-create") party key."""
         return await self._client.range(
             self._prefix, prefix=True, sort=sort, limit=1, keys_only=True, serializable=False
         )

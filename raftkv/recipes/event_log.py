@@ -1,12 +1,12 @@
-"""`EventLog`: numbered events that are only appended, and the state that follows from them.
+"""`EventLog`: an append-only sequence of numbered events, from which state can be rebuilt.
 
     account = EventLog(client, "accounts/17")
-    now = await account.rebuild(apply, 0)
+    now = await account.rebuild(apply, 0)  # starts with 0, and calls `state = apply(state, event)` for each event
     await account.append({"withdrawn": 30}, expected_version=now.version)
 
-Below `<name>/.log/`, `head` has the version and the time of the last event. The events of one append are one *batch*:
-one key below `events/`, named by the version of its last event. Events are keys and not history, so compaction does not
-touch them. Every read has both ends of its range, so its cost does not grow with the log.
+All keys are under `<name>/.log/`. The key `head` holds the version and time of the last event. The events of one append
+form a *batch*. A batch is one key under `events/`, named after its last version. Batches are never overwritten, so
+compaction does not remove them. Every read uses a bounded key range, so its cost does not grow with the log.
 """
 
 from __future__ import annotations
@@ -37,19 +37,21 @@ from raftkv.client import (
     RequestTooLarge,
     Unavailable,
 )
-from raftkv.client.keys import Text
-from raftkv.client.txn import Branches, Comparison
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.txn import Branches, Comparison  # `Branches(when, then, otherwise)` is a transaction
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
 from raftkv.recipes.event_snapshots import LogState, SnapshotStore
 from raftkv.recipes.following import PAUSE_S
-from raftkv.recipes.mixups import check_client, check_plain
 from raftkv.recipes.names import prefix_of
-from raftkv.recipes.transactions import commit_repeatable, items_read, pause_after_conflict
+from raftkv.recipes.sync_async_checks import check_client, check_synchronous
+from raftkv.recipes.transactions import commit_with_retries, items_read, pause_after_conflict
 
 S = TypeVar("S")
-BATCH_MAX: Final = 1000  # events; so the batch with version v has a key from v to v + BATCH_MAX - 1
-PAGE_BYTES: Final = 1 << 20  # what a read aims at
+# The maximum number of events per batch. The batch that holds event n therefore ends before version n + BATCH_MAX.
+BATCH_MAX: Final = 1000
+PAGE_BYTES: Final = 1 << 20  # target size of one read
 VERSION_MAX: Final = 2**63 - 1
 
 
@@ -57,9 +59,9 @@ class LogEvent(NamedTuple):
     """One event of a log."""
 
     version: int
-    """1 for the first event, and one more for each later one."""
+    """The event's position in the log, starting at 1."""
     time: float
-    """Seconds since 1970 by the writer's clock, but never less than the time of the event before."""
+    """Unix time in seconds by the writer's clock, but never less than the time of the previous event."""
     data: Any
 
 
@@ -67,7 +69,7 @@ class VersionConflict(ConditionFailed):
     """The log does not have the expected version. Nothing was appended.
 
     Attributes:
-        version: the version that the log has.
+        version: the log's actual version.
     """
 
     version: int = 0
@@ -86,10 +88,10 @@ class _Head(NamedTuple):
 
 
 class EventLog:
-    """One sequence of events. Making one costs nothing, so an account or an order can have its own.
+    """One sequence of events. Instances are cheap, so every account or order can have its own log.
 
     Args:
-        codec: encodes lists of events, and the states of snapshots.
+        codec: serializes each batch of events, and each state passed to `save_snapshot`.
     """
 
     def __init__(self, client: AsyncClient, name: Text, *, codec: Codec = json) -> None:
@@ -99,49 +101,52 @@ class EventLog:
         self._name = name
         self._codec = codec
         self._head_key = prefix + b"head"
-        self._events = prefix + b"events/"
+        self._events_prefix = prefix + b"events/"
         self._snapshots = SnapshotStore(client, prefix, codec)
-        self._last_seen = 0  # a guess at the version, which saves a lone writer a round trip
-        self._appending = asyncio.Lock()  # appends through one object take turns instead of conflicting
+        # `append` guesses that the log still has this version. A correct guess saves reading the head.
+        self._last_seen_version = 0
+        self._append_mutex = asyncio.Lock()  # serializes this instance's appends, to avoid conflicts
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
+    @bounded_by_enclosing_deadline
     async def append(self, *events: object, expected_version: int | None = None, guards: Sequence[Guard] = ()) -> int:
-        """Append 1 to 1,000 events, all or none. Returns the version of the last one.
+        """Atomically append 1 to 1,000 events, and return the version of the last event.
 
         Args:
-            expected_version: append only if the log has this version (0: it is empty). None appends in any case.
-            guards: as in `AsyncClient.put`.
+            expected_version: append only if the log has this version (0: it is empty). None skips the check.
+            guards: values of `lock.guard()`. The events are appended only if all those locks are still held.
         Raises:
-            VersionConflict: the log has another version.
-            RequestTooLarge: the encoded events have more than 1 MiB.
-            OutcomeUnknown: the cluster did not answer in time. With `expected_version`, it is safe to call this again.
+            VersionConflict: the log has a different version.
+            RequestTooLarge: the encoded events exceed 1 MiB.
+            OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
         """
         body = self._encode(events, expected_version)
-        async with self._appending if expected_version is None else contextlib.nullcontext():
-            head = _Head(self._last_seen if expected_version is None else expected_version, 0)
+        async with self._append_mutex if expected_version is None else contextlib.nullcontext():
+            head = _Head(self._last_seen_version if expected_version is None else expected_version, 0)
             conflicts = 0
-            while (found := await self._try_append(head, len(events), body, guards)) is not None:
-                self._check_expected(found, expected_version)
-                head = found
+            while (actual_head := await self._try_append(head, len(events), body, guards)) is not None:
+                self._check_expected(actual_head, expected_version)
+                head = actual_head
                 if conflicts:
                     await pause_after_conflict(conflicts)
-                    head = await self._head()
+                    head = await self._read_head()
                     self._check_expected(head, expected_version)
                 conflicts += 1
-            self._last_seen = head.version + len(events)
-            return self._last_seen
+            self._last_seen_version = head.version + len(events)
+            return self._last_seen_version
 
     async def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
-        """As `append`, but exactly once: the events are committed with the result of a step or a `once` function.
+        """Append events exactly once, from a saga step or a `once` function.
 
-        The attempt then requires that the log does not change until the commit. Call it once for each log and attempt.
+        Pass the `attempt` that the function received. The events commit with its result. The commit fails if
+        the log changes in the meantime. Call this method at most once per log and attempt.
         """
         body = self._encode(events, expected_version)
-        head = await self._head()
+        head = await self._read_head()
         self._check_expected(head, expected_version)
-        when, puts = self._transaction(head, len(events), body)
-        attempt.require(*when)
+        conditions, puts = self._transaction(head, len(events), body)
+        attempt.require(*conditions)
         attempt.write(*puts)
         return head.version + len(events)
 
@@ -160,103 +165,112 @@ class EventLog:
             raise error
 
     def _transaction(self, head: _Head, count: int, body: bytes) -> tuple[tuple[Comparison, ...], tuple[Put, Put]]:
-        """The conditions and the writes that append a batch after `head`."""
-        new = _Head(head.version + count, max(time_ns() // 1000, head.time_us))
+        """Return the conditions and the writes that append a batch after `head`."""
+        new_head = _Head(head.version + count, max(time_ns() // 1000, head.time_us))
         key = Key(self._head_key)
-        # Together the two comparisons say: the log has this version, and its time is not after that of the batch.
-        same_version = key.value > b"%019d" % head.version, key.value < _Head(head.version, new.time_us + 1).value()
-        # By the random token, the writer knows its own batch after a lost answer.
-        batch = b"%d %s\n%s" % (new.time_us, secrets.token_hex(8).encode(), body)
-        puts = Put(self._key(new.version), batch), Put(self._head_key, new.value())
+        # The head value is "<version> <time>", compared as bytes. The stored version must equal `head.version`, and the
+        # stored time must not exceed the new batch's time.
+        same_version = (
+            key.value > b"%019d" % head.version,
+            key.value < _Head(head.version, new_head.time_us + 1).value(),
+        )
+        # The batch value is "<time> <random token>\n<events>". The token lets the writer recognize its own batch if the
+        # response is lost.
+        batch = b"%d %s\n%s" % (new_head.time_us, secrets.token_hex(8).encode(), body)
+        puts = Put(self._batch_key(new_head.version), batch), Put(self._head_key, new_head.value())
         return same_version if head.version else (key.version == 0,), puts
 
     async def _try_append(self, head: _Head, count: int, body: bytes, guards: Sequence[Guard]) -> _Head | None:
-        """Append a batch after `head`, and return None. If the log has another head, return that."""
-        when, puts = self._transaction(head, count, body)
+        """Try to append a batch after `head`. Return None on success, or the log's actual head on a conflict."""
+        conditions, puts = self._transaction(head, count, body)
         batch = puts[0]
-        branches = Branches(when, puts, (Get(self._head_key), Get(batch.key)))
+        branches = Branches(conditions, puts, (Get(self._head_key), Get(batch.key)))
         try:
-            result = await commit_repeatable(self._client, branches, guards)
-        except LockLost:  # perhaps only since an attempt whose answer was lost
-            stored = await self._client.get(batch.key, serializable=False)
-            if stored is None or stored.value != batch.value:
+            result = await commit_with_retries(self._client, branches, guards)  # retries after a lost response
+        except LockLost:  # a retry was rejected, but the first attempt may have committed before the lock was lost
+            stored_batch = await self._client.get(batch.key, serializable=False)
+            if stored_batch is None or stored_batch.value != batch.value:
                 raise
             return None
         if result.succeeded:
             return None
-        found, stored = items_read(result)
-        return None if stored is not None and stored.value == batch.value else _Head.of(found)
+        head_item, stored_batch = items_read(result)
+        return None if stored_batch is not None and stored_batch.value == batch.value else _Head.of(head_item)
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
     async def version(self, *, at: float | datetime | None = None) -> int:
-        """The version of the last event; 0 if there is none. With `at`, of the last event up to that time."""
-        moment: object = at.timestamp() if isinstance(at, datetime) else math.inf if at is None else at
-        if not isinstance(moment, (int, float)) or math.isnan(moment):
-            raise ConfigError("at", f"{at!r} is neither a datetime nor seconds since 1970")
-        head = await self._head()
-        low, high = head.version if head.time_us / 1e6 <= moment else 0, head.version
-        while low < high:
+        """Return the version of the last event, or of the last event up to the time `at`. Return 0 if there is none."""
+        timestamp: object = at.timestamp() if isinstance(at, datetime) else math.inf if at is None else at
+        if not isinstance(timestamp, (int, float)) or math.isnan(timestamp):
+            raise ConfigError("at", f"{at!r} is neither a datetime nor a Unix time in seconds")
+        head = await self._read_head()
+        low, high = head.version if head.time_us / 1e6 <= timestamp else 0, head.version
+        while low < high:  # binary search by time
             middle = (low + high) // 2
-            (batch,) = await self._batches(middle, middle + 1, 1)
-            if _time_of(batch) <= moment:
+            (batch,) = await self._read_batches(middle, middle + 1, 1)
+            if _time_of(batch) <= timestamp:
                 low = self._version_of(batch)
             else:
                 high = middle
         return low
 
     async def read(self, *, after: int = 0, until: int | None = None) -> AsyncGenerator[LogEvent, None]:
-        """The events after version `after`, up to and including version `until` or the present end of the log."""
+        """Yield the events after version `after`, up to and including `until` or the current end of the log."""
         async with contextlib.aclosing(self._pages(after, until)) as pages:
             async for page in pages:
                 for event in page:
                     yield event
 
     async def subscribe(self, *, after: int = 0) -> AsyncGenerator[LogEvent, None]:
-        """The events after version `after`, old and new ones, each once and in order. Ends when the client is closed.
+        """Yield past and future events after version `after`, in order and once each, until the client is closed.
 
-        It goes on after failures and compactions. It raises Unavailable only if its first call gets no answer.
+        The subscription survives failures and compactions. It raises Unavailable only if its first request fails.
         """
         async with contextlib.aclosing(self._subscription(after)) as pages:
             async for page in pages:
                 for event in page:
                     yield event
 
-    def _key(self, version: int) -> bytes:
-        return self._events + b"%019d" % version
+    def _batch_key(self, version: int) -> bytes:
+        return self._events_prefix + b"%019d" % version
 
     def _version_of(self, batch: KeyValue) -> int:
-        return int(batch.key[len(self._events) :])
+        return int(batch.key[len(self._events_prefix) :])
 
-    async def _head(self) -> _Head:
+    async def _read_head(self) -> _Head:
         return _Head.of(await self._client.get(self._head_key, serializable=False))
 
-    async def _batches(self, after: int, until: int, limit: int) -> tuple[KeyValue, ...]:
-        """The first `limit` batches from the one with version `after + 1` on; some may lie beyond `until`."""
-        end = self._key(until + BATCH_MAX)
-        found = await self._client.range(self._key(after + 1), end, limit=limit, serializable=False)
-        if not found.items:
-            raise self._missing(after + 1)
-        return found.items
+    async def _read_batches(self, after: int, until: int, limit: int) -> tuple[KeyValue, ...]:
+        """Return up to `limit` batches, starting with the batch of event `after + 1`. Some may lie beyond `until`."""
+        end = self._batch_key(until + BATCH_MAX)
+        read_result = await self._client.range(self._batch_key(after + 1), end, limit=limit, serializable=False)
+        if not read_result.items:
+            raise self._missing_event_error(after + 1)
+        return read_result.items
 
-    def _missing(self, version: int) -> ConditionFailed:
+    def _missing_event_error(self, version: int) -> ConditionFailed:
         return ConditionFailed(f"event {version} of log {self._name!r} was deleted", code="EVENT_MISSING")
 
     def _decode(self, batch: KeyValue, after: int) -> list[LogEvent]:
-        """The events of `batch` that come after version `after`."""
+        """Return the events of `batch` that come after version `after`."""
         events = self._codec.loads(batch.value.partition(b"\n")[2])
-        before, time = self._version_of(batch) - len(events), _time_of(batch)
-        if before > after:
-            raise self._missing(after + 1)
-        return [LogEvent(version, time, data) for version, data in enumerate(events[after - before :], after + 1)]
+        preceding_version, time = self._version_of(batch) - len(events), _time_of(batch)
+        if preceding_version > after:
+            raise self._missing_event_error(after + 1)
+        return [
+            LogEvent(version, time, data) for version, data in enumerate(events[after - preceding_version :], after + 1)
+        ]
 
     async def _pages(self, after: int, until: int | None) -> AsyncGenerator[list[LogEvent], None]:
         _check_version("after", after)
         until = min(VERSION_MAX if until is None else _check_version("until", until), await self.version())
-        limit, span = 16, 1  # of the next read: at most this many batches, among about this many versions
+        # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
+        # adapt to the previous page, aiming at `PAGE_BYTES` per read.
+        limit, version_span = 16, 1
         while after < until:
             try:
-                batches = await self._batches(after, min(until, after + span), min(limit, until - after))
+                batches = await self._read_batches(after, min(until, after + version_span), min(limit, until - after))
             except RequestTooLarge:
                 if limit == 1:
                     raise
@@ -265,9 +279,9 @@ class EventLog:
             page: list[LogEvent] = []
             for batch in batches:
                 page += self._decode(batch, after + len(page))
-            fitting = PAGE_BYTES * len(batches) // sum(len(batch.value) for batch in batches)
-            limit = max(1, min(fitting, 8 * limit, BATCH_MAX))
-            span = (limit - 1) * len(page) // len(batches) + 1 if len(page) > len(batches) else 1
+            batches_per_page = PAGE_BYTES * len(batches) // sum(len(batch.value) for batch in batches)
+            limit = max(1, min(batches_per_page, 8 * limit, BATCH_MAX))
+            version_span = (limit - 1) * len(page) // len(batches) + 1 if len(page) > len(batches) else 1
             del page[until - after :]
             after += len(page)
             yield page
@@ -281,7 +295,9 @@ class EventLog:
                     async for page in pages:
                         after += len(page)
                         yield page
-                watch = self._client.watch(self._events, prefix=True, start_revision=revision + 1, filters=["nodelete"])
+                watch = self._client.watch(
+                    self._events_prefix, prefix=True, start_revision=revision + 1, filters=["nodelete"]
+                )
                 async with watch:
                     async for change in watch:
                         if page := self._decode(change.item, after):
@@ -291,7 +307,7 @@ class EventLog:
             except Compacted:
                 continue
             except (Unavailable, Closed) as error:
-                if not revision:
+                if not revision:  # the very first request failed
                     raise
                 if isinstance(error, Closed):
                     return
@@ -308,14 +324,15 @@ class EventLog:
         at: float | datetime | None = None,
         snapshots: str | None = None,
     ) -> LogState[S]:
-        """The state after all events, or after those up to version `until` or up to the time `at`.
+        """Apply all events, or only those up to version `until` or time `at`. Return the state with its version.
 
         Args:
-            apply: returns the state after one more event. It may change the state that it gets.
+            apply: takes a state and an event, and returns the next state. It may mutate the state.
             initial: the state before the first event. It is copied.
-            snapshots: begin with the latest snapshot of this name that is not too new.
+            snapshots: a name used with `save_snapshot`. The rebuild starts from the latest such snapshot at or before
+                the requested version.
         """
-        check_plain("apply", apply)
+        check_synchronous("apply", apply)
         start, end = await self._plan_rebuild(initial, until, at, snapshots)
         state = start.state
         async with contextlib.aclosing(self._pages(start.version, end)) as pages:
@@ -327,23 +344,23 @@ class EventLog:
     async def _plan_rebuild(
         self, initial: S, until: int | None, at: float | datetime | None, snapshots: str | None
     ) -> tuple[LogState[S], int]:
-        """The state with which `rebuild` begins, and the version at which it ends."""
+        """Return the state with which `rebuild` begins, and the version at which it ends."""
         end = min(VERSION_MAX if until is None else _check_version("until", until), await self.version(at=at))
         start = None if snapshots is None else await self._snapshots.load(snapshots, end)
         return start or LogState(0, copy.deepcopy(initial)), end
 
     async def save_snapshot(self, name: str, state: LogState[Any]) -> None:
-        """Store a state of any size, for `rebuild(snapshots=name)`. Give each `apply` function a name of its own.
+        """Store a state of any size, for `rebuild(snapshots=name)`. Use one snapshot name per `apply` function.
 
         Does nothing if a snapshot with this name and version exists.
         """
-        data = self._snapshots.encode(state.state)  # first, because other tasks may change the state meanwhile
+        data = self._snapshots.encode(state.state)  # encode before awaiting: other tasks may mutate the state
         if _check_version("state.version", state.version) > (version := await self.version()):
             raise ConfigError("state.version", f"{state.version} is after the log's version {version}")
         await self._snapshots.save(name, state.version, data)
 
     async def delete_snapshots(self, name: str, *, before: int = VERSION_MAX) -> None:
-        """Delete the snapshots of this name: all, or those with a version below `before`. The events stay."""
+        """Delete the snapshots of this name: all, or those with a version below `before`. Events are kept."""
         await self._snapshots.delete(name, _check_version("before", before))
 
 

@@ -1,7 +1,11 @@
-"""Stores the snapshots of an event log, in parts, because a state may be larger than a value.
+"""Storage for the snapshots of an `EventLog`, an append-only sequence of numbered events.
 
-The parts come first, below `parts/<name>/<version>/<token>/`. Then `snapshots/<name>/<version>` gets the token. So a
-writer that dies leaves no half snapshot, only parts that `delete` removes.
+A snapshot holds the state after some event. That event's number is the snapshot's *version*. The user chooses the
+snapshot's name. A snapshot is split into parts, because it may exceed the size limit for a value.
+
+A writer picks a random token and writes the parts under `parts/<name>/<version>/<token>/`. It then publishes the
+snapshot by storing the token in `snapshots/<name>/<version>`. A writer that crashes therefore never leaves a partial
+snapshot visible. It leaves only orphaned parts, which `delete` removes.
 """
 
 from __future__ import annotations
@@ -14,10 +18,10 @@ from urllib.parse import quote
 
 from raftkv.client import AsyncClient, Compacted, ConfigError, Delete, Key, Put
 from raftkv.client.keys import to_bytes
-from raftkv.client.txn import Branches
-from raftkv.recipes.codec import Codec
+from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
+from raftkv.recipes.codec import Codec  # anything with `dumps` and `loads`, such as the `json` module
 from raftkv.recipes.names import id_text
-from raftkv.recipes.transactions import commit_repeatable
+from raftkv.recipes.transactions import commit_with_retries
 
 S = TypeVar("S")
 PART_BYTES: Final = 512 << 10
@@ -25,7 +29,7 @@ PART_BYTES: Final = 512 << 10
 
 @dataclass(frozen=True)
 class LogState(Generic[S]):
-    """The state that follows from the events of a log up to and including `version`."""
+    """The state built from the events of a log up to and including `version`."""
 
     version: int
     state: S
@@ -40,40 +44,46 @@ class SnapshotStore:
         self._codec = codec
 
     def _key(self, kind: bytes, name: str, version: int) -> bytes:
+        """Return the key `<prefix><kind>/<name>/<version>`, where `kind` is b"snapshots" or b"parts"."""
         return b"%s%s/%s/%019d" % (self._prefix, kind, quote(id_text(name, "name"), safe="").encode(), version)
 
-    def _parts(self, name: str, version: int, token: bytes) -> bytes:
+    def _parts_prefix(self, name: str, version: int, token: bytes) -> bytes:
         return b"%s/%s/" % (self._key(b"parts", name, version), token)
 
     def encode(self, state: object) -> bytes:
-        """`state` for `save`. Raises ConfigError if JSON would silently give another state back."""
+        """Serialize `state` for `save`. Raise ConfigError if a JSON round trip would change it."""
         data = to_bytes(self._codec.dumps(state), "state")
         if self._codec is json and json.loads(data) != state:
-            raise ConfigError("state", "JSON would change it (tuples, or keys that are not text): use another codec")
+            raise ConfigError("state", "JSON would change the value (tuples or non-string keys); use another codec")
         return data
 
     async def save(self, name: str, version: int, data: bytes) -> None:
         """Store a snapshot, unless there is one with this name and version."""
         token = secrets.token_hex(8).encode()
-        key, parts = self._key(b"snapshots", name, version), self._parts(name, version, token)
+        key, parts_prefix = self._key(b"snapshots", name, version), self._parts_prefix(name, version, token)
         for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):
-            put = Put(parts + b"%06d" % number, data[start : start + PART_BYTES])
-            await commit_repeatable(self._client, Branches((), (put,)))
-        # If the first part exists, no `delete` came between the parts.
-        when = Key(key).version == 0, Key(parts + b"%06d" % 0).version > 0
-        clean_up = Branches((Key(key).value == token,), (), (Delete(parts, prefix=True),))
-        await commit_repeatable(self._client, Branches(when, (Put(key, token),), (clean_up,)))
+            put = Put(parts_prefix + b"%06d" % number, data[start : start + PART_BYTES])
+            await commit_with_retries(self._client, Branches((), (put,)))
+        # Publish only if `key` does not exist yet and our first part still exists. (`Key(...).version` is etcd's key
+        # version, which is 0 for a missing key.) Checking the first part is enough, because a concurrent `delete` would
+        # have removed it along with the others.
+        #
+        # `clean_up` runs if the conditions fail. If `key` holds our token, an earlier attempt succeeded but its
+        # response was lost. Otherwise `clean_up` deletes our parts.
+        conditions = Key(key).version == 0, Key(parts_prefix + b"%06d" % 0).version > 0
+        clean_up = Branches((Key(key).value == token,), (), (Delete(parts_prefix, prefix=True),))
+        await commit_with_retries(self._client, Branches(conditions, (Put(key, token),), (clean_up,)))
 
     async def load(self, name: str, until: int) -> LogState[Any] | None:
-        """The latest snapshot up to and including version `until`; None if there is none."""
-        first, end = self._key(b"snapshots", name, 0), self._key(b"snapshots", name, until + 1)
+        """Return the latest snapshot up to and including version `until`; None if there is none."""
+        start_key, end_key = self._key(b"snapshots", name, 0), self._key(b"snapshots", name, until + 1)
         while True:
-            found = await self._client.range(first, end, sort="-key", limit=1, serializable=False)
-            if not found.items:
+            latest_snapshot = await self._client.range(start_key, end_key, sort="-key", limit=1, serializable=False)
+            if not latest_snapshot.items:
                 return None
-            version = int(found.items[0].key.rpartition(b"/")[2])
-            prefix = self._parts(name, version, found.items[0].value)
-            parts = self._client.scan(prefix, page_size=4, revision=found.revision, serializable=False)
+            version = int(latest_snapshot.items[0].key.rpartition(b"/")[2])
+            prefix = self._parts_prefix(name, version, latest_snapshot.items[0].value)
+            parts = self._client.scan(prefix, page_size=4, revision=latest_snapshot.revision, serializable=False)
             try:
                 return LogState(version, self._codec.loads(b"".join([part.value async for part in parts])))
             except Compacted:
@@ -83,4 +93,4 @@ class SnapshotStore:
         """Delete the snapshots with a version below `before`."""
         kinds = b"snapshots", b"parts"
         deletes = tuple(Delete(self._key(kind, name, 0), self._key(kind, name, before)) for kind in kinds)
-        await commit_repeatable(self._client, Branches((), deletes))
+        await commit_with_retries(self._client, Branches((), deletes))

@@ -1,12 +1,11 @@
-"""The state of a prefix now, and again after every change, in one loop.
+"""`follow`: yields the keys under a prefix, first as they are now and then after every change.
 
     async for config in follow(client, "config/"):
         colour = config.get("config/colour")
         ...
 
-A read at revision n is followed by a watch from revision n + 1 on, so no change between the two is missed. The watch
-continues when nodes die. If the next events were compacted before the caller has read them, the keys are read again,
-and compared with the last state. So `changed` and `deleted` are complete even then.
+`follow` reads the keys at revision n and then watches from revision n + 1, so it misses no change. The watch survives
+node failures. If unread events are compacted, `follow` reads the keys again and reports the differences.
 """
 
 from __future__ import annotations
@@ -18,14 +17,14 @@ from itertools import groupby
 from typing import Final
 
 from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Unavailable
-from raftkv.client.keys import Text, to_bytes
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 
-PAUSE_S: Final = 0.5  # before the keys are read again, if the client itself does not retry
+PAUSE_S: Final = 0.5  # delay before retrying a failed read
 
 
 @dataclass(frozen=True, slots=True)
 class FollowedKeys:
-    """The keys that `follow` reports, as of one revision, and how they differ from the previous state."""
+    """One *state* that `follow` yields: the keys at one revision, and the changes since the previous state."""
 
     items: Mapping[bytes, KeyValue]
     """All keys that exist, by name."""
@@ -37,30 +36,30 @@ class FollowedKeys:
     """The revision of this state."""
 
     def get(self, key: Text) -> KeyValue | None:
-        """One key; None if it does not exist."""
+        """Return the item stored under `key`, or None if it does not exist."""
         return self.items.get(to_bytes(key, "key"))
 
 
 async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:
-    """The state of some keys now, and again after every change. Ends when the client is closed.
+    """Yield the current state of some keys, and the new state after every change, until the client is closed.
 
-    Each revision that changes the keys gives one state, so the writes of a transaction come together. Revisions are
-    skipped only if they were compacted before the caller has read them. The next state then has all differences in
+    Each revision that changes the keys yields one state, so a transaction's writes arrive together. Revisions are
+    skipped only if they were compacted before the caller read them. The next state then has all differences in
     `changed` and `deleted`.
 
     Args:
-        client: of raftkv or etcd.
-        key: all keys that begin with this text ("" is all keys).
+        client: a raftkv or etcd client.
+        key: the prefix to follow; "" follows all keys.
         prefix: False follows only the key that is exactly `key`.
     Raises:
-        Unavailable: the first state was not read in time. After that, `follow` waits for the cluster, however long.
-        InvalidRequest: the cluster refuses the read or the watch for good.
+        Unavailable: the initial read timed out. After that read, `follow` waits indefinitely for the cluster.
+        InvalidRequest: the cluster rejects the read or the watch permanently.
     """
-    found = await client.range(key, prefix=prefix, serializable=False)
-    state = _state_as_read({}, found)
+    read_result = await client.range(key, prefix=prefix, serializable=False)
+    state = _state_from_read({}, read_result)
     yield state
     while True:
-        watch = client.watch(key, prefix=prefix, start_revision=found.revision + 1)
+        watch = client.watch(key, prefix=prefix, start_revision=read_result.revision + 1)
         try:
             async for batch in watch.batches():
                 for revision, events in groupby(batch, lambda event: event.revision):
@@ -72,24 +71,24 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
         finally:
             watch.stop()
         try:
-            found = await _read_again(client, key, prefix)
+            read_result = await _read_until_success(client, key, prefix)
         except Closed:
             return
-        state = _state_as_read(state.items, found)
+        state = _state_from_read(state.items, read_result)
         if state.changed or state.deleted:
             yield state
 
 
-def _state_as_read(before: Mapping[bytes, KeyValue], found: RangeResult) -> FollowedKeys:
-    """The state that was read. `before` has the keys of the previous state."""
-    items = {item.key: item for item in found}
-    changed = tuple(item for item in found if before.get(item.key) != item)
-    return FollowedKeys(items, changed, tuple(key for key in before if key not in items), found.revision)
+def _state_from_read(previous_items: Mapping[bytes, KeyValue], read_result: RangeResult) -> FollowedKeys:
+    """Build a state from a full read, computing the differences from `previous_items`."""
+    items = {item.key: item for item in read_result}
+    changed = tuple(item for item in read_result if previous_items.get(item.key) != item)
+    return FollowedKeys(items, changed, tuple(key for key in previous_items if key not in items), read_result.revision)
 
 
-def _state_after(before: Mapping[bytes, KeyValue], events: tuple[Event, ...], revision: int) -> FollowedKeys:
-    """The state after `events`, which all have this revision. `before` has the keys of the previous state."""
-    items = dict(before)
+def _state_after(previous_items: Mapping[bytes, KeyValue], events: tuple[Event, ...], revision: int) -> FollowedKeys:
+    """Build a state by applying `events`, which all belong to `revision`, to `previous_items`."""
+    items = dict(previous_items)
     for event in events:
         if event.kind == "put":
             items[event.key] = event.item
@@ -99,9 +98,9 @@ def _state_after(before: Mapping[bytes, KeyValue], events: tuple[Event, ...], re
     return FollowedKeys(items, changed, tuple(event.key for event in events if event.kind == "delete"), revision)
 
 
-async def _read_again(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
+async def _read_until_success(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
     while True:
         try:
             return await client.range(key, prefix=prefix, serializable=False, timeout=None)
-        except Unavailable:  # the client was made with a limited number of attempts
+        except Unavailable:  # the client may run out of retries
             await asyncio.sleep(PAUSE_S)

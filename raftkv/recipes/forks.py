@@ -1,4 +1,7 @@
-"""Tells recipes of a fork. One that answers from memory would else go on in the child with its parent's state."""
+"""Notifies recipes of a fork, so that a child process stops using its parent's in-memory state.
+
+A *recipe* is a coordination primitive built on the client.
+"""
 
 from __future__ import annotations
 
@@ -14,15 +17,15 @@ class _Recipe(Protocol):
 _recipes: Final[weakref.WeakSet[_Recipe]] = weakref.WeakSet()
 
 
-def tell_of_forks(recipe: _Recipe) -> None:
+def register_for_fork(recipe: _Recipe) -> None:
     """Call the recipe's `_after_fork` in each child of this process."""
     _recipes.add(recipe)
 
 
-def _tell() -> None:
+def _notify_recipes() -> None:
     for recipe in _recipes:
         recipe._after_fork()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_tell)
+    os.register_at_fork(after_in_child=_notify_recipes)

@@ -1,10 +1,14 @@
-"""`once`: run a function once for each request id, and give every repetition the stored answer.
+"""`once`: run a function once per request id. A retry gets the stored return value, called the *answer*.
 
     @once(client, key="request_id")
     async def charge(request_id: str, cents: int) -> dict[str, int]: ...
 
-One transaction finds the answer at `<name>/.once/answers/<id>`, or makes this worker the id's owner. A second one
-stores the answer together with the function's writes, if this worker still is the owner.
+A *worker* is a process that calls the function, and an *attempt* is one run of the function. The function can buffer
+writes with `current_attempt().write`. It can make the commit depend on conditions (`require`) or on a lock (`hold`).
+
+A first transaction either finds the answer at `<name>/.once/answers/<id>`, or claims the id for this worker. After the
+function has run, a second transaction stores the answer and the function's buffered writes. That transaction fails if
+this worker has lost the id.
 """
 
 from __future__ import annotations
@@ -15,6 +19,7 @@ import functools
 import hashlib
 import inspect
 import json
+import logging
 import sys
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import ContextVar
@@ -23,23 +28,26 @@ from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, InvalidRequest, LockTimeout
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import TimeIsUp, bounded_by_enclosing_deadline, enforce_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
-from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import id_text, prefix_of
 from raftkv.recipes.ownership import Ownership, try_to_own
 from raftkv.recipes.shared_leases import Expiry, in_background
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import time_limit
 
 P = ParamSpec("P")
 R = TypeVar("R")
 Selector: TypeAlias = str | Callable[..., object]
-"""The name of one of the function's parameters, or a function that takes the same arguments."""
+"""Selects data from a call of the decorated function: a parameter name, or a callable that gets the same arguments."""
 
 KEEP_DEFAULT_S: Final = 86_400.0
-_current: Final[ContextVar[Attempt]] = ContextVar("raftkv attempt")
+LOG: Final = logging.getLogger("raftkv")
+# The `once` calls that enclose the running code, outermost first.
+_enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = ContextVar("raftkv once requests", default=())
 
 
 def once(
@@ -52,44 +60,51 @@ def once(
     ttl: float = 10.0,
     timeout: float | None = None,
     codec: Codec = json,
+    wait_until_stored: bool = True,
 ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
-    """Decorate an async function, so that it runs once for each request id, in whichever process.
+    """Decorate an async function so that it runs once per request id, across all processes.
 
-    If the function raises or its worker dies, nothing is stored, and the next call with this id runs it again.
+    If the function raises or its worker dies, nothing is stored. The next call with this id runs the function again.
 
     Args:
-        key: where the request id is: the name of a parameter, or a function of the same arguments.
+        key: selects the request id. Either a parameter name, or a callable that receives the call's arguments.
         name: functions with the same name share their answers. The default is the function's module and name.
-        fingerprint: as `key`, for data that must be equal in all calls with one id. JSON must be able to encode it.
-        keep: seconds for which an answer is stored; None is for ever.
-        ttl: seconds after which the ids of a dead worker are free again.
-        timeout: seconds to wait for another call with this id; None waits for ever. It does not limit the function.
-        codec: encodes the answer. Every caller gets the decoded answer, the first one too.
+        fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
+            The data must be JSON-serializable, and equal in all calls with the same id.
+        keep: seconds to keep an answer; None keeps it forever.
+        ttl: seconds after which the ids of a dead worker are released.
+        timeout: seconds to wait for another call with this id; None waits forever. It does not limit the function.
+        codec: encodes the answer. Every caller gets the decoded answer, including the first caller.
+        wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
+            worker then dies before the write commits, a retry runs the function again and may get a different answer.
+            The call always waits if the function used `Attempt.write`, `require` or `hold`, or if the renewal of this
+            worker's lease is overdue.
 
     The decorated function raises:
-        LockTimeout: another call with this id did not end in time.
-        LockLost: this worker lost the id while the function ran, and its result was refused.
+        ConfigError: the function called itself with the same id, which would deadlock.
+        LockTimeout: another call with this id did not finish in time.
+        LockLost: this worker lost the id while the function ran, and its result was rejected.
         ConditionFailed: a condition of `Attempt.require` did not hold (code CONDITION_FAILED), or the id was used
-            with another fingerprint (code ID_REUSED).
+            with a different fingerprint (code ID_REUSED).
         InvalidRequest: the function has run, but its answer cannot be encoded (code ANSWER_NOT_STORED).
-        Unavailable, OutcomeUnknown: the cluster did not answer. Call again with the same id.
+        Unavailable, OutcomeUnknown: the cluster did not respond. Call again with the same id.
     """
     check_client(client, AsyncClient)
 
     def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
-            raise ConfigError("function", "this `once` takes an async function; else use raftkv.recipes.blocking")
-        answers = Answers(client, function, key, name, fingerprint, keep, ttl, timeout, codec)
+            raise ConfigError("function", "must be async; for a synchronous function, use raftkv.recipes.blocking.once")
+        config = OnceConfig(client, function, key, name, fingerprint, keep, ttl, timeout, codec)
 
         @functools.wraps(function)
         async def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            request = Request(answers, args, kwargs)
+            request = Request(config, args, kwargs)
             try:
                 record = await request.begin()
                 if record is None:
                     with request.running():
                         record = request.encode(await function(*args, **kwargs))
-                    await request.store(record)
+                    await request.store(record, wait=wait_until_stored)
             finally:
                 request.end()
             return cast("R", request.decode(record))
@@ -100,15 +115,15 @@ def once(
 
 
 def current_attempt() -> Attempt:
-    """The attempt of the `once` function that is running. Raises ConfigError outside of such a function."""
-    try:
-        return _current.get()
-    except LookupError:
-        raise ConfigError("attempt", "current_attempt() works only inside a function with @once") from None
+    """Return the attempt of the `once` function that is running. Raise ConfigError outside of such a function."""
+    requests = _enclosing_requests.get()
+    if not requests:
+        raise ConfigError("attempt", "current_attempt() works only inside a function decorated with @once")
+    return requests[-1]._attempt
 
 
-class Answers:
-    """Where and how the answers of one function are stored. The arguments are those of `once`."""
+class OnceConfig:
+    """The configuration of one decorated function. See `once` for the arguments."""
 
     def __init__(
         self,
@@ -129,106 +144,143 @@ class Answers:
         self.prefix = prefix_of(_default_name(function) if name is None else name, "once")
         self.id_of = _as_function(key, function, "key")
         self.fingerprint_of = None if fingerprint is None else _as_function(fingerprint, function, "fingerprint")
-        self.expiry = Expiry(client, keep_s)
+        self.expiry = Expiry(client, keep_s)  # `Expiry` provides the leases for stored answers
         self.ttl_s = ttl_s
         self.timeout_s = timeout_s
         self.codec = codec
 
 
 class Request:
-    """One call of a decorated function. Its *record* is a line of JSON, followed by the encoded answer."""
+    """One call of a decorated function. Its stored *record* is a JSON header line followed by the encoded answer."""
 
-    _ownership: Ownership  # this and `_attempt` are set when `begin` returns None
+    _ownership: Ownership  # `_ownership` and `_attempt` are set when `begin` claims the id
     _attempt: Attempt
+    _identity: tuple[tuple[str, ...], bytes, str]  # endpoints, key prefix, request id
+    _is_running: bool = False  # True while the decorated function runs
 
-    def __init__(self, answers: Answers, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._answers = answers
-        self._id = id_text(answers.id_of(*args, **kwargs), "key")
+    def __init__(self, config: OnceConfig, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._config = config
+        self._id = id_text(config.id_of(*args, **kwargs), "key")
+        self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
+        if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
+            raise ConfigError("key", f"request {self._id!r} called itself with the same id, which would deadlock")
         self._must_release = False
         self._fingerprint = ""
-        if answers.fingerprint_of is not None:
-            data = json.dumps(answers.fingerprint_of(*args, **kwargs), sort_keys=True)
+        if config.fingerprint_of is not None:
+            data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True)
             self._fingerprint = hashlib.sha256(data.encode()).hexdigest()[:32]
 
+    @bounded_by_enclosing_deadline
     async def begin(self) -> bytes | None:
-        """The stored record, or None if this call has to run the function. Waits while another call runs it."""
-        answers, id = self._answers, self._id.encode()
-        owner_key, record_key = answers.prefix + b"owners/" + id, answers.prefix + b"answers/" + id
-        async with time_limit(answers.timeout_s, LockTimeout, f"request {self._id!r} got no answer", "LOCK_TIMEOUT"):
+        """Return the stored record, or claim the id and return None. Wait while another call owns the id."""
+        config, id = self._config, self._id.encode()
+        owner_key, record_key = config.prefix + b"owners/" + id, config.prefix + b"answers/" + id
+        async with time_limit(config.timeout_s, LockTimeout, f"request {self._id!r} did not finish", "LOCK_TIMEOUT"):
             while True:
-                found = await try_to_own(answers.client, owner_key, record_key, answers.ttl_s, only_new=True)
-                if isinstance(found, Ownership):
-                    self._ownership, self._attempt = found, Attempt(self._id, found.guard)
+                # With `only_new`, the claim succeeds only if the id has neither an owner nor a record.
+                claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_new=True)
+                if isinstance(claim, Ownership):  # the claim succeeded
+                    # A write with `claim.guard` takes effect only while this worker owns the id.
+                    self._ownership, self._attempt = claim, Attempt(self._id, claim.guard)
                     self._must_release = True
                     return None
-                if found.record is not None:
-                    return found.record.value
-                await found.wait(answers.client)
+                if claim.record is not None:
+                    return claim.record.value
+                await claim.wait(config.client)  # until the other call releases the id
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """In the block, `current_attempt` returns this call's attempt."""
-        token = _current.set(self._attempt)
+        """Make `current_attempt` return this call's attempt during the block."""
+        outer_requests = [outer for outer in _enclosing_requests.get() if outer._is_running]
+        token = _enclosing_requests.set((*outer_requests, self))
+        self._is_running = True
         try:
             yield
         finally:
-            _current.reset(token)
+            self._is_running = False
+            _enclosing_requests.reset(token)
 
     def encode(self, answer: object) -> bytes:
-        """The record for the function's answer."""
+        """Return the record for the function's answer."""
+        # The random token lets this worker recognize its own record if the response to the write is lost.
         header, body = {"token": self._ownership.token, "fingerprint": self._fingerprint}, b""
         try:
-            body = encode(self._answers.codec, answer, "answer")
-        except Exception as error:  # noqa: BLE001 - the function has run, and must not run again for each repetition
+            body = encode(self._config.codec, answer, "answer")
+        except Exception as error:  # noqa: BLE001 - store the error, or every retry would run the function again
             header["error"] = str(error)[:500]
         return json.dumps(header).encode() + b"\n" + body
 
     def decode(self, record: bytes) -> object:
-        """The answer in `record`."""
+        """Return the answer in `record`."""
         line, _, body = record.partition(b"\n")
         header = json.loads(line)
         if self._fingerprint and header["fingerprint"] not in ("", self._fingerprint):
-            raise ConditionFailed(f"the id {self._id!r} was used for another request", code="ID_REUSED")
+            raise ConditionFailed(f"the id {self._id!r} was already used for another request", code="ID_REUSED")
         if "error" in header:
             text = f"request {self._id!r} is done, but `codec` could not store its answer: {header['error']}"
             raise InvalidRequest(text, code="ANSWER_NOT_STORED")
-        return self._answers.codec.loads(body)
+        return self._config.codec.loads(body)
 
-    async def store(self, record: bytes) -> None:
-        """Commit the record and the function's writes. The work is done, so this goes on if the caller is cancelled."""
+    async def store(self, record: bytes, *, wait: bool) -> None:
+        """Commit the record and the function's writes. The commit continues even if the caller is cancelled.
+
+        `wait` is the `wait_until_stored` argument of `once`.
+        """
         self._must_release = False
-        await asyncio.shield(in_background(self._store(record)))
+        store_task = in_background(self._store(record))
+        # `_ops` holds the attempt's buffered writes.
+        if wait or self._attempt._ops or self._attempt._conditions or not self._ownership.recently_renewed:
+            try:
+                async with enforce_deadline():
+                    await asyncio.shield(store_task)
+            except (TimeIsUp, asyncio.CancelledError):
+                self._detach(store_task)
+                raise
+        else:
+            self._detach(store_task)
+
+    def _detach(self, store_task: asyncio.Task[None]) -> None:
+        """Let `store_task` finish in the background. Make `client.close` wait for the task, and log any failure."""
+
+        def log_failure(_: object) -> None:
+            reason = "the write was cancelled" if store_task.cancelled() else store_task.exception()
+            if reason is not None:
+                LOG.warning("raftkv once: request %r may run again, as storing its answer failed: %s", self._id, reason)
+
+        store_task.add_done_callback(log_failure)
+        self._config.client.delay_close(store_task, self._config.ttl_s)
 
     async def _store(self, record: bytes) -> None:
-        attempt, expiry = self._attempt, self._answers.expiry
+        attempt, expiry = self._attempt, self._config.expiry
         try:
             if not await self._ownership.write(record, attempt._ops, attempt._conditions, release=True, expiry=expiry):
-                text = f"a condition that request {self._id!r} requires does not hold: nothing was written"
+                text = f"request {self._id!r} requires a condition that is not met, so nothing was written"
                 raise ConditionFailed(text, code="CONDITION_FAILED")
         finally:
             self._release()
 
     def end(self) -> None:
-        """Free the id if this call owns it and has no answer."""
+        """Release the id if this call claimed it but never reached `store`."""
         if self._must_release:
             self._release()
 
     def _release(self) -> None:
-        self._attempt._end()
+        self._attempt._end()  # this also releases the attempt's locks
         self._ownership.abandon()
 
 
 def _default_name(function: Callable[..., object]) -> str:
     if not hasattr(function, "__qualname__"):
-        raise ConfigError("name", f"{function!r} has no name of its own, so `once` needs one")
+        raise ConfigError("name", f"{function!r} has no name; pass `name` to once()")
     module = function.__module__
-    if module in ("__main__", "__mp_main__"):  # a script shares its answers with processes that import it
+    if module in ("__main__", "__mp_main__"):  # use the same name whether the file is run or imported
         main = sys.modules[module]
         module = main.__spec__.name if main.__spec__ else Path(getattr(main, "__file__", "main")).stem
     return f"{module}.{function.__qualname__}"
 
 
 def _as_function(selector: Selector, function: Callable[..., object], parameter: str) -> Callable[..., object]:
+    """Return `selector` as a callable. `parameter` is the selector's name in error messages."""
     if callable(selector):
         return selector
     signature = inspect.signature(function)

@@ -1,10 +1,13 @@
-"""`Ids`: 64-bit Snowflake ids that never repeat, made in the process.
+"""`Ids`: an in-process generator of unique 64-bit Snowflake ids.
 
     | 0 | 41 bits: milliseconds since the epoch | 10 bits: worker number | 12 bits: sequence |
 
-A process owns its worker number under a lease. That alone is not enough: the next owner's clock may be behind. So
-`<name>/.ids/reserved/<number>` has the last millisecond that any owner may have used. An owner raises it before it goes
-beyond, and the next owner begins after it. No clock has to be right for ids to be unique.
+Each process claims a distinct worker number, and holds it under a lease.
+
+The lease alone does not prevent duplicates. If the number's next owner has a lagging clock, it could reuse the same
+milliseconds. The key `<name>/.ids/reserved/<number>` therefore stores the last millisecond that any owner may have
+used. An owner extends this *reservation* before it uses a later millisecond, and the next owner starts after the
+reservation. Ids thus stay unique even if clocks are wrong.
 """
 
 from __future__ import annotations
@@ -21,12 +24,13 @@ from typing import Final, NamedTuple, Self
 
 from raftkv.client import AsyncClient, ConfigError, LockLost, OutcomeUnknown, Overloaded, RaftkvError
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
-from raftkv.client.keys import Text
-from raftkv.recipes.forks import tell_of_forks
-from raftkv.recipes.mixups import check_client
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.recipes.forks import register_for_fork
 from raftkv.recipes.names import check_same_number, prefix_of
 from raftkv.recipes.ownership import Ownership, try_to_own
 from raftkv.recipes.shared_leases import in_background
+from raftkv.recipes.sync_async_checks import check_client
 
 TIME_BITS: Final = 41
 WORKER_BITS: Final = 10
@@ -36,22 +40,23 @@ EPOCH: Final = datetime(2025, 1, 1, tzinfo=UTC)
 
 
 class IdParts(NamedTuple):
-    """What an id is made of."""
+    """The fields of an id."""
 
     time: float
-    """Seconds since 1970."""
+    """Unix time in seconds."""
     worker: int
     sequence: int
 
 
 class Ids:
-    """Makes ids that are unique among all processes with this `name`. The ids of one object rise.
+    """Generates ids that are unique across all processes using `name`. The ids of one instance strictly increase.
 
-    Make one for each process. It takes a worker number with its first id, and keeps it until it or its client closes.
+    Create one instance per process. The instance claims a worker number on first use, and keeps the number until the
+    instance or the client is closed.
 
     Args:
-        ttl: seconds after which the number of a dead process is free. Also how far ahead time is reserved.
-        epoch: the time 0 of the ids, which last for 69 years from then. All processes must give the same.
+        ttl: seconds until a dead process's worker number is released. Also the length of each timestamp reservation.
+        epoch: the zero point of the ids' timestamps, which overflow after 69 years. Must match in all processes.
     """
 
     def __init__(self, client: AsyncClient, name: Text = "ids", *, ttl: float = 10.0, epoch: datetime = EPOCH) -> None:
@@ -63,59 +68,59 @@ class Ids:
         self._prefix = prefix_of(name, "ids")
         self._ttl_s = ttl
         self._epoch_ms = round(epoch.timestamp() * 1000)
-        self._ownership: Ownership | None = None
+        self._ownership: Ownership | None = None  # our claim on the worker number
         self._worker = 0
-        self._reserving: asyncio.Task[None] | None = None
+        self._reserve_task: asyncio.Task[None] | None = None
         self._reserved_ms = -1  # the last millisecond that this process may use
-        self._last_ms = -1  # the millisecond of `_block`
-        self._block: Iterator[int] = iter(())  # the unused ids of one millisecond
-        self._check_at = 0.0  # by `perf_counter`: when clock and lease must be checked again
-        self._lock = threading.Lock()  # the blocking twin makes ids in other threads
-        tell_of_forks(self)
+        self._last_ms = -1  # the millisecond of `_unused_ids`
+        self._unused_ids: Iterator[int] = iter(())  # the unused ids of one millisecond
+        self._next_check_at = 0.0  # when to recheck the wall clock and the lease, in `perf_counter` time
+        self._lock = threading.Lock()  # the blocking wrapper accesses this object from other threads
+        register_for_fork(self)  # a forked child process calls `_after_fork`
 
     @property
     def worker(self) -> int | None:
-        """The worker number that this process certainly has now, or None."""
+        """The worker number that this process is known to hold now, or None."""
         ownership = self._ownership
         return self._worker if ownership is not None and ownership.held else None
 
     async def next(self) -> int:
-        """A new id. It calls the cluster only once in `ttl` seconds, and takes a new number if its lease was lost.
+        """Return a new id. Contact the cluster only once per `ttl`, or to replace a lost worker number.
 
         Raises:
             Overloaded: all 1,024 worker numbers are taken.
-            Unavailable, OutcomeUnknown: the cluster was needed and did not answer. It is safe to call this again.
+            Unavailable, OutcomeUnknown: the cluster was needed and did not respond. It is safe to retry.
         """
         while True:
-            if perf_counter() < self._check_at:
-                for id in self._block:
+            if perf_counter() < self._next_check_at:
+                for id in self._unused_ids:  # take the next unused id, if any
                     return id
-            await asyncio.sleep(0)  # a loop that does nothing but make ids must let the client renew the lease
+            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the lease keepalive
             if self._advance():
-                for id in self._block:
+                for id in self._unused_ids:
                     return id
             else:
                 await self._reserve()
 
     def parts(self, id: int) -> IdParts:
-        """Take an id apart."""
+        """Split an id into its fields."""
         if not 0 <= id < 1 << 63:
             raise ConfigError("id", f"{id!r} is not a number from 0 to 2**63 - 1")
-        rest, sequence = divmod(id, 1 << SEQUENCE_BITS)
-        ms, worker = divmod(rest, 1 << WORKER_BITS)
+        upper_bits, sequence = divmod(id, 1 << SEQUENCE_BITS)
+        ms, worker = divmod(upper_bits, 1 << WORKER_BITS)
         return IdParts((ms + self._epoch_ms) / 1000, worker, sequence)
 
     async def close(self) -> None:
-        """Give the worker number back, with the time that was not used. A later `next` takes a number again."""
-        while self._reserving is not None and not self._reserving.done():
-            await asyncio.wait([self._reserving])
+        """Release the worker number and the unused part of its reservation. A later `next` claims a new number."""
+        while self._reserve_task is not None and not self._reserve_task.done():
+            await asyncio.wait([self._reserve_task])
         ownership = self._ownership
-        self._forget_number()
+        self._forget_worker_number()
         if ownership is not None:
             try:
-                with contextlib.suppress(RaftkvError, TimeoutError):  # the lease ends by itself
+                with no_deadline(), contextlib.suppress(RaftkvError, TimeoutError):  # the lease expires by itself
                     async with asyncio.timeout(REVOKE_TIMEOUT_S):
-                        await ownership.write(_record(self._last_ms, ownership), release=True)
+                        await ownership.write(_encode_reservation(self._last_ms, ownership), release=True)
             finally:
                 ownership.abandon()
 
@@ -130,73 +135,80 @@ class Ids:
         return time_ns() // 1_000_000 - self._epoch_ms
 
     def _advance(self) -> bool:
-        """Move `_block` on to the present millisecond if that is due. Returns False if `_reserve` must come first."""
+        """Refill `_unused_ids` if a new millisecond should start. Return False if `_reserve` must be called first."""
         if self.worker is None:
             return False
         now_ms = self._now_ms()
-        if now_ms <= self._last_ms and perf_counter() < self._check_at:
-            return True  # at most one block in a millisecond, or the ids' time would run away from the clock
-        # After the clock has stepped back, each block is used up before the next one begins. So the clock catches up.
-        if now_ms > self._last_ms or not length_hint(self._block):
+        if now_ms <= self._last_ms and perf_counter() < self._next_check_at:
+            return True  # refill at most once per millisecond, or id timestamps would run ahead of the clock
+        # If the clock has stepped back, use up each millisecond's ids before moving on. The timestamps then advance
+        # slowly, so the clock can catch up.
+        if now_ms > self._last_ms or not length_hint(self._unused_ids):
             ms = max(now_ms, self._last_ms + 1)
             if ms > self._reserved_ms:
                 return False
-            first = (ms << WORKER_BITS | self._worker) << SEQUENCE_BITS
-            self._last_ms, self._block = ms, iter(range(first, first + (1 << SEQUENCE_BITS)))
-        self._check_at = perf_counter() + 0.001
+            first_id = (ms << WORKER_BITS | self._worker) << SEQUENCE_BITS
+            self._last_ms, self._unused_ids = ms, iter(range(first_id, first_id + (1 << SEQUENCE_BITS)))
+        self._next_check_at = perf_counter() + 0.001
         return True
 
+    @bounded_by_enclosing_deadline
     async def _reserve(self) -> None:
-        """Reserve the next `ttl` seconds, and first take a number if need be. Concurrent callers share the work."""
-        if self._reserving is None or self._reserving.done():
-            self._reserving = in_background(self._write_reservation())
-        await asyncio.shield(self._reserving)
+        """Reserve the next `ttl` seconds, claiming a worker number if necessary. Concurrent callers share one task."""
+        if self._reserve_task is None or self._reserve_task.done():
+            self._reserve_task = in_background(self._write_reservation())
+        await asyncio.shield(self._reserve_task)
 
     async def _write_reservation(self) -> None:
         while True:
             ownership = self._ownership
             if ownership is None or not ownership.held:
-                self._forget_number()
+                self._forget_worker_number()
                 if ownership is not None:
                     ownership.abandon()
-                ownership = self._ownership = await self._take_number()
+                ownership = self._ownership = await self._claim_worker_number()
             until_ms = max(self._now_ms(), self._last_ms + 1) + round(self._ttl_s * 1000)
             until_ms = max(until_ms, self._reserved_ms)
             if until_ms >> TIME_BITS:
-                raise ConfigError("epoch", f"the time since the epoch does not fit into {TIME_BITS} bits (69 years)")
+                raise ConfigError("epoch", f"the time since the epoch does not fit in {TIME_BITS} bits (69 years)")
             try:
-                await ownership.write(_record(until_ms, ownership))
+                await ownership.write(_encode_reservation(until_ms, ownership))
             except (LockLost, OutcomeUnknown):
                 ownership.abandon()
             else:
                 self._reserved_ms = until_ms
                 return
 
-    async def _take_number(self) -> Ownership:
+    async def _claim_worker_number(self) -> Ownership:
+        # The first process stores its epoch in the cluster, and all others must match it.
         await check_same_number(self._client, self._prefix + b"epoch", self._epoch_ms, "epoch")
-        owners = self._prefix + b"owners/"
+        owners_prefix = self._prefix + b"owners/"
         while True:
-            taken = await self._client.range(owners, prefix=True, keys_only=True, serializable=False)
-            free = set(range(WORKERS)) - {int(item.key[len(owners) :]) for item in taken}
-            if not free:
-                raise Overloaded(f"all {WORKERS} worker numbers below {owners!r} are taken", code="NO_WORKER_NUMBER")
-            worker = random.choice(list(free))  # processes that start together seldom try the same one
-            owner_key, record_key = owners + b"%04d" % worker, self._prefix + b"reserved/%04d" % worker
-            found = await try_to_own(self._client, owner_key, record_key, self._ttl_s, shared=False)
-            if isinstance(found, Ownership):
+            owner_keys = await self._client.range(owners_prefix, prefix=True, keys_only=True, serializable=False)
+            free_numbers = set(range(WORKERS)) - {int(item.key[len(owners_prefix) :]) for item in owner_keys}
+            if not free_numbers:
+                raise Overloaded(
+                    f"all {WORKERS} worker numbers under {owners_prefix!r} are taken", code="NO_WORKER_NUMBER"
+                )
+            worker = random.choice(list(free_numbers))  # random, so that processes starting together rarely collide
+            owner_key, record_key = owners_prefix + b"%04d" % worker, self._prefix + b"reserved/%04d" % worker
+            # `shared=False` gives the claim its own lease. `claim.record` is the previous owner's reservation.
+            claim = await try_to_own(self._client, owner_key, record_key, self._ttl_s, shared=False)
+            if isinstance(claim, Ownership):  # no other process claimed the number first
                 self._worker = worker
-                if found.record is not None:
-                    self._last_ms = max(self._last_ms, int(found.record.split()[0]))
-                return found
+                if claim.record is not None:
+                    self._last_ms = max(self._last_ms, int(claim.record.split()[0]))
+                return claim
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
-        self._forget_number()  # the child would make the same ids as its parent
+        self._forget_worker_number()  # the child would make the same ids as its parent
 
-    def _forget_number(self) -> None:
+    def _forget_worker_number(self) -> None:
         with self._lock:
-            self._ownership, self._reserved_ms, self._block, self._check_at = None, -1, iter(()), 0.0
+            self._ownership, self._reserved_ms, self._unused_ids, self._next_check_at = None, -1, iter(()), 0.0
 
 
-def _record(ms: int, ownership: Ownership) -> bytes:
+def _encode_reservation(ms: int, ownership: Ownership) -> bytes:
+    # The random token lets the owner recognize its own write if the response is lost.
     return f"{ms} {ownership.token}".encode()

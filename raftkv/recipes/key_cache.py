@@ -1,11 +1,11 @@
-"""A cache of the cluster's own keys. The watch brings the new values, whichever client writes them."""
+"""`KeyCache`: a local cache of the cluster's keys. A watch keeps it up to date with the writes of all clients."""
 
 from __future__ import annotations
 
 from typing import Unpack
 
 from raftkv.client import AsyncClient, ConfigError, Event
-from raftkv.client.keys import Text, to_bytes
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.recipes.base_cache import BaseCache, CacheOptions, key_bytes, key_text
 
 
@@ -13,8 +13,8 @@ class KeyCache(BaseCache[bytes]):
     """The values of the keys that begin with `prefix`, each loaded when it is first read.
 
     Args:
-        client: of raftkv or etcd.
-        prefix: "" is all keys. Calls name whole keys, with the prefix.
+        client: a raftkv or etcd client.
+        prefix: the key prefix to cache; "" means all keys. Methods take full keys, including the prefix.
         options: see `BaseCache`.
     """
 
@@ -22,17 +22,17 @@ class KeyCache(BaseCache[bytes]):
         super().__init__(client, to_bytes(prefix, "prefix"), **options)
 
     async def put(self, key: Text, value: Text) -> None:
-        """As `BaseCache.put`; text is encoded as UTF-8."""
+        """Write a value to the cluster, encoding text as UTF-8. See `BaseCache.put`."""
         await super().put(key, to_bytes(value, "value"))
 
-    def _check(self, key: Text) -> str:
+    def _validate_key(self, key: Text) -> str:
         if not to_bytes(key, "key").startswith(self._prefix):
             raise ConfigError("key", f"{key!r} does not begin with the cache's prefix {self._prefix!r}")
-        return super()._check(key)
+        return super()._validate_key(key)
 
     async def _read(self, key: str) -> tuple[bytes | None, int]:
-        found = await self._client.range(key_bytes(key), serializable=False)
-        return found.items[0].value if found else None, found.revision
+        read_result = await self._client.range(key_bytes(key), serializable=False)
+        return read_result.items[0].value if read_result else None, read_result.revision
 
     async def _write(self, key: str, value: bytes | None) -> None:
         try:
@@ -41,10 +41,10 @@ class KeyCache(BaseCache[bytes]):
             else:
                 await self._client.put(key_bytes(key), value)
         finally:
-            self._drop(key)
+            self._discard(key)
 
     def _on_event(self, event: Event) -> None:
-        key = key_text(event.key)
-        old = self._drop(key, event.revision)
-        if old is not None:  # its time to live stays, because the watch may lag
-            self._keep(key, event.value if event.kind == "put" else None, event.revision, old.fresh_until)
+        key = key_text(event.key)  # the cache indexes its entries by str
+        old_entry = self._discard(key, event.revision)  # only entries older than the event are removed
+        if old_entry is not None:  # keep the expiry time, because a lagging watch may deliver an old value
+            self._cache_value(key, event.value if event.kind == "put" else None, event.revision, old_entry.fresh_until)

@@ -1,4 +1,4 @@
-"""Work that only one of many processes does at a time: the process that leads an election.
+"""`LeaderTask`: runs a function in only one process at a time, the leader of an election.
 
     async def schedule(leadership: Leadership) -> None:
         while True:
@@ -7,9 +7,9 @@
 
     await LeaderTask(client, "scheduler", schedule, value="host-1").run()
 
-Each process runs the same code, and one of them leads. If the leader loses its leadership, its work is cancelled and it
-becomes a candidate again. The election is `client.election(name)`: `etcdctl elect NAME` takes part, and
-`election.observe()` shows the leader.
+All processes run the same code, and one process leads. If the leader loses its leadership, its work is cancelled and it
+becomes a candidate again. The task uses the ordinary election `client.election(name)`. `etcdctl elect NAME` can
+therefore compete in it, and `election.observe()` shows the leader.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
 from raftkv.client import AsyncClient, Leadership, LockLost, OutcomeUnknown, RaftkvError, Unavailable
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 
 T = TypeVar("T")
-# Before it becomes a candidate again, this process pauses for a random time. The upper limit doubles each time.
+# Bounds for the randomized exponential backoff between campaigns.
 PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 5.0
-CAMPAIGN_AGAIN: Final = (Unavailable, OutcomeUnknown)  # the cluster did not answer: become a candidate again
-STEADY_S: Final = 10.0  # after a leadership that lasted longer than this, the pause is the shortest again
+RETRYABLE_CAMPAIGN_ERRORS: Final = (Unavailable, OutcomeUnknown)
+BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
 
 
 class LeaderTask(Generic[T]):
-    """Work for a leader.
+    """Campaigns in an election, and runs `work` while this process is the leader.
 
     Args:
-        client: of raftkv or etcd.
+        client: a raftkv or etcd client.
         name: the name of the election.
-        work: called with the `Leadership` each time this process has become leader, and cancelled when the leadership
-            is lost. `work` should write with `leadership.guard()`, because a process that was paused may notice the
-            loss too late.
-        value: what `election.observe()` shows while this process leads.
-        ttl: seconds after which a leader that is not heard from has lost its leadership.
+        work: called with the `Leadership` each time this process becomes leader, and cancelled when the leadership
+            is lost. A paused process may notice the loss too late. `work` should therefore pass `leadership.guard()`
+            with each write. The cluster then rejects a former leader's writes.
+        value: what `election.observe()` shows while this process is the leader.
+        ttl: seconds after which an unresponsive leader loses its leadership.
     """
 
     def __init__(
@@ -60,28 +60,30 @@ class LeaderTask(Generic[T]):
 
     @property
     def leading(self) -> bool:
-        """Whether this process certainly leads now. Reads the clock; never waits."""
+        """Whether this process is guaranteed to be the leader now. Checks the local clock only."""
         return self._leadership is not None and self._leadership.held
 
     @property
     def times_led(self) -> int:
-        """How often this process has become leader."""
+        """How many times this process has become leader."""
         return self._times_led
 
     async def run(self) -> T:
-        """Call `work` whenever this process leads, until `work` has returned once. Then resign, and return its result.
+        """Call `work` whenever this process is the leader, until `work` has returned once.
 
-        If `work` raises LockLost (or NotLeading), it is called again when this process leads again. If the cluster
-        cannot be reached, this process becomes a candidate again. Cancelling `run` cancels `work` and resigns.
+        This process then resigns, and `run` returns the result of `work`.
+
+        This process campaigns again if `work` raises LockLost or its subclass NotLeading, or if a campaign cannot reach
+        the cluster. Cancelling `run` cancels `work` and resigns.
 
         Raises:
-            Exception: any other error of `work`. This process resigns first.
+            Exception: any other error raised by `work`. This process resigns first.
             Closed: the client was closed.
         """
         clock = asyncio.get_running_loop().time
         failures = 0
         while True:
-            leading_since: float | None = None  # by `clock`; None while this process is a candidate
+            leading_since: float | None = None  # a `clock()` time; None while this process is a candidate
             results: list[T] = []
             try:
                 async with self._election.campaign(self._value) as leadership:
@@ -90,15 +92,16 @@ class LeaderTask(Generic[T]):
                     self._times_led += 1
                     results.append(await self._work(leadership))
             except LockLost:
-                if not results and leading_since is not None and clock() - leading_since > STEADY_S:
+                if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
                     failures = 0
             except RaftkvError as error:
-                if not results and not (leading_since is None and isinstance(error, CAMPAIGN_AGAIN)):
+                # Ignore retryable campaign errors, and any error after `work` has returned.
+                if not results and not (leading_since is None and isinstance(error, RETRYABLE_CAMPAIGN_ERRORS)):
                     raise
             finally:
                 self._leadership = None
             if results:
-                return results[0]  # also if resigning has failed: the leadership then ends with its lease
+                return results[0]  # a failure to resign is ignored, because the lease will expire anyway
             pause_s = min(PAUSE_MAX_S, PAUSE_MIN_S * 2 ** min(failures, 10))
             failures += 1
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))

@@ -1,7 +1,8 @@
-"""The names of the keys that recipes use: `<name>/.<kind>/...`. `kind` stands for the recipe, for instance `queue`.
+"""Key naming and argument validation for the *recipes*: distributed queues, semaphores and the like.
 
-So `raftkv get --prefix NAME/` shows all recipe keys of one name. Because no name may have a part that begins with a
-dot, two recipes never see each other's keys, even if one is named `a` and the other `a/b`.
+Recipe keys have the form `<name>/.<kind>/...`, where the user chooses `name`, and `kind` is a word such as `queue`.
+`raftkv get --prefix NAME/` therefore lists the keys of all recipes called NAME. No path segment of a name may begin
+with a dot. So even recipes named `a` and `a/b` never share keys.
 """
 
 from __future__ import annotations
@@ -9,34 +10,38 @@ from __future__ import annotations
 from uuid import UUID
 
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, OutcomeUnknown
-from raftkv.client.keys import Text, to_bytes
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 
-TRIES_MAX = 20  # how often a call is tried if its outcome is unknown and repeating it does no harm
+TRIES_MAX = 20  # maximum attempts for an idempotent call whose outcome is unknown
 ID_BYTES_MAX = 1024
 
 
 def prefix_of(name: Text, kind: str) -> bytes:
-    """The prefix `<name>/.<kind>/` of a recipe's keys.
+    """Return the prefix `<name>/.<kind>/` of a recipe's keys.
 
     Raises:
-        ConfigError: the name is empty, ends in "/", or has a part that begins with a dot.
+        ConfigError: the name is empty, ends in "/", or has a segment that begins with a dot.
     """
     name_bytes = to_bytes(name, "name")
     if not name_bytes.strip(b"/") or name_bytes.endswith(b"/"):
-        raise ConfigError("name", f"{name_bytes!r} must not be empty, nor end in '/'")
+        raise ConfigError("name", f"{name_bytes!r} must not be empty or end in '/'")
     if name_bytes.startswith(b".") or b"/." in name_bytes:
-        raise ConfigError("name", f"{name_bytes!r}: no part of it may begin with '.', such parts belong to the recipes")
+        raise ConfigError("name", f"{name_bytes!r} has a segment starting with '.', which is reserved for recipes")
     return name_bytes + b"/." + kind.encode() + b"/"
 
 
 def id_text(id: object, parameter: str) -> str:
-    """The id of a request or a saga, as the end of a key. Raises ConfigError, which names `parameter`."""
-    # Not `str` of anything: all requests whose id is None by mistake would get the first one's answer.
+    """Return the id of a request or of a saga (a multi-step workflow) as text, for use in a key.
+
+    Raises:
+        ConfigError: the id is invalid. The error uses `parameter` as the argument's name.
+    """
+    # An accidental None must not become the id "None". All requests with that id would share one result.
     if not isinstance(id, (str, int, UUID)) or isinstance(id, bool):
-        raise ConfigError(parameter, f"an id is a str, an int or a UUID, not {type(id).__name__}")
+        raise ConfigError(parameter, f"an id must be a str, an int or a UUID, not {type(id).__name__}")
     size = len(to_bytes(str(id), parameter))
     if not 1 <= size <= ID_BYTES_MAX:
-        raise ConfigError(parameter, f"an id has 1 to {ID_BYTES_MAX} bytes, not {size}")
+        raise ConfigError(parameter, f"an id must be 1 to {ID_BYTES_MAX} bytes long, not {size}")
     return str(id)
 
 
@@ -44,28 +49,28 @@ async def check_same_number(client: AsyncClient, key: bytes, number: int, parame
     """Check that all processes use the same number. The first process writes its number to `key`.
 
     Args:
-        number: what the processes must agree on, for instance how many permits a semaphore has.
-        parameter: the argument in which the user gave `number`.
+        number: what the processes must agree on, for example how many permits a semaphore has.
+        parameter: the name of the argument that supplied `number`.
     Raises:
-        ConfigError: the key holds another number. The error names `parameter`.
+        ConfigError: the key holds a different number. The error names `parameter`.
     """
     for attempt in range(TRIES_MAX):
         try:
             await client.put(key, str(number), if_absent=True)
         except ConditionFailed as error:
-            stored = error.current
-            if stored is not None and stored.value != b"%d" % number:
-                text = f"{number} was given, but others use {stored.value!r}; delete {key!r} to change it"
+            stored_item = error.current
+            if stored_item is not None and stored_item.value != b"%d" % number:
+                text = f"{number} was given, but others use {stored_item.value!r}; delete {key!r} to change it"
                 raise ConfigError(parameter, text) from None
         except OutcomeUnknown:
             if attempt == TRIES_MAX - 1:
                 raise
-            continue  # the next attempt finds our number, or a different one
+            continue  # retrying is safe: if this put succeeded, the retry finds our own number
         return
 
 
 def check_count(parameter: str, value: object, maximum: int) -> int:
-    """Raise ConfigError, which names `parameter`, unless `value` is a whole number from 1 to `maximum`."""
+    """Return `value` if it is an integer from 1 to `maximum`. Otherwise raise a ConfigError for `parameter`."""
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= maximum:
         raise ConfigError(parameter, f"{value!r} is not a whole number from 1 to {maximum}")
     return value

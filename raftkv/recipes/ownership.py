@@ -1,8 +1,8 @@
-"""One worker at a time owns a record: the answer to a request, the state of a saga, or a worker number.
+"""`Ownership`: one worker's exclusive right to write a *record*, such as a request's result or a saga's state.
 
-The *owner key* is bound to the worker's lease and holds a random token. The *record* outlives the worker. Each write of
-the record checks the token, so the cluster refuses a worker that has lost its ownership. Unlike a lock, an ownership
-has no queue and no lease of its own, so it takes one round trip to get one.
+The record is a key that outlives the worker. A separate *owner key* is attached to the worker's lease and holds a
+random token. Every write of the record checks that token, so the cluster rejects a worker that has lost ownership.
+A claim takes one round trip: unlike a lock, it has no wait queue and can reuse an existing lease.
 """
 
 from __future__ import annotations
@@ -22,55 +22,57 @@ from raftkv.client import (
     Key,
     KeyValue,
     LeaseNotFound,
+    LeaseState,
     LockLost,
     OutcomeUnknown,
     Put,
     RaftkvError,
     Unavailable,
 )
-from raftkv.client.txn import Branches, Comparison, Op
+from raftkv.client.txn import Branches, Comparison, Op  # `Branches(when, then, otherwise)` is a transaction
 from raftkv.recipes.shared_leases import Expiry, WorkerLease, in_background, worker_lease
-from raftkv.recipes.transactions import commit_repeatable, items_read
+from raftkv.recipes.transactions import commit_with_retries, items_read
 from raftkv.recipes.waiting import is_delete, wait_for_event
 
-PAUSE_S: Final = 0.25  # before a call is repeated that did not reach the cluster
+PAUSE_S: Final = 0.25  # delay before retrying a call that did not reach the cluster
 
 
 @dataclass(frozen=True, slots=True)
 class NotOwned:
-    """What `try_to_own` has found instead of a free record."""
+    """The result of a failed `try_to_own`."""
 
-    key: bytes
-    record: KeyValue | None
-    revision: int
+    key: bytes  # the owner key
+    record: KeyValue | None  # None if the record does not exist
+    revision: int  # the revision at which both keys were read
 
     async def wait(self, client: AsyncClient) -> None:
-        """Return when the owner has left, or may have left."""
+        """Wait until the owner key is deleted. May return early if the watch is interrupted."""
         await wait_for_event(client.watch(self.key, start_revision=self.revision + 1), is_delete)
 
 
 async def try_to_own(
     client: AsyncClient, key: bytes, record_key: bytes, ttl_s: float, *, only_new: bool = False, shared: bool = True
 ) -> Ownership | NotOwned:
-    """Become the owner of a record unless it has one, and read the record.
+    """Read a record, and claim it unless another worker owns it.
 
     Args:
         key: the owner key.
+        ttl_s: the TTL of the worker's lease.
         only_new: do not become the owner of a record that exists.
-        shared: False takes a lease for this ownership alone, which is right for one that lasts long.
+        shared: whether to share that lease within `client`. Pass False to give a long-lived ownership its own lease.
     """
     while True:
         worker = worker_lease(client, ttl_s) if shared else WorkerLease(client, ttl_s)
-        worker.retired = not shared
-        await worker.join()
+        worker.retired = not shared  # a retired lease is revoked as soon as its reference count drops to 0
+        await worker.join()  # adds a reference to the lease, and waits until the lease is granted
         try:
-            return await Ownership(client, worker, key, record_key).take(only_new)
+            return await Ownership(client, worker, key, record_key).try_claim(only_new)
         except LeaseNotFound:
-            continue  # the lease was revoked before the client has noticed; `take` has retired it
+            continue  # the lease was revoked without the client noticing; the next iteration gets a new lease
 
 
 class Ownership:
-    """The right to write one record, until it is released or the worker's lease ends.
+    """The right to write one record, until it is released or the worker's lease expires.
 
     Attributes:
         record: the value of the record; None if it does not exist.
@@ -78,50 +80,56 @@ class Ownership:
 
     def __init__(self, client: AsyncClient, worker: WorkerLease, key: bytes, record_key: bytes) -> None:
         self._client = client
-        self._worker = worker
-        self._key = key
+        self._worker_lease = worker
+        self._owner_key = key
         self._record_key = record_key
         self._record_revision = 0
-        self._fence = 0
-        self._ended = False
+        self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
+        self._is_released = False
         self.token: Final = secrets.token_hex(12)
         self.record: bytes | None = None
 
-    async def take(self, only_new: bool) -> Ownership | NotOwned:
-        """See `try_to_own`."""
-        absent = (self._key, self._record_key) if only_new else (self._key,)
-        reads = Get(self._key), Get(self._record_key)
-        put = Put(self._key, self.token, lease=self._worker.lease.id)
-        branches = Branches(tuple(Key(key).version == 0 for key in absent), (put, *reads), reads)
+    async def try_claim(self, only_new: bool) -> Ownership | NotOwned:
+        """Read the record, and claim it unless another worker owns it. With `only_new`, the record must not exist."""
+        must_be_absent = (self._owner_key, self._record_key) if only_new else (self._owner_key,)
+        reads = Get(self._owner_key), Get(self._record_key)
+        put = Put(self._owner_key, self.token, lease=self._worker_lease.lease.id)
+        branches = Branches(tuple(Key(key).version == 0 for key in must_be_absent), (put, *reads), reads)
         try:
-            result = await commit_repeatable(self._client, branches)
+            result = await commit_with_retries(self._client, branches)  # retries after a lost response
         except BaseException:
-            # The request may still arrive, even after the deletion. Only the end of the lease rules that out.
-            self._worker.retired = True
+            # A delayed put could create the owner key after `abandon` has tried to delete it. Only revoking the lease
+            # removes that risk, so retire the lease.
+            self._worker_lease.retired = True
             self.abandon()
             raise
-        owner, record = items_read(result)
+        owner, record = items_read(result)  # one item per `Get`, or None for a missing key
         if owner is None or owner.text != self.token:
-            self._end()
-            return NotOwned(self._key, record, result.revision)
-        self._fence = owner.create_revision
+            self._mark_released()
+            return NotOwned(self._owner_key, record, result.revision)
+        self._claim_revision = owner.create_revision
         if record is not None:
             self.record, self._record_revision = record.value, record.mod_revision
         return self
 
     @property
     def held(self) -> bool:
-        """Whether this worker certainly owns the record now. Reads the clock; never waits."""
-        return not self._ended and self._worker.lease.remaining() > 0
+        """Whether this worker is guaranteed to own the record now. Checks the local clock only."""
+        return not self._is_released and self._worker_lease.lease.remaining() > 0
+
+    @property
+    def recently_renewed(self) -> bool:
+        """Whether the ownership is held, and its lease was renewed within the last half of its TTL."""
+        return not self._is_released and self._worker_lease.lease.state is LeaseState.HELD
 
     @property
     def guard(self) -> Guard:
-        """For writes that may take effect only while this worker owns the record."""
-        return Guard(self._client.namespace + self._key, self._fence)
+        """A condition to attach to a write, so that it takes effect only while this worker owns the record."""
+        return Guard(self._client.namespace + self._owner_key, self._claim_revision)
 
-    def lost(self) -> LockLost:
-        """The error for a worker that no longer owns the record."""
-        return LockLost(f"this worker no longer owns {self._record_key!r}: nothing was written", code="LOCK_LOST")
+    def lost_error(self) -> LockLost:
+        """Return the error for a worker that no longer owns the record."""
+        return LockLost(f"this worker no longer owns {self._record_key!r}, so nothing was written", code="LOCK_LOST")
 
     async def write(
         self,
@@ -132,34 +140,36 @@ class Ownership:
         release: bool = False,
         expiry: Expiry | None = None,
     ) -> bool:
-        """Write the record and carry out `ops`, in one transaction and at most once. Tries while the lease lives.
+        """Write the record and execute `ops` in one transaction, at most once. Retry while the lease is valid.
 
         Args:
-            value: must differ from what other writes store, because it shows the outcome after a lost answer.
+            value: the new record. Each write of the record must use a different value. After a lost response, finding
+                `value` in the record proves that the write committed.
+            conditions: further conditions that must hold for the transaction to take effect.
             release: end the ownership in the same transaction.
-            expiry: when the record is deleted; None is never.
+            expiry: supplies a lease for the record, so that the record expires. None keeps the record forever.
         Returns:
-            False if one of `conditions` does not hold. Nothing was written then.
+            False if one of `conditions` does not hold. In that case, nothing was written.
         Raises:
             LockLost: the ownership was lost. Nothing was written.
-            OutcomeUnknown: the cluster did not answer before the lease ended.
+            OutcomeUnknown: the cluster did not respond before the lease expired.
         """
-        when = (
-            Key(self._key).value == self.token,
+        comparisons = (
+            Key(self._owner_key).value == self.token,
             Key(self._record_key).mod_revision == self._record_revision,
-            *(each for each in conditions if isinstance(each, Comparison)),
+            *(condition for condition in conditions if isinstance(condition, Comparison)),
         )
-        guards = [each for each in conditions if isinstance(each, Guard)]
-        then = (*ops, Delete(self._key)) if release else tuple(ops)
+        guards = [condition for condition in conditions if isinstance(condition, Guard)]
+        extra_ops = (*ops, Delete(self._owner_key)) if release else tuple(ops)
         lease_replaced = False
         while True:
             try:
                 put = Put(self._record_key, value, lease=await expiry.lease() if expiry else 0)
-                revision = await self._commit(Branches(when, (put, *then)), guards, value)
+                revision = await self._commit(Branches(comparisons, (put, *extra_ops)), guards, value)
                 break
             except LeaseNotFound:
                 if expiry is None or lease_replaced:
-                    raise  # it is a lease in `ops`
+                    raise  # the missing lease belongs to one of `ops`
                 expiry.reset()
                 lease_replaced = True
             except (Unavailable, OutcomeUnknown) as error:
@@ -172,42 +182,45 @@ class Ownership:
         if revision:
             self.record, self._record_revision = value, revision
             if release:
-                self._end()
+                self._mark_released()
         return revision != 0
 
     async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes) -> int:
-        """The revision in which the record got `value`; 0 if a condition of the caller does not hold."""
+        """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed."""
         with contextlib.suppress(LockLost):
             result = await self._client.commit(branches, guards=guards)
             if result.succeeded:
                 return result.revision
-        owner, record = items_read(await self._client.commit(Branches((), (Get(self._key), Get(self._record_key)))))
+        owner, record = items_read(
+            await self._client.commit(Branches((), (Get(self._owner_key), Get(self._record_key))))
+        )
         revision = record.mod_revision if record is not None else 0
         if record is not None and record.value == value:
-            return revision  # by an earlier attempt, whose answer was lost
+            return revision  # an earlier attempt committed, but its response was lost
         if owner is None or owner.text != self.token or revision != self._record_revision:
-            raise self.lost()
+            raise self.lost_error()
         return 0
 
     def abandon(self) -> None:
-        """End the ownership in the background. Does nothing if it has ended."""
-        if not self._ended:
-            self._end()
-            if self._worker.lease.remaining():
+        """Release the ownership in the background. Do nothing if it is already released."""
+        if not self._is_released:
+            self._mark_released()
+            if self._worker_lease.lease.remaining():
                 in_background(self._delete_key())
 
-    def _end(self) -> None:
-        if not self._ended:
-            self._ended = True
-            self._worker.leave()
+    def _mark_released(self) -> None:
+        if not self._is_released:
+            self._is_released = True
+            self._worker_lease.leave()  # drops our reference to the lease
 
     async def _delete_key(self) -> None:
-        # Others keep the lease alive, so a key that was left behind would never expire.
-        while self._worker.lease.remaining():
+        # Keep retrying, because a shared lease would keep the owner key alive.
+        while self._worker_lease.lease.remaining():
             with contextlib.suppress(RaftkvError):
-                deleted = await self._client.commit(
-                    Branches((Key(self._key).value == self.token,), (Delete(self._key),))
+                delete_result = await self._client.commit(
+                    Branches((Key(self._owner_key).value == self.token,), (Delete(self._owner_key),))
                 )
-                if deleted.succeeded or self._fence:  # without a fence, the key's put may still be under way
+                if delete_result.succeeded or self._claim_revision:
                     return
-            await asyncio.sleep(PAUSE_S if self._fence else self._worker.lease.ttl_s)
+            # Either the delete request failed, or our put was never confirmed and may still create the key.
+            await asyncio.sleep(PAUSE_S if self._claim_revision else self._worker_lease.lease.ttl_s)

@@ -1,17 +1,17 @@
-"""A queue whose items have priorities: the smallest number comes first, and among equal priorities the oldest item.
+"""`PriorityQueue`: a queue that delivers the lowest priority number first. Among equals, the oldest item is first.
 
     queue = PriorityQueue(client, "jobs")
     await queue.put("urgent", priority=0)
     await queue.put("whenever", priority=900)
 
-An item that is put without a priority gets the middle one, 32,768.
+Priorities range from 0 to 65,535. The default is 32,768.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from raftkv.client import DEFAULT, ConfigError
+from raftkv.client import DEFAULT, ConfigError  # `DEFAULT`: use the client's own timeout
 from raftkv.client.keys import Text
 from raftkv.client.options import TimeoutArg
 from raftkv.recipes.queue import Queue
@@ -21,12 +21,12 @@ PRIORITY_DEFAULT: Final = 0x8000  # the middle of the range
 
 
 class PriorityQueue(Queue):
-    """A priority queue on a name, otherwise like `Queue`. It shares no items with a `Queue` of the same name."""
+    """A `Queue` with priorities. It shares no items with a plain `Queue` of the same name."""
 
-    _kind = "priority-queue"  # stands in the names of the queue's keys
+    _kind = "priority-queue"  # part of the key prefix
 
     async def put(self, value: Text, *, priority: int = PRIORITY_DEFAULT, timeout: TimeoutArg = DEFAULT) -> bytes:
-        """Add an item. Returns its id.
+        """Add an item. Return its id.
 
         Args:
             priority: 0 (first) to 65,535 (last).

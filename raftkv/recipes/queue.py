@@ -1,30 +1,34 @@
-"""A queue that processes share: first in, first out. Each item goes to one consumer.
+"""`Queue`: a distributed FIFO queue. Each item goes to one consumer.
 
     queue = Queue(client, "jobs")
     await queue.put("resize 17")
-    async with queue.take() as job:               # the item is free again if the body raises or its process dies
+    async with queue.take() as job:               # the item stays queued if the body raises or the process dies
         await client.put("done/17", work(job.value), guards=[job.guard()])
 
-`take` claims an item, and removes it when the block has ended without an error. So an item is handled at least once. A
-write with `job.guard()` is refused if the claim was lost. `job.done(...)` writes the results and removes the item in
-one transaction, so the results are written exactly once. `get` removes an item at once, so the item is handled at most
-once.
+The queue offers three guarantees:
+- At most once: `get` removes an item immediately.
+- At least once: `take` claims an item, and removes it only if the block succeeds. A write with `job.guard()` is
+  rejected if the claim was lost.
+- Exactly once: `job.done(...)` writes the results and removes the item in one transaction.
 
-    <name>/.queue/all/item/<priority>/<revision before the put><random>      an item
-    <name>/.queue/all/claim/<the same>                                       its claim, bound to a lease
-    <name>/.queue/line/<lease id in hex>                                     a waiting consumer
+The queue uses these keys, where an item id is `<priority>/<revision before the put><random>`:
 
-Each `put` first reads the store's revision, linearizably, and puts that revision into the item's key. So an item comes
-after all items of the same priority whose puts had ended before its own put began. A counter would give the same order,
-but all producers would compete for it.
+    <name>/.queue/all/item/<item id>        an item
+    <name>/.queue/all/claim/<item id>       its claim, bound to a lease; an item without a claim is *free*
+    <name>/.queue/line/<lease id in hex>    a consumer that is waiting in line
 
-If a consumer finds no free item, it waits for the *line lock*, `<name>/.queue/line`. Only the holder of that lock
-watches for items. So a new item wakes one consumer, however many wait.
+Each `put` first reads the cluster's revision linearizably, and includes that revision in the item's key. If put A
+completes before put B starts, A's item therefore sorts first among equal priorities. A shared counter would give the
+same order, but all producers would contend for it.
+
+Consumers that find no unclaimed item wait in line by acquiring the *line lock*, `<name>/.queue/line`. Only the holder
+of that lock watches for items, so a new item wakes just one consumer.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -47,16 +51,20 @@ from raftkv.client import (
     RaftkvError,
     RangeResult,
 )
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
-from raftkv.client.txn import Branches, Op
+from raftkv.client.txn import Branches, Op  # `Branches(when, then, otherwise)` is a transaction
 from raftkv.recipes.names import TRIES_MAX, prefix_of
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.shared_leases import in_background
 from raftkv.recipes.waiting import Deadline, wait_for_event
 
 T = TypeVar("T")
-LINE_TTL_S: Final = 10.0  # of the line lock
-PAGE_MIN: Final = 32  # items read at first to find a free one; if all of them are claimed, the next read takes more
+LOG: Final = logging.getLogger("raftkv")
+PUT_BACK_WAIT_S: Final = 5.0  # an interrupted `get` may delay `client.close` this long to put its item back
+LINE_TTL_S: Final = 10.0  # TTL of the line lock
+INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
 RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock
 
 
@@ -65,7 +73,7 @@ class Item:
     """An item of a queue."""
 
     id: bytes
-    """The item's place in the order: of two items, the one with the smaller id is handed out first."""
+    """Items with smaller ids are handed out first."""
     value: bytes
 
     @property
@@ -75,89 +83,123 @@ class Item:
 
 
 class Queue:
-    """A queue on a name.
+    """A named queue.
 
     Args:
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the queue.
     """
 
-    _kind = "queue"  # stands in the names of the queue's keys
+    _kind = "queue"  # part of the key prefix
 
     def __init__(self, client: AsyncClient, name: Text) -> None:
         self._client = client
         self._name = name
         root = prefix_of(name, self._kind)
-        self._all = root + b"all/"  # items and claims, so that one watch sees both
-        self._items = root + b"all/item/"
-        self._claims = root + b"all/claim/"
+        self._watch_prefix = root + b"all/"  # items and claims, so that one watch sees both
+        self._items_prefix = root + b"all/item/"
+        self._claims_prefix = root + b"all/claim/"
         self._line_name = root + b"line"
-        self._releases: set[asyncio.Task[None]] = set()  # of the line lock; kept, as asyncio drops unreferenced tasks
+        # Strong references to the tasks that release the line lock.
+        self._release_tasks: set[asyncio.Task[None]] = set()
 
     async def put(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> bytes:
-        """Add an item. Returns its id.
+        """Add an item. Return its id.
 
         Raises:
-            OutcomeUnknown: the item may have been added. If it was, another call adds it a second time.
+            OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.
         """
         return await self._put(b"0", value, timeout)
 
     async def _put(self, priority: bytes, value: Text, timeout: TimeoutArg) -> bytes:
-        read = await self._client.range(self._items, count_only=True, serializable=False, timeout=timeout)
-        id = b"%s/%016x%s" % (priority, read.revision, secrets.token_hex(8).encode())
-        await self._client.put(self._items + id, value, timeout=timeout)
+        read_result = await self._client.range(self._items_prefix, count_only=True, serializable=False, timeout=timeout)
+        id = b"%s/%016x%s" % (priority, read_result.revision, secrets.token_hex(8).encode())
+        await self._client.put(self._items_prefix + id, value, timeout=timeout)
         return id
 
     async def size(self, *, timeout: TimeoutArg = DEFAULT) -> int:
-        """How many items there are, including those that are claimed."""
-        found = await self._client.range(self._items, prefix=True, count_only=True, serializable=False, timeout=timeout)
-        return found.count
+        """Return how many items there are, including those that are claimed."""
+        read_result = await self._client.range(
+            self._items_prefix, prefix=True, count_only=True, serializable=False, timeout=timeout
+        )
+        return read_result.count
 
+    @bounded_by_enclosing_deadline
     async def get(self, *, timeout: float | None = None) -> Item:
         """Remove the first item and return it.
 
-        If this call is cancelled between the removal and its answer, the item is lost. `take` does not lose items.
+        If this call is interrupted after it removed an item, the item is put back in its old position. The item is lost
+        if the process dies first, or if the cluster is unreachable. `take` never loses items.
 
         Args:
-            timeout: seconds to wait for an item. None waits for ever.
+            timeout: seconds to wait for an item. None waits forever.
         Raises:
-            DeadlineExceeded: there was no item in time. Nothing was removed.
-            OutcomeUnknown: an item may have been removed. If it was, it is lost.
-            Unavailable: the cluster could not be asked. Nothing was removed.
+            DeadlineExceeded: no item became available in time. Nothing was removed.
+            OutcomeUnknown: an item may have been removed and lost.
+            Unavailable: the cluster was unreachable. Nothing was removed.
         """
         if timeout is not None:
             check_seconds("timeout", timeout)
 
-        async def remove(item: KeyValue) -> Item | None:
-            exists = Key(item.key).create_revision == item.create_revision
-            is_free = Key(self.claim_of(item.key)).create_revision == 0
-            result = await self._client.commit(Branches((exists, is_free), (Get(item.key), Delete(item.key))))
-            if not result.succeeded:
-                return None
-            found = result.results[0]
-            assert isinstance(found, RangeResult), "a Get is answered with a range"
-            return self.item(found.items[0])
+        removal: asyncio.Task[Item | None] | None = None
 
-        return await self.obtain(remove, Deadline(timeout))
+        async def remove(item: KeyValue) -> Item | None:
+            # After the delete, the response holds the only copy of the item. Shield the request from cancellation, so
+            # that the item can still be put back.
+            nonlocal removal
+            removal = asyncio.create_task(self._remove_if_free(item), name="raftkv queue get")
+            return await asyncio.shield(removal)
+
+        try:
+            return await self.obtain(remove, Deadline(timeout))
+        except asyncio.CancelledError:
+            if removal is not None:
+                self._put_back(removal)
+            raise
+
+    async def _remove_if_free(self, item: KeyValue) -> Item | None:
+        """Remove and return an item. Return None if another consumer has claimed or removed it."""
+        exists = Key(item.key).create_revision == item.create_revision
+        is_free = Key(self.claim_of(item.key)).create_revision == 0
+        result = await self._client.commit(Branches((exists, is_free), (Get(item.key), Delete(item.key))))
+        if not result.succeeded:
+            return None
+        read_result = result.results[0]
+        assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+        return self.item(read_result.items[0])
+
+    def _put_back(self, removal: Item | asyncio.Task[Item | None]) -> None:
+        """Undo an interrupted `get` in the background. `removal` is the removed item or the task that removes it."""
+
+        async def restore() -> None:
+            try:
+                item = removal if isinstance(removal, Item) else await removal
+                if item is not None:
+                    # Do not retry after an unknown outcome: a second put could deliver the item twice.
+                    await self._client.put(self._items_prefix + item.id, item.value)
+            except RaftkvError as error:
+                LOG.warning("raftkv queue %r: an interrupted get() may have lost an item: %s", self._name, error)
+
+        self._client.delay_close(in_background(restore()), PUT_BACK_WAIT_S)
 
     def take(self, *, ttl: float = 10.0, owner: Text = b"", timeout: float | None = None) -> Claim:
-        """Claim the first free item, to work on it: `async with queue.take() as job:`, or `acquire` and `done`.
+        """Claim the first free item. Use the result in `async with`, or call its `acquire` and then its `done`.
 
         Args:
-            ttl: if the consumer falls silent, its item is free again after this many seconds.
+            ttl: seconds after which the item of an unresponsive consumer becomes available again.
             owner: stored as the value of the claim's key, to show who has the item.
-            timeout: seconds to wait for an item before LockTimeout is raised; None waits for ever.
+            timeout: seconds to wait for an item before LockTimeout is raised; None waits forever.
         """
         return Claim(self._client, self, self._name, ttl, owner, timeout)
 
     def item(self, found: KeyValue) -> Item:
-        """The item that is stored in this key."""
-        return Item(found.key.removeprefix(self._items), found.value)
+        """Return the item that is stored in this key."""
+        return Item(found.key.removeprefix(self._items_prefix), found.value)
 
     def claim_of(self, key: bytes) -> bytes:
-        """The key of the claim on an item."""
-        return self._claims + key.removeprefix(self._items)
+        """Return the key of the claim on an item."""
+        return self._claims_prefix + key.removeprefix(self._items_prefix)
 
     # --- waiting in line --------------------------------------------------------------------------------------------
 
@@ -170,18 +212,18 @@ class Queue:
         """Wait for a free item, call `attempt` with it, and return the result of `attempt`.
 
         Args:
-            attempt: tries to take the item. If it returns None, another consumer was faster, and `obtain` waits again.
-            deadline: the time limit of the wait.
-            place: the acquisition of the `Claim` that waits; None for `get`. If its lease is lost, `obtain` raises
+            attempt: tries to take the item. If it returns None, another consumer was faster, and the wait continues.
+            deadline: the timeout of the wait.
+            place: the lease and key of the waiting `Claim`, or None for `get`. If that lease is lost, `obtain` raises
                 LockLost.
         """
         item, _ = await self._first_free()
-        taken = await attempt(item) if item is not None else None
-        while taken is None:
-            # The line lock only orders the consumers. If it is lost, claims stay valid.
-            line = self._client.lock(self._line_name, ttl=LINE_TTL_S)
+        attempt_result = await attempt(item) if item is not None else None
+        while attempt_result is None:
+            # The line lock only orders the consumers. Losing it does not affect claims.
+            line_lock = self._client.lock(self._line_name, ttl=LINE_TTL_S)
             try:
-                await line.acquire(timeout=deadline.remaining())
+                await line_lock.acquire(timeout=deadline.remaining())
             except LockLost:
                 if place is not None:
                     place.check_lease()
@@ -189,41 +231,42 @@ class Queue:
             except LockTimeout:
                 raise self._no_item_error() from None
             try:
-                taken = await self._obtain_as_first(attempt, deadline, place, line.lost)
+                attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, line_lock.lost)
             finally:
                 # Other consumers wait for the line lock, so a cancellation must not interrupt the release.
-                releasing = asyncio.create_task(_release(line), name="raftkv queue line")
-                self._releases.add(releasing)
-                releasing.add_done_callback(self._releases.discard)
-                await asyncio.shield(releasing)
-        return taken
+                release_task = asyncio.create_task(_release_line_lock(line_lock), name="raftkv queue line")
+                self._release_tasks.add(release_task)
+                release_task.add_done_callback(self._release_tasks.discard)
+                await asyncio.shield(release_task)
+        return attempt_result
 
-    async def _obtain_as_first(
+    async def _obtain_holding_line_lock(
         self,
         attempt: Callable[[KeyValue], Awaitable[T | None]],
         deadline: Deadline,
         acquisition: RecipeAcquisition | None,
         line_lost: asyncio.Event,
     ) -> T | None:
-        """Do the work of `obtain` while we hold the line lock. Returns None if that lock was lost.
+        """Do the work of `obtain` while we hold the line lock. Return None if that lock was lost.
 
         Args:
-            acquisition: the `place` of `obtain`.
+            acquisition: the `place` argument of `obtain`.
             line_lost: set when the line lock is lost.
         """
         while not line_lost.is_set():
             item, revision = await self._first_free()
             if item is not None:
-                taken = await attempt(item)
-                if taken is not None:
-                    return taken
+                attempt_result = await attempt(item)
+                if attempt_result is not None:
+                    return attempt_result
                 continue
             try:
                 async with asyncio.timeout(deadline.remaining()):
                     if acquisition is not None:
-                        await acquisition.wait(self._all, revision, prefix=True, wanted=self._frees_item)
+                        # This wait raises LockLost if the claim's lease is lost.
+                        await acquisition.wait(self._watch_prefix, revision, prefix=True, wanted=self._frees_item)
                     else:
-                        watch = self._client.watch(self._all, prefix=True, start_revision=revision + 1)
+                        watch = self._client.watch(self._watch_prefix, prefix=True, start_revision=revision + 1)
                         await wait_for_event(watch, self._frees_item)
             except TimeoutError as error:
                 if isinstance(error, RaftkvError):
@@ -232,46 +275,48 @@ class Queue:
         return None
 
     def _frees_item(self, event: Event) -> bool:
-        """Whether there may be a free item after this event: an item was put, or a claim deleted."""
-        return event.key.startswith(self._items if event.kind == "put" else self._claims)
+        """Return whether there may be a free item after this event: an item was put, or a claim deleted."""
+        return event.key.startswith(self._items_prefix if event.kind == "put" else self._claims_prefix)
 
     def _no_item_error(self) -> DeadlineExceeded:
-        return DeadlineExceeded(f"queue {self._name!r} had no item in time", code="QUEUE_EMPTY")
+        return DeadlineExceeded(f"timed out waiting for an item from queue {self._name!r}", code="QUEUE_EMPTY")
 
     async def _first_free(self) -> tuple[KeyValue | None, int]:
-        """The first item without a claim, and the revision of the read. The item comes without its value."""
-        limit = PAGE_MIN
+        """Return the first item without a claim, and the revision of the read. The item comes without its value."""
+        limit = INITIAL_PAGE_SIZE
         while True:
             claims, items = (
-                Get(self._claims, prefix=True, keys_only=True),
-                Get(self._items, prefix=True, keys_only=True, limit=limit),
+                Get(self._claims_prefix, prefix=True, keys_only=True),
+                Get(self._items_prefix, prefix=True, keys_only=True, limit=limit),
             )
             result = await self._client.commit(Branches((), (claims, items)))
-            claimed, found = result.results
-            assert isinstance(claimed, RangeResult), "a Get is answered with a range"
-            assert isinstance(found, RangeResult), "a Get is answered with a range"
-            claim_keys = {item.key for item in claimed}
-            free = next((item for item in found if self.claim_of(item.key) not in claim_keys), None)
-            if free is not None or not found.more:
-                return free, result.revision
+            claims_result, read_result = result.results
+            assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
+            assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+            claim_keys = {item.key for item in claims_result}
+            free_item = next((item for item in read_result if self.claim_of(item.key) not in claim_keys), None)
+            if free_item is not None or not read_result.more:
+                return free_item, result.revision
             limit = max(limit * 2, len(claim_keys) + 1)
 
 
-async def _release(line: Lock) -> None:
+async def _release_line_lock(line_lock: Lock) -> None:
     try:
-        await line.release(timeout=RELEASE_TIMEOUT_S)
+        await line_lock.release(timeout=RELEASE_TIMEOUT_S)
     except RaftkvError:
-        return  # the lock was lost, or ends with its lease
+        return  # the lock was already lost, or will expire with its lease
 
 
 class Claim(RecipeLock):
-    """A claim on an item, made by `Queue.take`: while it is held, no other consumer gets the item.
+    """A claim on an item, created by `Queue.take`: while it is held, no other consumer gets the item.
 
     If the block ends without an error, the item is removed. After an error, or if the claim is lost, the item is free
     again.
+
+    A claim works like a lock. The base class provides `acquire`, `guard` and `async with`.
     """
 
-    _noun = "queue"  # what error messages call it
+    _noun = "queue"  # used in error messages
 
     def __init__(
         self, client: AsyncClient, queue: Queue, name: Text, ttl_s: float, owner: Text, timeout: float | None
@@ -284,8 +329,8 @@ class Claim(RecipeLock):
     @property
     def item(self) -> Item:
         """The item that was taken. Raises LockLost if there is none."""
-        self._current()
-        assert self._item is not None, "a claim is held only with an item"
+        self._current()  # raises LockLost if the claim was not acquired
+        assert self._item is not None, "a held claim must have an item"
         return self._item
 
     @property
@@ -294,6 +339,8 @@ class Claim(RecipeLock):
         return self.item.value
 
     async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
+        """Wait for a free item and claim it. `acquisition` holds the claim's lease and key."""
+
         async def claim(item: KeyValue) -> RecipeAcquisition | None:
             return acquisition if await self._claim(acquisition, item) else None
 
@@ -307,24 +354,25 @@ class Claim(RecipeLock):
         reads = (Get(acquisition.key), Get(item.key))
         put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
         result = await acquisition.commit(Branches((exists, is_free), (put, *reads), reads))
-        claim, found = result.results[-2:]
-        assert isinstance(claim, RangeResult), "a Get is answered with a range"
-        assert isinstance(found, RangeResult), "a Get is answered with a range"
-        # If the claim's key is bound to our lease, the claim is ours, perhaps from an attempt whose answer was lost.
-        if not claim.items or claim.items[0].lease != acquisition.lease.id or not found.items:
+        claim, read_result = result.results[-2:]
+        assert isinstance(claim, RangeResult), "a Get must return a RangeResult"
+        assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+        # Check the claim's lease instead of `result.succeeded`. If the response to a successful commit is lost, the
+        # commit is retried. The retry then finds our own claim, and reports failure.
+        if not claim.items or claim.items[0].lease != acquisition.lease.id or not read_result.items:
             return False
         acquisition.set_fence(claim)
-        self._item = self._queue.item(found.items[0])
+        self._item = self._queue.item(read_result.items[0])
         self._item_key = item.key
         return True
 
     async def done(self, *ops: Op) -> None:
-        """Remove the item and do `ops`, in one transaction: `await job.done(Put("result", ...))`.
+        """Remove the item and execute `ops` in one transaction: `await job.done(Put("result", ...))`.
 
         Raises:
             LockLost: the claim was lost. Nothing was done, and another consumer may take the item.
-            OutcomeUnknown: the item was removed and `ops` were done, or nothing was done. This happens only if the
-                cluster does not answer for a long time.
+            OutcomeUnknown: the transaction may or may not have committed. This happens only if the cluster does not
+                respond for a long time.
             Unavailable: nothing was done.
         """
         acquisition = self._current()
@@ -339,28 +387,29 @@ class Claim(RecipeLock):
 
     async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         acquisition.check()
-        with acquisition.deleting_key():
+        # Ignore the caller's deadline. The work is done, and would be repeated if the item stayed in the queue.
+        with no_deadline(), acquisition.deleting_key():
             await self._remove(acquisition, ops)
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
-        held = Key(acquisition.key).create_revision == acquisition.fence
-        branches = Branches((held,), (Delete(self._item_key), Delete(acquisition.key), *ops))
-        unknown: OutcomeUnknown | None = None
+        claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
+        branches = Branches((claim_is_ours,), (Delete(self._item_key), Delete(acquisition.key), *ops))
+        unknown_outcome: OutcomeUnknown | None = None
         for _ in range(TRIES_MAX):
             try:
                 result = await self._client.commit(branches)
             except OutcomeUnknown as error:
-                unknown = error
+                unknown_outcome = error
                 continue
             if result.succeeded:
                 return
-            if unknown is None:
+            if unknown_outcome is None:
                 acquisition.lose("its claim is gone")
                 raise acquisition.error()
             break
-        # An earlier attempt may have succeeded, although its outcome is unknown. If the item is gone while our lease
-        # lives, only that attempt can have removed it.
-        assert unknown is not None, "without an unknown outcome, the loop returns or raises"
+        # An earlier attempt with an unknown outcome may have committed. While our lease is valid, no other consumer can
+        # remove the item. So if the item is gone, that attempt succeeded.
+        assert unknown_outcome is not None, "without an unknown outcome, the loop returns or raises"
         if acquisition.lease.remaining() > 0 and await self._client.get(self._item_key, serializable=False) is None:
             return
-        raise unknown
+        raise unknown_outcome

@@ -1,14 +1,16 @@
-"""A rate limit for many processes: one token bucket in the key `<name>/.rate-limit/bucket`.
+"""`RateLimit`: a distributed rate limiter, backed by one token bucket in the key `<name>/.rate-limit/bucket`.
 
     limit = RateLimit(client, "api", 1000)
     if await limit.allow(): ...
 
-Most decisions need no call. A process says yes from its batch of tokens (see `token_bucket`), and says no while it
-knows the bucket to be empty. All other callers wait for the next *exchange*: one compare-and-swap that gives back the
-old batch, decides for these callers, and takes a new batch that suits the recent demand.
+Most decisions are local. A process borrows a *batch* of tokens from the bucket, and allows calls while the batch lasts.
+The process denies calls while it knows that the bucket is empty. In all other cases, callers wait for the next
+*exchange*. An exchange is one compare-and-swap on the bucket. It puts unused tokens back, allows or denies each waiting
+call, and borrows a new batch sized to recent demand.
 
-A process reads its wall clock once. From then on its time runs with the monotonic clock, and is set forward whenever
-the bucket's time is ahead. So clocks that differ or step cannot refill the bucket again and again, nor stop it.
+A process reads its wall clock only once, and then counts time with a monotonic clock. If the bucket's timestamp is
+ahead, the process jumps forward to that timestamp. Clock skew and clock steps therefore cannot refill the bucket
+repeatedly, or stall the refill.
 """
 
 from __future__ import annotations
@@ -30,38 +32,41 @@ from raftkv.client import (
     OutcomeUnknown,
     Retry,
     Unavailable,
-    clock,
+    clock,  # `clock.now()` is the monotonic time in seconds
 )
 from raftkv.client.calls.retry import backoff_s
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.background import Background, wait_at_most
-from raftkv.recipes.forks import tell_of_forks
-from raftkv.recipes.mixups import check_client
+from raftkv.recipes.forks import register_for_fork
 from raftkv.recipes.names import check_count, prefix_of
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.token_bucket import TokenBucket
 from raftkv.recipes.waiting import time_limit
 
 LOG: Final = logging.getLogger("raftkv")
-TOKENS_MAX: Final = 10**15  # a float counts exactly up to here
-BATCH_S: Final = 0.1  # a batch has at most the tokens of this time; an empty bucket is left alone about as long
-RETURN_S: Final = 0.25  # after this time, the rest of a batch is given back
-EXPIRY_S: Final = 1.0  # a batch, and what a process knows of the bucket, are used for at most this long
-GROWTH: Final = 16  # a batch is at most this many times the demand since the last exchange
+TOKENS_MAX: Final = 10**15  # floats represent integers of this size exactly
+# The *batch interval*: a batch holds at most this many seconds' worth of tokens. An empty bucket is polled at about the
+# same interval.
+BATCH_S: Final = 0.1
+RETURN_UNUSED_AFTER_S: Final = 0.25  # unused tokens are returned after this time
+EXPIRY_S: Final = 1.0  # a batch expires after this long, and so does the cached token count of the bucket
+BATCH_GROWTH_MAX: Final = 16  # a batch is at most this many times the demand since the last exchange
 CONFLICT_BACKOFF: Final = Retry(backoff_initial_s=0.002, backoff_max_s=0.02)
 
 
 class RateLimit:
-    """Allows `rate` tokens in `per` seconds to all processes together. Make one in each process, and keep it.
+    """Allows `rate` tokens every `per` seconds across all processes. Create one instance per process and reuse it.
 
     Args:
-        client: of raftkv or etcd.
+        client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the limit. They must agree on the rate and the burst.
         rate, per: how quickly the bucket fills.
-        burst: how many tokens it holds; None is `rate`.
-        timeout: seconds that an exchange with the cluster may take. After that, `fail_open` is the answer, at once,
-            until the cluster answers again.
-        fail_open: allow everything without the cluster, instead of nothing.
+        burst: the bucket's capacity. Defaults to `rate`.
+        timeout: seconds allowed for an exchange. After a timeout, the cluster counts as unreachable until an exchange
+            gets a response. Meanwhile, `allow` immediately returns `fail_open`.
+        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
     """
 
     def __init__(
@@ -81,190 +86,210 @@ class RateLimit:
         self._client = client
         self._name = name
         self._key = prefix_of(name, "rate-limit") + b"bucket"
-        self._rate = check_count("rate", rate, TOKENS_MAX) / per
+        self._rate = check_count("rate", rate, TOKENS_MAX) / per  # tokens per second
         self._burst = rate if burst is None else check_count("burst", burst, TOKENS_MAX)
-        self._batch_s = min(BATCH_S, self._burst / self._rate / 4)  # a small bucket must not overflow meanwhile
+        # Exchange more often if the bucket is small, so that it does not fill up and discard tokens between exchanges.
+        self._batch_s = min(BATCH_S, self._burst / self._rate / 4)
         self._timeout_s = timeout
         self._fail_open = fail_open
-        self._offset_s = time.time() - clock.now()  # from `clock.now` to the bucket's time
-        self._stored = (b"", 0)  # the key's value and revision, as last seen
-        self._waiting: list[tuple[int, asyncio.Future[bool]]] = []  # cost and answer, for the next exchange
-        self._wake = asyncio.Event()
-        self._turn = asyncio.Lock()  # callers of `acquire` wait in order
+        self._offset_s = time.time() - clock.now()  # the bucket's time is `clock.now() + _offset_s`
+        self._cached_bucket = (b"", 0)  # the key's value and revision, as last seen
+        self._waiters: list[tuple[int, asyncio.Future[bool]]] = []  # (cost, decision) of each waiting caller
+        self._wake = asyncio.Event()  # wakes `_exchange_loop` when a caller starts waiting
+        self._acquire_mutex = asyncio.Lock()  # callers of `acquire` wait in order
         self._tasks = Background(f"raftkv rate limit {name!r}")
-        self._is_exchanging = False  # whether the task runs
-        self._is_cut_off = False
-        self._lock = threading.Lock()  # for the rest: the blocking twin decides in the threads of its callers
-        self._batch = 0  # tokens left of it
+        self._is_exchanging = False  # whether the `_exchange_loop` task is running
+        self._is_unreachable = False
+        self._lock = threading.Lock()  # protects the fields below, which `blocking.RateLimit` uses from other threads
+        self._batch_tokens = 0  # unspent tokens in the current batch
         self._demand = 0  # tokens asked for since the last exchange
-        self._seen_tokens = 0.0  # in the bucket, after the last exchange
-        self._seen_at = -math.inf  # when that exchange was sent
-        # Demand is measured from the answer on. Otherwise slow exchanges would shrink the batches, and cause more.
-        self._answered_at = -math.inf
-        self._quiet_until = -math.inf  # until then, the refill alone is no reason for an exchange
-        tell_of_forks(self)
+        self._seen_tokens = 0.0  # the tokens in the bucket after the last exchange
+        self._seen_at = -math.inf  # when the last exchange was sent
+        # When the last exchange completed. Measuring demand from `_seen_at` instead would make demand look too low
+        # after a slow exchange. Batches would then shrink, causing even more exchanges.
+        self._last_response_at = -math.inf
+        self._next_poll_at = -math.inf  # before this time, do not poll a bucket that had too few tokens
+        register_for_fork(self)  # a forked child process calls `_after_fork`
 
     async def allow(self, cost: int = 1) -> bool:
-        """Spend `cost` tokens if they are there. This never waits for tokens.
+        """Spend `cost` tokens and return True if they are available. Otherwise return False without waiting for them.
 
         Raises:
-            ConfigError: `cost` is more than `burst`, or other processes use another rate or burst.
+            ConfigError: `cost` is more than `burst`, or other processes use a different rate or burst.
         """
-        answer = self._decide(cost)
-        return await self._ask(cost) if answer is None else answer
+        local_decision = self._decide_locally(cost)
+        return await self._decide_by_exchange(cost) if local_decision is None else local_decision
 
+    @bounded_by_enclosing_deadline
     async def acquire(self, cost: int = 1, *, timeout: float | None = None) -> None:
-        """Wait until `cost` tokens are there, and spend them. Callers in one process are served in order.
+        """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
         Raises:
-            DeadlineExceeded: they were not there within `timeout` seconds.
-            ConfigError: as `allow`.
+            DeadlineExceeded: the tokens did not become available within `timeout` seconds.
+            ConfigError: as in `allow`.
         """
         check_count("cost", cost, self._burst)
         if timeout is not None:
             check_seconds("timeout", timeout)
         text = f"the rate limit {self._name!r} did not allow the call"
-        async with time_limit(timeout, DeadlineExceeded, text, "RATE_LIMITED"), self._turn:
+        async with time_limit(timeout, DeadlineExceeded, text, "RATE_LIMITED"), self._acquire_mutex:
             while not await self.allow(cost):  # noqa: ASYNC110 - tokens come with time, not with an event
                 await asyncio.sleep(min(max(self.retry_after(cost), 0.001), EXPIRY_S))
 
     def retry_after(self, cost: int = 1) -> float:
-        """After a refusal: seconds until `cost` tokens may be there, unless other callers take them."""
-        if self._is_cut_off:
+        """Return the estimated seconds until `cost` tokens are available, assuming that no other caller takes them."""
+        if self._is_unreachable:
             return EXPIRY_S
         return max(0.0, self._available_at(cost) - clock.now())
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
-        self._batch, self._seen_at = 0, -math.inf  # parent and child would both spend the batch
+        self._batch_tokens, self._seen_at = 0, -math.inf  # otherwise, parent and child would both spend the batch
 
     def _available_at(self, cost: int) -> float:
-        missing = cost - self._batch - self._seen_tokens
-        return -math.inf if missing <= 0 else max(self._quiet_until, self._seen_at + missing / self._rate)
+        missing_tokens = cost - self._batch_tokens - self._seen_tokens
+        return (
+            -math.inf if missing_tokens <= 0 else max(self._next_poll_at, self._seen_at + missing_tokens / self._rate)
+        )
 
-    def _decide(self, cost: int) -> bool | None:
-        """The answer, if this process can give it alone. Any thread may call this."""
+    def _decide_locally(self, cost: int) -> bool | None:
+        """Return whether to allow a call, or None if the decision needs an exchange. Thread-safe."""
         if type(cost) is not int or not 1 <= cost <= self._burst:
             check_count("cost", cost, self._burst)
         with self._lock:
             self._demand += cost
             now = clock.now()
+            # Expire the batch slightly early, in case this machine's clock runs slow by the fraction `RATE_ERROR`.
             if now - self._seen_at >= EXPIRY_S * (1 - clock.RATE_ERROR):
                 return None
-            if cost <= self._batch:
-                self._batch -= cost
+            if cost <= self._batch_tokens:
+                self._batch_tokens -= cost
                 return True
             return False if now < self._available_at(cost) else None
 
-    async def _ask(self, cost: int) -> bool:
+    @bounded_by_enclosing_deadline
+    async def _decide_by_exchange(self, cost: int) -> bool:
         if not self._is_exchanging:
             self._is_exchanging = True
-            self._tasks.start(self._run())
-        if self._is_cut_off:
-            await asyncio.sleep(0)  # a caller's tight loop must let the task find the cluster again
+            self._tasks.start(self._exchange_loop())
+        if self._is_unreachable:
+            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the exchange task
             return self._fail_open
-        answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._waiting.append((cost, answer))
+        waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiters.append((cost, waiter))
         self._wake.set()
-        return await answer
+        return await waiter
 
-    async def _run(self) -> None:
-        """Make exchanges until the cluster answers, no caller waits, and no batch is left to give back."""
-        holder = secrets.token_hex(6)  # not in the constructor: the object may be made before a fork
+    async def _exchange_loop(self) -> None:
+        """Run exchanges while callers are waiting, a batch is outstanding, or the cluster is unreachable."""
+        # Identifies our batch in the bucket. It is generated here so that forked processes get distinct ids.
+        holder_id = secrets.token_hex(6)
         try:
             while True:
-                has_batch = await self._try_exchange(holder)
-                self._answer_latecomers()
-                if not self._waiting:
-                    if not has_batch and not self._is_cut_off:
+                has_batch = await self._try_exchange(holder_id)
+                self._resolve_new_waiters()
+                if not self._waiters:
+                    if not has_batch and not self._is_unreachable:
                         return
                     self._wake.clear()
-                    await wait_at_most(self._wake, RETURN_S)
-        except Exception as error:  # noqa: BLE001 - the callers get it
-            for _, answer in self._waiting:
-                if not answer.done():
-                    answer.set_exception(error)
+                    await wait_at_most(self._wake, RETURN_UNUSED_AFTER_S)
+        except Exception as error:  # noqa: BLE001 - propagated to the waiting callers
+            for _, waiter in self._waiters:
+                if not waiter.done():
+                    waiter.set_exception(error)
         finally:
-            self._is_exchanging = self._is_cut_off = False
-            while self._waiting:
-                self._waiting.pop()[1].cancel()
+            self._is_exchanging = self._is_unreachable = False
+            while self._waiters:
+                self._waiters.pop()[1].cancel()
 
-    def _answer_latecomers(self) -> None:
-        """Answer the callers that came during an exchange, as far as that needs no other one."""
-        for cost, answer in self._waiting:
-            if not answer.done():
-                decision = self._fail_open if self._is_cut_off else self._decide(cost)
+    def _resolve_new_waiters(self) -> None:
+        """Resolve the callers that arrived during the last exchange, if they can be decided locally."""
+        for cost, waiter in self._waiters:
+            if not waiter.done():
+                decision = self._fail_open if self._is_unreachable else self._decide_locally(cost)
                 if decision is not None:
-                    answer.set_result(decision)
-        self._waiting = [(cost, answer) for cost, answer in self._waiting if not answer.done()]
+                    waiter.set_result(decision)
+        self._waiters = [(cost, waiter) for cost, waiter in self._waiters if not waiter.done()]
 
-    async def _try_exchange(self, holder: str) -> bool:
-        """Returns whether this process has a batch now. A failed exchange may lose tokens, but never adds any."""
+    async def _try_exchange(self, holder_id: str) -> bool:
+        """Run an exchange, retrying conflicts, and return whether this process now holds a batch.
+
+        A failed exchange may lose tokens, but never creates any.
+        """
         with self._lock:
-            unused, demand, elapsed_s = self._batch, self._demand, clock.now() - self._answered_at
-            self._batch, self._demand, self._seen_at = 0, 0, -math.inf
-        expected = demand * min(GROWTH, 2 * self._batch_s / max(elapsed_s, 1e-6))
-        wanted = int(min(expected, self._rate * self._batch_s)) if self._waiting else 0
-        end = clock.now() + self._timeout_s
+            unused_tokens, demand, elapsed_s = self._batch_tokens, self._demand, clock.now() - self._last_response_at
+            self._batch_tokens, self._demand, self._seen_at = 0, 0, -math.inf
+        # Extrapolate the recent demand to the next two batch intervals.
+        expected_demand = demand * min(BATCH_GROWTH_MAX, 2 * self._batch_s / max(elapsed_s, 1e-6))
+        requested_tokens = int(min(expected_demand, self._rate * self._batch_s)) if self._waiters else 0
+        retry_deadline = clock.now() + self._timeout_s
         conflicts = 0
         while True:
             try:
-                size = await self._exchange(holder, unused, wanted)
+                size = await self._exchange(holder_id, unused_tokens, requested_tokens)
             except ConditionFailed as conflict:
-                self._is_cut_off = False
-                found = conflict.current
-                self._stored = (b"", 0) if found is None else (found.value, found.mod_revision)
-                if clock.now() > end:  # so many processes compete that the limit matters: refuse, even with `fail_open`
-                    self._answer([(answer, False) for _, answer in self._waiting])
+                self._is_unreachable = False
+                current_item = conflict.current
+                self._cached_bucket = (
+                    (b"", 0) if current_item is None else (current_item.value, current_item.mod_revision)
+                )
+                if clock.now() > retry_deadline:
+                    # Heavy contention means overload, not an outage: deny even with `fail_open`.
+                    self._resolve_waiters([(waiter, False) for _, waiter in self._waiters])
                     return False
-                if conflicts % 2:  # the attempt after a pause mostly just learns the present value
+                if conflicts % 2:
+                    # Pause only after every second conflict. The cached bucket usually goes stale during a pause, so
+                    # the next attempt fails. That failure refreshes the cache, so an immediate retry can succeed.
                     await asyncio.sleep(backoff_s(CONFLICT_BACKOFF, conflicts // 2, random.random()))
                 conflicts += 1
             except (Unavailable, OutcomeUnknown) as error:
-                if not self._is_cut_off:
-                    LOG.warning("raftkv rate limit %r has no answer from the cluster: %s", self._name, error)
-                self._is_cut_off = True
+                if not self._is_unreachable:
+                    LOG.warning("raftkv rate limit %r got no response from the cluster: %s", self._name, error)
+                self._is_unreachable = True
                 return False
             else:
-                self._is_cut_off = False
+                self._is_unreachable = False
                 return size > 0
 
-    async def _exchange(self, holder: str, unused: int, wanted: int) -> int:
-        """One compare-and-swap. Returns the size of the new batch."""
+    async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int) -> int:
+        """Perform one compare-and-swap on the bucket, and return the size of the new batch."""
         now = clock.now()
-        bucket = self._bucket(now)
+        bucket = self._decode_bucket(now)
         self._offset_s = max(self._offset_s, bucket.time - now)
-        bucket.advance(now + self._offset_s)
-        bucket.settle(holder, unused)
-        decisions = [(answer, bucket.take(cost)) for cost, answer in self._waiting if not answer.done()]
-        # If a large cost was refused, a batch would keep the bucket from filling up for it.
-        size = bucket.lend(holder, wanted, EXPIRY_S) if all(allowed for _, allowed in decisions) else 0
-        value = bucket.encode().encode()
-        put = await self._client.put(self._key, value, if_revision=self._stored[1], timeout=self._timeout_s)
-        self._stored = (value, put.revision)
+        bucket.advance(now + self._offset_s)  # refills the bucket
+        bucket.settle(holder_id, unused_tokens)  # returns the rest of our previous batch
+        decisions = [(waiter, bucket.take(cost)) for cost, waiter in self._waiters if not waiter.done()]
+        # Borrow nothing if a caller was denied, so that the bucket can fill up enough for that caller's cost.
+        size = bucket.lend(holder_id, requested_tokens, EXPIRY_S) if all(allowed for _, allowed in decisions) else 0
+        value = bucket.encode().encode()  # to text, then to bytes
+        put_result = await self._client.put(
+            self._key, value, if_revision=self._cached_bucket[1], timeout=self._timeout_s
+        )
+        self._cached_bucket = (value, put_result.revision)
         with self._lock:
-            self._batch, self._seen_tokens, self._seen_at = size, bucket.tokens, now
-            self._answered_at = clock.now()
-            self._quiet_until = self._answered_at + self._batch_s * random.uniform(0.5, 1.0)  # none is always first
-        self._answer(decisions)
+            self._batch_tokens, self._seen_tokens, self._seen_at = size, bucket.tokens, now
+            self._last_response_at = clock.now()
+            # The jitter keeps any one process from always polling first.
+            self._next_poll_at = self._last_response_at + self._batch_s * random.uniform(0.5, 1.0)
+        self._resolve_waiters(decisions)
         return size
 
     @staticmethod
-    def _answer(decisions: list[tuple[asyncio.Future[bool], bool]]) -> None:
-        for answer, allowed in decisions:
-            if not answer.done():
-                answer.set_result(allowed)
+    def _resolve_waiters(decisions: list[tuple[asyncio.Future[bool], bool]]) -> None:
+        for waiter, allowed in decisions:
+            if not waiter.done():
+                waiter.set_result(allowed)
 
-    def _bucket(self, now: float) -> TokenBucket:
-        value, revision = self._stored
+    def _decode_bucket(self, now: float) -> TokenBucket:
+        value, revision = self._cached_bucket
         if not revision:
             return TokenBucket(self._rate, self._burst, self._burst, now + self._offset_s)
         try:
             bucket = TokenBucket.decode(value)
             if math.isclose(bucket.rate, self._rate) and bucket.burst == self._burst:
                 return bucket
-            problem = f"others use {bucket.rate:g} a second with a burst of {bucket.burst}"
+            problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
         except ValueError:
-            problem = "the stored value is no token bucket"
-        self._stored = (b"", 0)  # so that the next call looks again
+            problem = "the stored value is not a token bucket"
+        self._cached_bucket = (b"", 0)  # makes the next exchange fetch the key again
         raise ConfigError("rate", f"{problem}; use another name, or delete {self._key!r}")

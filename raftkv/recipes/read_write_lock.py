@@ -1,34 +1,33 @@
-"""A lock for many readers or one writer. Readers and writers get it in the order in which they came, so none starves.
+"""`ReadWriteLock`: a lock for many readers or one writer. It is granted in arrival order, so no caller starves.
 
     lock = ReadWriteLock(client, "catalogue")
     async with lock.read():
         ...
     async with lock.write() as held:
-        await client.put("catalogue", text, guards=[held.guard()])
+        await client.put("catalogue", text, guards=[held.guard()])  # fails if the lock was lost
 
 Each reader puts a key `<name>/.rwlock/read/<lease id in hex>`; the key of a writer has `write` in place of `read`.
 
-- A reader holds the lock when no writer's key is older than its own. Until then, the reader waits until the youngest of
-  the older writers' keys is deleted. So all readers between two writers wake together, and hold the lock together.
-- A writer holds the lock when no key at all is older than its own. Until then, the writer waits until the next older
-  key is deleted.
+- A reader holds the lock when no writer's key is older than its own. Until then, it watches the last writer that
+  arrived before it. All readers between two writers therefore wake up and hold the lock together.
+- A writer holds the lock when no key at all is older than its own. Until then, it watches the key just ahead of it.
 """
 
 from __future__ import annotations
 
 from raftkv.client import AsyncClient
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.names import prefix_of
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 
 
 class ReadWriteLock:
-    """A read-write lock on a name.
+    """A named read-write lock.
 
     Args:
-        client: of raftkv or etcd.
+        client: a raftkv or etcd client.
         name: processes that use the same name share the lock.
-        ttl: seconds after which a holder that is not heard from has lost the lock.
+        ttl: seconds after which an unresponsive holder loses the lock.
     """
 
     def __init__(self, client: AsyncClient, name: Text, ttl: float = 10.0) -> None:
@@ -38,21 +37,27 @@ class ReadWriteLock:
         self._ttl_s = ttl
 
     def read(self, *, owner: Text = b"", timeout: float | None = None) -> ReadLock:
-        """The lock for a reader. Takes the arguments of `write`."""
+        """Return the lock for a reader. Takes the arguments of `write`."""
         return ReadLock(self._client, self._root, self._name, self._ttl_s, owner, timeout)
 
     def write(self, *, owner: Text = b"", timeout: float | None = None) -> WriteLock:
-        """The lock for a writer: `async with lock.write() as held:`, or `await lock.write().acquire()`.
+        """Return the lock for a writer: `async with lock.write() as held:`, or `await lock.write().acquire()`.
 
         Args:
             owner: stored as the key's value, to show who holds the lock.
-            timeout: seconds to wait for the lock. None waits for ever.
+            timeout: seconds to wait for the lock. None waits forever.
         """
         return WriteLock(self._client, self._root, self._name, self._ttl_s, owner, timeout)
 
 
 class _ReadOrWriteLock(RecipeLock):
-    _noun = "read-write lock"  # what error messages call it
+    """The base of both locks.
+
+    Each attempt to acquire the lock gets a new `RecipeAcquisition`, which holds our lease and our key. Its
+    `read_queue` method skips keys that are newer than ours, and returns the rest newest first.
+    """
+
+    _noun = "read-write lock"  # used in error messages
 
     def __init__(
         self, client: AsyncClient, root: bytes, name: Text, ttl_s: float, owner: Text, timeout: float | None
@@ -62,30 +67,30 @@ class _ReadOrWriteLock(RecipeLock):
 
 
 class ReadLock(_ReadOrWriteLock):
-    """The lock for a reader, made by `ReadWriteLock.read`. Several readers can hold it together."""
+    """The lock for a reader, created by `ReadWriteLock.read`. Several readers can hold it together."""
 
     async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        writers = self._root + b"write/"
-        if await acquisition.put_key(self._root + b"read/", writers) == 0:
+        writers_prefix = self._root + b"write/"
+        if await acquisition.put_key(self._root + b"read/", writers_prefix) == 0:  # there are no writer keys
             return
-        while (found := await acquisition.read_queue(writers, 1)).items:
-            await acquisition.wait(found.items[0].key, found.revision)
-        # A new key is never older than ours, so no writer can come before us now. But our key may have been deleted.
+        while (queue_keys := await acquisition.read_queue(writers_prefix, 1)).items:
+            await acquisition.wait(queue_keys.items[0].key, queue_keys.revision)
+        # No writer can get ahead of us now, but our key may have been deleted.
         await acquisition.check_key()
 
 
 class WriteLock(_ReadOrWriteLock):
-    """The lock for a writer, made by `ReadWriteLock.write`. One writer holds it alone.
+    """The lock for a writer, created by `ReadWriteLock.write`. One writer holds it alone.
 
-    Its fence is larger than the fences of all earlier holders.
+    Its fencing token (`fence`) is larger than that of every earlier holder.
     """
 
     async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        if await acquisition.put_key(self._root + b"write/", self._root) == 1:
+        if await acquisition.put_key(self._root + b"write/", self._root) == 1:  # our key is the only key
             return
         while True:
-            found = await acquisition.read_queue(self._root, 2)
-            acquisition.check_first(found)
-            if len(found) == 1:
+            queue_keys = await acquisition.read_queue(self._root, 2)  # our key and its predecessor
+            acquisition.check_own_key_in(queue_keys)  # raises LockLost if our key is gone
+            if len(queue_keys) == 1:
                 return
-            await acquisition.wait(found.items[1].key, found.revision)
+            await acquisition.wait(queue_keys.items[1].key, queue_keys.revision)

@@ -1,4 +1,4 @@
-"""What the recipes' locks are built on. They are permits, read and write locks, claims on items, and the like.
+"""Base classes for the recipes' locks: semaphore permits, read and write locks, claims on queue items and others.
 
 The recipes' locks behave as `raftkv.Lock` does, but use only public calls of the client.
 """
@@ -27,23 +27,24 @@ from raftkv.client import (
     Watch,
 )
 from raftkv.client.coordination.base_lock import KEY_GONE, Acquisition, BaseLock
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import no_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Default, check_seconds
-from raftkv.client.txn import Branches
+from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
 from raftkv.recipes.names import TRIES_MAX
 from raftkv.recipes.waiting import is_delete, time_limit, wait_for_event
 
 
 class RecipeAcquisition(Acquisition):
-    """One acquisition of a recipe's lock: a lease and a key. The lock's `_wait_for_turn` sets the key.
+    """One acquisition of a recipe's lock: a lease and a key. `RecipeLock._wait_for_turn` chooses the key.
 
-    A `Registration` uses this class too, and sets the key itself.
+    The service registry also uses this class, to hold the key of a registered instance.
     """
 
     def __init__(self, client: AsyncClient, ttl_s: float, value: bytes) -> None:
         super().__init__(client.lease(ttl_s), value, namespace=client.namespace)
         self._client = client
-        self._watches: set[Watch] = set()  # the watches of `wait`: when the lease is lost, they stop, and `wait` ends
+        self._watches: set[Watch] = set()  # the open watches of `wait`
 
     # --- entering ---------------------------------------------------------------------------------------------------
 
@@ -57,21 +58,23 @@ class RecipeAcquisition(Acquisition):
             watch.stop()
 
     async def put_key(self, prefix: bytes, count_prefix: bytes) -> int:
-        """Put our key: `prefix` followed by the lease's id. Returns how many keys then begin with `count_prefix`."""
+        """Put our key, which is `prefix` plus the lease id. Return the new number of keys under `count_prefix`."""
         self.key = prefix + b"%x" % self.lease.id
-        own, count = Get(self.key, keys_only=True), Get(count_prefix, prefix=True, count_only=True)
+        get_own_key, count_keys = Get(self.key, keys_only=True), Get(count_prefix, prefix=True, count_only=True)
         put = Put(self.key, self.value, lease=self.lease.id)
-        result = await self.commit(Branches((Key(self.key).create_revision == 0,), (put, own, count), (own, count)))
-        found, counts = result.results[-2:]
-        assert isinstance(found, RangeResult), "a Get is answered with a range"
-        assert isinstance(counts, RangeResult), "a Get is answered with a range"
-        self.set_fence(found)
-        return counts.count
+        result = await self.commit(
+            Branches((Key(self.key).create_revision == 0,), (put, get_own_key, count_keys), (get_own_key, count_keys))
+        )
+        own_key_result, count_result = result.results[-2:]
+        assert isinstance(own_key_result, RangeResult), "a Get must return a RangeResult"
+        assert isinstance(count_result, RangeResult), "a Get must return a RangeResult"
+        self.set_fence(own_key_result)
+        return count_result.count
 
     def set_fence(self, found: RangeResult) -> None:
-        """Set the fence, our fencing token, to the create revision of our key.
+        """Set our fencing token (`fence`) to the create revision of our key.
 
-        `found` is our key, read in the transaction that put it.
+        `found` must come from the transaction that put the key.
         """
         if not found.items:
             self._lost_reason = KEY_GONE
@@ -79,7 +82,7 @@ class RecipeAcquisition(Acquisition):
         self.fence = found.items[0].create_revision
 
     async def commit(self, branches: Branches) -> TxnResult:
-        """Commit a transaction, and repeat it while its outcome is unknown. So a repetition must do no harm.
+        """Commit an idempotent transaction, retrying while its outcome is unknown.
 
         Raises OutcomeUnknown after `TRIES_MAX` attempts, and LockLost if our lease is lost.
         """
@@ -97,7 +100,10 @@ class RecipeAcquisition(Acquisition):
                 raise self.error() from None
 
     async def read_queue(self, prefix: bytes, limit: int) -> RangeResult:
-        """Our key and all older keys under `prefix`, the youngest first, at most `limit`. The read is linearizable."""
+        """Read up to `limit` keys of the holders and waiters under `prefix`, newest first.
+
+        Skip keys that were created after our key.
+        """
         return await self._client.range(
             prefix,
             prefix=True,
@@ -108,25 +114,25 @@ class RecipeAcquisition(Acquisition):
             serializable=False,
         )
 
-    def check_first(self, found: RangeResult) -> None:
-        """Raise LockLost unless `found`, which begins with the youngest key, begins with ours.
+    def check_own_key_in(self, found: RangeResult) -> None:
+        """Raise LockLost unless our key is the first item of `found`. The items must be sorted newest first.
 
-        If it does, our key and its lease still existed when it was read.
+        Passing this check proves that our key and its lease still existed at the time of the read.
         """
         if not found.items or found.items[0].key != self.key or found.items[0].create_revision != self.fence:
             self._lost_reason = self._lost_reason or KEY_GONE
             raise self.error()
 
     async def check_key(self) -> int:
-        """Raise LockLost unless our key still exists. Returns the revision that was read."""
-        found = await self._client.range(self.key, keys_only=True, serializable=False)
-        self.check_first(found)
-        return found.revision
+        """Raise LockLost unless our key still exists. Return the revision that was read."""
+        own_key_result = await self._client.range(self.key, keys_only=True, serializable=False)
+        self.check_own_key_in(own_key_result)
+        return own_key_result.revision
 
     async def wait(
         self, key: bytes, revision: int, *, prefix: bool = False, wanted: Callable[[Event], bool] = is_delete
     ) -> None:
-        """Return when a wanted event has come after `revision`, or may have come unseen because history was compacted.
+        """Wait for an event after `revision` that satisfies `wanted`. Return early if the history was compacted.
 
         Raises LockLost if our lease is lost.
         """
@@ -142,12 +148,14 @@ class RecipeAcquisition(Acquisition):
     # --- holding ----------------------------------------------------------------------------------------------------
 
     def _start_key_watch(self) -> None:
-        task = asyncio.create_task(self._watch_key(), name=f"raftkv recipe {self.lease.id:x}")
+        """Start a task that marks the lock as lost when our key is deleted."""
+        with no_deadline():  # the task must not inherit the caller's deadline
+            task = asyncio.create_task(self._watch_key(), name=f"raftkv recipe {self.lease.id:x}")
         self._stop_key_watch = task.cancel
 
     @contextlib.contextmanager
     def deleting_key(self) -> Iterator[None]:
-        """For a block that deletes our key: the watch on the key must not take that for a loss of the lock."""
+        """Stop watching our key while the block deletes it, so that the deletion is not reported as a lost lock."""
         self._stop_key_watch()
         try:
             yield
@@ -157,14 +165,15 @@ class RecipeAcquisition(Acquisition):
             raise
 
     async def _wait_until_deleted(self, key: bytes, revision: int) -> bool:
+        """Return True once `key` is deleted at `revision` or later, or False if the watch ends early."""
         return await wait_for_event(self._client.watch(key, start_revision=revision), is_delete)
 
 
 class RecipeLock(BaseLock[RecipeAcquisition]):
-    """Base of the recipes' locks. A lock can be acquired repeatedly; each time, it makes a new `RecipeAcquisition`."""
+    """Base of the recipes' locks. Each call of `acquire` creates a new `RecipeAcquisition`."""
 
     def __init__(self, client: AsyncClient, name: Text, ttl_s: float, owner: Text, timeout: float | None) -> None:
-        super().__init__(name, ttl_s, owner)
+        super().__init__(name, ttl_s, owner)  # `owner` becomes the value of our key
         if timeout is not None:
             check_seconds("timeout", timeout)
         self._client = client
@@ -172,7 +181,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
 
     @abc.abstractmethod
     async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        """Put the key of `acquisition`, and return when it is the turn of `acquisition` to hold the lock.
+        """Put our key, and wait until it is our turn to hold the lock.
 
         The lease is granted before this call. Raises LockLost if the lease is lost.
         """
@@ -181,31 +190,31 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         """Wait for the lock, and hold it until `release`.
 
         Args:
-            timeout: seconds to wait. None waits for ever. The default is the timeout with which the lock was made.
+            timeout: seconds to wait. None waits forever. The default is the timeout with which the lock was made.
         Raises:
             LockTimeout: the lock was not free in time. This caller's place in the queue is given up.
-            LockLost: the lease ended during the wait.
-            Unavailable: the cluster did not answer in time.
+            LockLost: the lease expired during the wait.
+            Unavailable: the cluster did not respond in time.
         """
-        limit_s = self._timeout_s if isinstance(timeout, Default) else timeout
-        if limit_s is not None:
-            check_seconds("timeout", limit_s)
-        await self._acquire(limit_s)
+        timeout_s = self._timeout_s if isinstance(timeout, Default) else timeout
+        if timeout_s is not None:
+            check_seconds("timeout", timeout_s)
+        await self._acquire(timeout_s)
         return self
 
     def _new_acquisition(self) -> RecipeAcquisition:
         return RecipeAcquisition(self._client, self._ttl_s, self._owner)
 
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
-        what = f"{self._noun} {self._name!r}"
+        description = f"{self._noun} {self._name!r}"  # for example "semaphore 'database'"
         try:
-            async with time_limit(timeout_s, LockTimeout, f"{what} was not free", "LOCK_TIMEOUT"):
+            async with time_limit(timeout_s, LockTimeout, f"{description} was not free", "LOCK_TIMEOUT"):
                 await acquisition.grant()
                 await self._wait_for_turn(acquisition)
         except LockTimeout:
             if acquisition.lease.id:
                 raise
-            # Not even the lease was granted, so nobody knows whether the lock is free.
-            text = f"{what} was not acquired within {timeout_s:g} s: the cluster did not answer"
+            # The lease grant itself timed out, so it is unknown whether the lock is free.
+            text = f"{description} was not acquired within {timeout_s:g} s: the cluster did not answer"
             raise DeadlineExceeded(text, code="NO_ANSWER") from None
-        acquisition.hold()
+        acquisition.hold()  # marks the lock as held, and starts monitoring the lease and the key

@@ -1,4 +1,4 @@
-"""A registry of services: which instances of a service are alive, and where.
+"""`Registry`: service discovery. It tracks the live instances of each service and their addresses.
 
     registry = Registry(client)
     async with registry.register("billing", "10.0.0.7:8080", metadata={"zone": "b"}):
@@ -9,7 +9,7 @@
         ...
 
 An instance is the key `<name>/.registry/<service>/<id>`, bound to a lease, with a JSON value. If the lease is lost, the
-client registers the instance again. Unlike the loss of a lock, this does not cancel the body of the block.
+client registers the instance again. The body of the `async with` block keeps running meanwhile.
 """
 
 from __future__ import annotations
@@ -42,15 +42,16 @@ from raftkv.client import (
 )
 from raftkv.client.coordination.base_lock import KEY_GONE
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.keys import Text, to_bytes
-from raftkv.client.options import TimeoutArg
-from raftkv.client.txn import Branches
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.client.options import TimeoutArg  # the value `DEFAULT` selects the client's own timeout
+from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
 from raftkv.recipes.following import follow
 from raftkv.recipes.names import prefix_of
 from raftkv.recipes.recipe_lock import RecipeAcquisition
 
 LOG: Final = logging.getLogger("raftkv")
-# After a failed attempt to register again, pause for a random time. Its upper limit doubles with each failure in a row.
+# Bounds for the randomized exponential backoff between attempts to re-register.
 PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 2.0
 
@@ -66,15 +67,15 @@ class Instance:
     metadata: Mapping[str, str] = field(default_factory=dict)
 
     def to_json(self) -> bytes:
-        """The value of the instance's key."""
+        """Return the value of the instance's key."""
         return json.dumps({"address": self.address, "metadata": dict(self.metadata)}, sort_keys=True).encode()
 
 
 class Registry:
-    """A registry on a name.
+    """A named service registry.
 
     Args:
-        client: of raftkv or etcd.
+        client: a raftkv or etcd client.
         name: processes that use the same name share the registry.
     """
 
@@ -97,47 +98,49 @@ class Registry:
             service: the service's name, without "/".
             address: where clients reach the instance, in any form that they understand.
             id: the instance's id, without "/". None chooses a random id. If another instance of the service has the
-                same id, the start of the `async with` raises ConditionFailed (code INSTANCE_TAKEN).
-            metadata: more about the instance, for its clients.
-            ttl: seconds after which an instance that is not heard from is removed.
+                same id, entering the `async with` block raises ConditionFailed (code INSTANCE_TAKEN).
+            metadata: additional information for the instance's clients.
+            ttl: seconds after which an unresponsive instance is removed.
         """
-        own_id = secrets.token_hex(8) if id is None else id
+        instance_id = secrets.token_hex(8) if id is None else id
         instance = Instance(
-            _check_key_part("service", service), _check_key_part("id", own_id), address, dict(metadata or {})
+            _check_key_part("service", service), _check_key_part("id", instance_id), address, dict(metadata or {})
         )
         return Registration(self._client, self._key(instance), instance, ttl)
 
     async def instances(self, service: str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Instance, ...]:
-        """The instances of a service now, in the order of their ids."""
+        """Return the current instances of a service, sorted by id."""
         prefix = self._root + _check_key_part("service", service).encode() + b"/"
-        found = await self._client.range(prefix, prefix=True, serializable=False, timeout=timeout)
-        return _sorted({item.key: self._instance(item) for item in found})
+        read_result = await self._client.range(prefix, prefix=True, serializable=False, timeout=timeout)
+        return _sort_instances({item.key: self._instance(item) for item in read_result})
 
     async def services(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
-        """The services that have an instance now."""
-        found = await self._client.range(self._root, prefix=True, keys_only=True, serializable=False, timeout=timeout)
-        return tuple(sorted({item.key.removeprefix(self._root).split(b"/")[0].decode() for item in found}))
+        """Return the services that have an instance now."""
+        read_result = await self._client.range(
+            self._root, prefix=True, keys_only=True, serializable=False, timeout=timeout
+        )
+        return tuple(sorted({item.key.removeprefix(self._root).split(b"/")[0].decode() for item in read_result}))
 
     async def follow(self, service: str) -> AsyncIterator[tuple[Instance, ...]]:
-        """The instances now, and again after every change. Ends when the client is closed.
+        """Yield the current instances, and the new list after every change, until the client is closed.
 
         Raises:
-            Unavailable: the instances were not read in time at the start. After that, `follow` waits for the cluster.
+            Unavailable: the initial read timed out. During later outages, `follow` waits for the cluster.
         """
         prefix = self._root + _check_key_part("service", service).encode() + b"/"
-        last: tuple[Instance, ...] | None = None
+        previous_instances: tuple[Instance, ...] | None = None
         async with aclosing(follow(self._client, prefix)) as states:
             async for state in states:
-                instances = _sorted({key: self._instance(item) for key, item in state.items.items()})
-                if instances != last:
-                    last = instances
+                instances = _sort_instances({key: self._instance(item) for key, item in state.items.items()})
+                if instances != previous_instances:
+                    previous_instances = instances
                     yield instances
 
     def _key(self, instance: Instance) -> bytes:
         return self._root + instance.service.encode() + b"/" + instance.id.encode()
 
     def _instance(self, item: KeyValue) -> Instance | None:
-        """The instance that is stored in this key. None if the value has another form."""
+        """Parse the instance stored in `item`. Return None if the value is malformed."""
         service, _, id = item.key.removeprefix(self._root).decode(errors="replace").partition("/")
         try:
             value = item.json()
@@ -148,14 +151,14 @@ class Registry:
 
 
 class Registration:
-    """Keeps an instance registered while its block runs. Made by `Registry.register`.
+    """Keeps an instance registered for the duration of an `async with` block. Created by `Registry.register`.
 
     Attributes:
-        registered: set while the instance is certainly registered.
+        registered: set while the instance is known to be registered.
         lost: set when the lease was lost or the key was deleted, until the instance is registered again.
-        losses: how often the registration was lost.
-        failure: why the last attempt to register again failed. None while the instance is registered. A failure is
-            logged only if its class differs from that of the previous failure.
+        losses: how many times the registration was lost.
+        failure: why the last attempt to register again failed. None while the instance is registered. Consecutive
+            failures of the same class are logged once.
     """
 
     def __init__(self, client: AsyncClient, key: bytes, instance: Instance, ttl_s: float) -> None:
@@ -164,10 +167,10 @@ class Registration:
         self._key = key
         self._instance = instance
         self._ttl_s = ttl_s
-        self._leases: set[int] = set()  # ids of all leases that this object ever had
-        self._acquisition: RecipeAcquisition | None = None  # None while the instance is not registered
+        self._lease_ids: set[int] = set()  # ids of all leases that this object ever had
+        self._acquisition: RecipeAcquisition | None = None  # our lease and key; None while not registered
         self._task: asyncio.Task[None] | None = None  # runs `_stay_registered` while the block runs
-        self._writing = asyncio.Lock()  # held while the key is written
+        self._write_mutex = asyncio.Lock()  # held while the key is written
         self.registered: Final = asyncio.Event()
         self.lost: Final = asyncio.Event()
         self.losses = 0
@@ -178,41 +181,45 @@ class Registration:
         """The instance, with its newest address and metadata."""
         return self._instance
 
+    @bounded_by_enclosing_deadline
     async def update(self, *, address: str | None = None, metadata: Mapping[str, str] | None = None) -> None:
         """Change the address or the metadata, or both.
 
         Raises:
             LockLost: the instance is not registered now. The change takes effect when the instance is registered again.
             InvalidRequest: the new value is too large, or not permitted. Nothing was changed.
-            OutcomeUnknown, Unavailable: as in `put`. A repeated call does no harm.
+            OutcomeUnknown, Unavailable: as in `AsyncClient.put`. It is safe to retry.
         """
-        async with self._writing:
-            old = self._instance
-            new = Instance(
-                old.service,
-                old.id,
-                old.address if address is None else address,
-                old.metadata if metadata is None else dict(metadata),
+        async with self._write_mutex:
+            old_instance = self._instance
+            new_instance = Instance(
+                old_instance.service,
+                old_instance.id,
+                old_instance.address if address is None else address,
+                old_instance.metadata if metadata is None else dict(metadata),
             )
-            value = new.to_json()  # raises here if the metadata is no text, so that the old instance stays
-            self._instance = new
+            value = new_instance.to_json()  # serialize first, so that invalid metadata leaves `_instance` unchanged
+            self._instance = new_instance
             acquisition = self._acquisition
             if acquisition is None:
-                raise LockLost(f"instance {old.id!r} of {old.service!r} is not registered", code="LOCK_LOST")
-            is_ours = Key(self._key).create_revision == acquisition.fence
+                raise LockLost(
+                    f"instance {old_instance.id!r} of {old_instance.service!r} is not registered", code="LOCK_LOST"
+                )
+            is_ours = Key(self._key).create_revision == acquisition.fence  # `fence` is our key's create revision
             put = Put(self._key, value, lease=acquisition.lease.id)
             try:
                 result = await acquisition.commit(Branches((is_ours,), (put,)))
             except InvalidRequest:
-                self._instance = old  # with the new value the instance could never register again
+                self._instance = old_instance  # keeping the rejected value would make every re-registration fail
                 raise
             if not result.succeeded:
-                acquisition.lose(KEY_GONE)
+                acquisition.lose(KEY_GONE)  # `_stay_registered` will register again
                 raise acquisition.error()
 
+    @bounded_by_enclosing_deadline
     async def __aenter__(self) -> Self:
         if self._task is not None:
-            raise ConfigError("registration", "it is registered by this very object")
+            raise ConfigError("registration", "this object is already registered")
         await self._register()
         self._task = asyncio.create_task(self._stay_registered(), name=f"raftkv instance {self._instance.id}")
         return self
@@ -228,10 +235,10 @@ class Registration:
         self.registered.clear()
         if acquisition is None:
             return
-        await acquisition.leave_after(error)
+        await acquisition.leave_after(error)  # revoke the lease
 
-    def _give_up(self) -> None:
-        """Unregister the instance in the background, for a thread that was interrupted."""
+    def _abandon(self) -> None:
+        """Unregister the instance in the background. The blocking wrapper calls this when it is interrupted."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -242,14 +249,14 @@ class Registration:
 
     async def _register(self) -> None:
         """Register the instance under a new lease."""
-        async with self._writing:
-            acquisition = RecipeAcquisition(self._client, self._ttl_s, b"")
+        async with self._write_mutex:
+            acquisition = RecipeAcquisition(self._client, self._ttl_s, b"")  # `_put` supplies the value
             acquisition.key = self._key
             try:
                 await acquisition.grant()
-                self._leases.add(acquisition.lease.id)
+                self._lease_ids.add(acquisition.lease.id)
                 await self._put(acquisition)
-                acquisition.hold()
+                acquisition.hold()  # start monitoring the lease and the key
             except BaseException:
                 acquisition.abandon()
                 raise
@@ -260,24 +267,24 @@ class Registration:
 
     async def _put(self, acquisition: RecipeAcquisition) -> None:
         key, put = Key(self._key), Put(self._key, self._instance.to_json(), lease=acquisition.lease.id)
-        expected = 0  # the key's mod revision; 0 if there is no key
+        expected_revision = 0  # the key's mod revision; 0 if there is no key
         while True:
-            unchanged = key.mod_revision == expected
+            unchanged = key.mod_revision == expected_revision
             result = await acquisition.commit(Branches((unchanged,), (put, Get(self._key)), (Get(self._key),)))
-            found = result.results[-1]
-            assert isinstance(found, RangeResult), "a Get is answered with a range"
-            item = found.items[0] if found.items else None
+            read_result = result.results[-1]
+            assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+            item = read_result.items[0] if read_result.items else None
             if result.succeeded or (item is not None and item.lease == acquisition.lease.id):
-                acquisition.set_fence(found)
+                acquisition.set_fence(read_result)  # remember our key's create revision
                 return
-            if item is not None and item.lease not in self._leases:
-                text = f"instance {self._instance.id!r} of {self._instance.service!r} is registered by somebody else"
+            if item is not None and item.lease not in self._lease_ids:
+                text = f"instance {self._instance.id!r} of {self._instance.service!r} is already registered elsewhere"
                 error = ConditionFailed(text, code="INSTANCE_TAKEN")
                 error.key = self._key
                 error.current = item
                 raise error
             # If our key from an earlier lease still exists, the next attempt overwrites it.
-            expected = item.mod_revision if item is not None else 0
+            expected_revision = item.mod_revision if item is not None else 0
 
     async def _stay_registered(self) -> None:
         failures = 0
@@ -306,17 +313,19 @@ class Registration:
         if type(previous) is not type(error):
             instance = self._instance
             LOG.warning(
-                "raftkv registry: instance %r of %r cannot come back yet: %s", instance.id, instance.service, error
+                "raftkv registry: instance %r of %r cannot re-register yet: %s", instance.id, instance.service, error
             )
 
 
 def _check_key_part(parameter: str, value: str) -> str:
-    """Raise ConfigError or InvalidRequest, which name `parameter`, unless `value` can be a part of a key."""
+    """Return `value` if it is a valid key segment. Otherwise raise ConfigError or InvalidRequest for `parameter`."""
     if not value or "/" in value:
-        raise ConfigError(parameter, f"{value!r} must not be empty, nor contain '/'")
-    to_bytes(value, parameter)
+        raise ConfigError(parameter, f"{value!r} must not be empty or contain '/'")
+    to_bytes(value, parameter)  # raises if UTF-8 cannot encode the value
     return value
 
 
-def _sorted(known: Mapping[bytes, Instance | None]) -> tuple[Instance, ...]:
-    return tuple(instance for _, instance in sorted(known.items(), key=lambda entry: entry[0]) if instance is not None)
+def _sort_instances(instances_by_key: Mapping[bytes, Instance | None]) -> tuple[Instance, ...]:
+    return tuple(
+        instance for _, instance in sorted(instances_by_key.items(), key=lambda entry: entry[0]) if instance is not None
+    )

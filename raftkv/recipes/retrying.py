@@ -1,4 +1,4 @@
-"""The SDK's retries, for a user's own calls. `client.calls.retry.decide` takes the decisions here too.
+"""`retry`: applies the SDK's retry policy to any function or block.
 
     @retry(timeout=10, idempotent=True)
     async def fetch(url): ...
@@ -6,7 +6,9 @@
     for attempt in retry():
         with attempt: ...
 
-In asynchronous code, the loop is an `async for`, and the block an `async with`.
+In asynchronous code, use `async for` and `async with` instead.
+
+A `with deadline(seconds):` block (a `DeadlineBlock`) sets a time limit for the code inside it, including any retries.
 """
 
 from __future__ import annotations
@@ -27,54 +29,64 @@ from raftkv.client.calls.retry import Action, decide
 from raftkv.client.options import check_seconds
 from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.deadlines import DeadlineBlock, TimeIsUp, remaining_s
-from raftkv.recipes.wrapping import LOG, Block, Errors, F, T, decorate, matcher
 
-POLICY: Final = Retry(backoff_initial_s=0.1, backoff_max_s=60.0, attempts_max=5)
-NOT_DONE: Final = (Unavailable, ConnectionRefusedError)
-"""After these errors, the call has certainly changed nothing."""
-PERHAPS_DONE: Final = (ConnectionError, TimeoutError, OutcomeUnknown)
+# A `Block` is a context manager for both `with` and `async with`. `F` is the type of a decorated function.
+from raftkv.recipes.wrapping import LOG, Block, ExceptionFilter, F, T, decorate, matcher
+
+DEFAULT_POLICY: Final = Retry(backoff_initial_s=0.1, backoff_max_s=60.0, attempts_max=5)
+NOT_EXECUTED_ERRORS: Final = (Unavailable, ConnectionRefusedError)
+"""After these errors, the call has definitely changed nothing."""
+# After these errors, the call may have taken effect.
+AMBIGUOUS_ERRORS: Final = (ConnectionError, TimeoutError, OutcomeUnknown)
 
 
 def retry(
-    policy: Retry = POLICY,
+    policy: Retry = DEFAULT_POLICY,
     *,
-    on: Errors = (),
+    on: ExceptionFilter = (),
     idempotent: bool = False,
     timeout: float | None = 30.0,
     attempt_timeout: float | None = None,
     breaker: CircuitBreaker | None = None,
+    interrupt: bool = False,
 ) -> Retrying:
-    """Repeat a function or a block after errors that allow it. The error of the last attempt is raised as it is.
+    """Retry a function or block after retryable errors. The error of the last attempt is raised unchanged.
 
-    `Unavailable` and `ConnectionRefusedError` always allow it. An error's `retry_after_s` is the shortest wait.
+    `Unavailable` and `ConnectionRefusedError` are always retryable. If an error has a `retry_after_s` attribute, the
+    backoff lasts at least that long.
 
     Args:
         policy: how many attempts, and how long to wait between them.
-        on: more errors after which the call may be repeated.
-        idempotent: doing the work twice does no harm. Only then is it repeated after `OutcomeUnknown` and `TimeIsUp`,
-            whatever `on` says. This also adds every `ConnectionError` and `TimeoutError` to `on`.
-        timeout: a `deadline` for all attempts and waits; None leaves only the deadlines around the caller.
-        attempt_timeout: a `deadline` for each attempt.
-        breaker: each attempt passes it. When it opens, the attempts end.
+        on: additional retryable errors.
+        idempotent: whether the operation is safe to run twice. If True, `OutcomeUnknown` and every `ConnectionError`
+            and `TimeoutError` are retryable. If False, `OutcomeUnknown` and `TimeIsUp` (an expired time limit) are
+            never retried, even if `on` matches them.
+        timeout: seconds for all attempts and backoffs together. With None, only enclosing `deadline` blocks apply.
+        attempt_timeout: seconds for each attempt.
+        breaker: a circuit breaker through which all attempts pass. Retrying stops when the breaker opens.
+        interrupt: whether raftkv calls in synchronous code raise TimeIsUp when `timeout` or `attempt_timeout` expires.
     """
     if type(policy) is not Retry:
         raise ConfigError("policy", f"{policy!r} is not a raftkv.Retry; as a decorator, write @retry()")
     for field, seconds in (("timeout", timeout), ("attempt_timeout", attempt_timeout)):
         if seconds is not None:
             check_seconds(field, seconds)
-    return Retrying(policy, matcher(on), idempotent, timeout or math.inf, attempt_timeout or math.inf, breaker)
+    return Retrying(
+        policy, matcher(on), idempotent, timeout or math.inf, attempt_timeout or math.inf, breaker, interrupt
+    )
 
 
 @dataclass(frozen=True, slots=True)
 class Retrying:
-    """What `retry` returns: a decorator, and an iterable of attempts. Any number of threads and tasks may share it."""
+    """The result of `retry`: both a decorator and an iterable of attempts. Threads and tasks may share it."""
 
     policy: Retry
-    is_named: Callable[[Exception], bool]
+    matches_on: Callable[[Exception], bool]  # whether an error matches the `on` argument of `retry`
     idempotent: bool
     timeout_s: float
     attempt_timeout_s: float
     breaker: CircuitBreaker | None
+    interrupt: bool = False
 
     def __call__(self, function: F) -> F:
         return decorate(function, self._run, self._run_async)
@@ -106,12 +118,18 @@ class Retrying:
         return result
 
     def fault_of(self, error: Exception) -> Fault:
-        """An error in the terms of the SDK."""
-        may_pass = isinstance(error, NOT_DONE + PERHAPS_DONE if self.idempotent else NOT_DONE) or self.is_named(error)
+        """Describe `error` as a `Fault`, the input of the SDK's retry logic (`decide`).
+
+        Every retryable error gets the kind TIMEOUT. All other errors get INVALID.
+        """
+        is_retryable = isinstance(
+            error, NOT_EXECUTED_ERRORS + AMBIGUOUS_ERRORS if self.idempotent else NOT_EXECUTED_ERRORS
+        ) or self.matches_on(error)
+        # `retry_after()` is nonzero while the breaker is open.
         if isinstance(error, BreakerOpen) or (self.breaker is not None and self.breaker.retry_after()):
-            may_pass = False
+            is_retryable = False
         return Fault(
-            FaultKind.TIMEOUT if may_pass else FaultKind.INVALID,
+            FaultKind.TIMEOUT if is_retryable else FaultKind.INVALID,
             type(error).__name__,
             "",
             not_executed=not isinstance(error, (OutcomeUnknown, TimeIsUp)),
@@ -120,49 +138,54 @@ class Retrying:
 
 
 class RetryAttempt:
-    """The context manager around each attempt of one call. It swallows the error if another attempt follows."""
+    """A context manager that wraps each attempt. It swallows the error if another attempt follows."""
 
     def __init__(self, rules: Retrying) -> None:
         self.number = 1
         """1 for the first attempt."""
         self._rules = rules
-        self._end = time.monotonic() + min(rules.timeout_s, remaining_s())
+        # `remaining_s()` is the time until the earliest enclosing `deadline`.
+        self._deadline = time.monotonic() + min(rules.timeout_s, remaining_s())
         self._wait_s: float | None = None
 
     def advance(self) -> float | None:
-        """How long to wait before the next attempt; None if none follows."""
+        """Move to the next attempt and return the backoff in seconds. Return None if there is no further attempt."""
         wait_s, self._wait_s = self._wait_s, None
         self.number += wait_s is not None
         return wait_s
 
-    def _blocks(self) -> Iterator[Block]:
-        # The breaker is inside, so that an attempt for which no time is left does not count as a failure.
-        yield DeadlineBlock(min(self._rules.attempt_timeout_s, self._end - time.monotonic()))
+    def _context_managers(self) -> Iterator[Block]:
+        # Enter the deadline first. The breaker must not count an already expired deadline as a failure.
+        yield DeadlineBlock(
+            min(self._rules.attempt_timeout_s, self._deadline - time.monotonic()), interrupt=self._rules.interrupt
+        )
         if self._rules.breaker is not None:
             yield self._rules.breaker.call()
 
-    def _is_repeated(self, error: BaseException | None) -> bool:
+    def _plan_retry(self, error: BaseException | None) -> bool:
+        """Return whether to retry after `error`. If so, record the backoff for `advance`."""
         if not isinstance(error, Exception):
             return False
         decision = decide(
             self._rules.fault_of(error),
-            mutation=not self._rules.idempotent,
+            mutation=not self._rules.idempotent,  # treat the call like a write, which must not run twice
             attempts=self.number,
-            waits=self.number - 1,
+            waits=self.number - 1,  # backoffs so far
+            # There is no other endpoint to fail over to.
             other_ready=False,
-            remaining_s=self._end - time.monotonic(),
+            remaining_s=self._deadline - time.monotonic(),
             policy=self._rules.policy,
             uniform=random.random,
         )
         if decision.action is not Action.AGAIN:
             return False
         self._wait_s = decision.delay_s
-        LOG.debug("raftkv retry: attempt %d failed with %r; the next is in %.3f s", self.number, error, self._wait_s)
+        LOG.debug("raftkv retry: attempt %d failed with %r; retrying in %.3f s", self.number, error, self._wait_s)
         return True
 
     def __enter__(self) -> Self:
         with ExitStack() as stack:
-            for block in self._blocks():
+            for block in self._context_managers():
                 stack.enter_context(block)
             self._exit = stack.pop_all().__exit__
         return self
@@ -171,11 +194,11 @@ class RetryAttempt:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         self._exit(kind, error, traceback)
-        return self._is_repeated(error)
+        return self._plan_retry(error)
 
     async def __aenter__(self) -> Self:
         async with AsyncExitStack() as stack:
-            for block in self._blocks():
+            for block in self._context_managers():
                 await stack.enter_async_context(block)
             self._exit_async = stack.pop_all().__aexit__
         return self
@@ -185,8 +208,8 @@ class RetryAttempt:
     ) -> bool:
         try:
             await self._exit_async(kind, error, traceback)
-        except TimeIsUp as late:
-            if self._is_repeated(late):
+        except TimeIsUp as timeout_error:
+            if self._plan_retry(timeout_error):
                 return True
             raise
-        return self._is_repeated(error)
+        return self._plan_retry(error)

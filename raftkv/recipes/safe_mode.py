@@ -1,9 +1,12 @@
-"""A safe mode that a service enters and leaves by rules, for any number of threads and tasks.
+"""`SafeMode`: switches a service to degraded operation while a dependency is unhealthy. Thread-safe.
 
-    normal --`bad_calls` slow or failed calls--> safe --only good calls for `healthy` seconds--> normal
+A call is *bad* if it is slow or fails. Safe mode begins when the number of bad calls reaches `bad_calls`. It ends when
+all calls have been good for `healthy` seconds.
 
-A call counts as slow while it still runs, because a call that hangs never reports its time. Time without calls proves
-nothing, so the mode ends only with a good call. `should_try` lets some calls through for that: the *probes*.
+A running call counts as slow after `slow` seconds, because a hung call might never return.
+
+An idle period does not prove recovery, so only a successful call can end safe mode. `should_try` therefore allows
+occasional calls (*probes*) during safe mode.
 """
 
 from __future__ import annotations
@@ -19,22 +22,26 @@ from typing import Any, Final
 
 from raftkv.client.options import check_seconds
 from raftkv.recipes.deadlines import as_failure
-from raftkv.recipes.mixups import is_async
 from raftkv.recipes.names import check_count
-from raftkv.recipes.wrapping import LOG, Block, Errors, F, Listeners, decorate, in_block, matcher
+from raftkv.recipes.sync_async_checks import is_async
+
+# A `Block` is a context manager for both `with` and `async with`. `F` is the type of a decorated function.
+from raftkv.recipes.wrapping import LOG, Block, ExceptionFilter, F, Listeners, decorate, matcher, wrap_in_block
 
 BAD_CALLS_MAX: Final = 1_000_000
 
 
 class SafeMode:
-    """Measures the calls to one dependency, and says when to do without it. As a decorator, it only measures.
+    """Monitors the calls to one dependency, and decides when to bypass it.
+
+    Used directly as a decorator, an instance only monitors calls. Use `fallback` to redirect them too.
 
     Args:
-        name: for the log.
+        name: identifies the dependency in log messages.
         slow: a call that takes more seconds than this is bad.
-        bad_calls: this many bad calls in a row begin the safe mode.
-        within: if given, the bad calls need not come in a row, but within this many seconds.
-        healthy: the safe mode ends when all calls have been good for this many seconds.
+        bad_calls: the number of consecutive bad calls that activates safe mode.
+        within: if set, the bad calls need not be consecutive, but must all occur within this many seconds.
+        healthy: safe mode ends when all calls have been good for this many seconds.
         probe_every: seconds between the calls that `should_try` allows in safe mode.
         on: the errors that make a call bad.
     """
@@ -48,7 +55,7 @@ class SafeMode:
         within: float | None = None,
         healthy: float = 10.0,
         probe_every: float = 1.0,
-        on: Errors = Exception,
+        on: ExceptionFilter = Exception,
     ) -> None:
         for field, seconds in (("slow", slow), ("healthy", healthy), ("probe_every", probe_every)):
             check_seconds(field, seconds)
@@ -56,20 +63,21 @@ class SafeMode:
             check_seconds("within", within)
         self.name = name
         self._slow_s, self._within_s, self._healthy_s, self._probe_every_s = slow, within, healthy, probe_every
-        self._is_failure = matcher(on)
-        self._lock = threading.RLock()  # listeners run under it, so they see the changes in order
+        self._is_failure = matcher(on)  # turns exception classes into a predicate
+        self._lock = threading.RLock()  # held while listeners run, so they see changes in order
         self._listeners: Listeners[bool] = Listeners()
-        self._running: OrderedDict[Block, float] = OrderedDict()  # calls that are not slow yet, and when they will be
-        self._bad_at: deque[float] = deque(maxlen=check_count("bad_calls", bad_calls, BAD_CALLS_MAX))
-        self._good_since = math.inf
+        # Call in flight -> the time at which it becomes slow.
+        self._calls_in_flight: OrderedDict[Block, float] = OrderedDict()
+        self._bad_call_times: deque[float] = deque(maxlen=check_count("bad_calls", bad_calls, BAD_CALLS_MAX))
+        self._good_since = math.inf  # when the current run of good calls began; infinite if there is none
         self._next_probe_at = 0.0
         self._active = False
 
     def __call__(self, function: F) -> F:
-        return in_block(function, self.call)
+        return wrap_in_block(function, self.call)
 
     def call(self) -> Block:
-        """The context manager that measures one call."""
+        """Return the context manager that measures one call."""
         return _Call(self)
 
     @property
@@ -80,7 +88,7 @@ class SafeMode:
             return self._active
 
     def should_try(self) -> bool:
-        """Whether to call the dependency now: always in normal mode, and once in `probe_every` seconds in safe mode."""
+        """Return whether to call the dependency: always in normal mode, and once per `probe_every` in safe mode."""
         with self._lock:
             if not self.active:
                 return True
@@ -90,19 +98,25 @@ class SafeMode:
             return True
 
     def on_change(self, listener: Callable[[bool], object]) -> Callable[[], object]:
-        """Call `listener` with each new value of `active`; it must not block. Returns a function that removes it."""
+        """Call `listener` with each new value of `active`. Return a function that removes the listener.
+
+        The listener must not block.
+        """
         return self._listeners.add(listener)
 
     def fallback(self, instead: Callable[..., Any]) -> Callable[[F], F]:
-        """A decorator: measure the function, and call `instead` with the same arguments if it fails or is not tried."""
+        """Return a decorator that monitors a function. If the function fails or is bypassed, `instead` runs.
+
+        `instead` receives the same arguments as the function.
+        """
 
         def run(call: functools.partial[Any]) -> Any:
             if self.should_try():
                 try:
                     with self.call():
                         return call()
-                except Exception as error:  # noqa: BLE001 - `_tolerate` raises those that are no failures
-                    self._tolerate(error)
+                except Exception as error:  # noqa: BLE001 - re-raised unless it matches `on`
+                    self._log_or_reraise(error)
             return instead(*call.args, **call.keywords)
 
         async def run_async(call: functools.partial[Any]) -> Any:
@@ -111,7 +125,7 @@ class SafeMode:
                     with self.call():
                         return await call()
                 except Exception as error:  # noqa: BLE001 - as above
-                    self._tolerate(error)
+                    self._log_or_reraise(error)
             result = instead(*call.args, **call.keywords)
             return await result if inspect.isawaitable(result) else result
 
@@ -122,54 +136,59 @@ class SafeMode:
 
         return decorator
 
-    def _tolerate(self, error: Exception) -> None:
+    def _log_or_reraise(self, error: Exception) -> None:
         if not self._is_failure(error):
             raise error
-        LOG.warning("raftkv safe mode %r: the fallback answers after %r", self.name, error)
+        LOG.warning("raftkv safe mode %r: using the fallback after %r", self.name, error)
 
     def _begin(self, call: Block) -> None:
         with self._lock:
             self._count_slow()
-            self._running[call] = time.monotonic() + self._slow_s
+            self._calls_in_flight[call] = time.monotonic() + self._slow_s
 
     def _end(self, call: Block, error: BaseException | None) -> None:
         with self._lock:
             self._count_slow()
-            if self._running.pop(call, None) is None:
-                return  # it was counted as slow
+            if self._calls_in_flight.pop(call, None) is None:
+                return  # the call was already counted as slow
+            # A cancellation counts as a failure only if a deadline caused it.
             failure = None if error is None else as_failure(error)
             if failure is not None and self._is_failure(failure):
                 self._count_bad(time.monotonic())
-            elif error is None or failure is not None:  # a cancelled call says nothing
+            elif error is None or failure is not None:  # a cancelled call counts as neither good nor bad
                 self._count_good(time.monotonic())
 
     def _count_slow(self) -> None:
-        while self._running and next(iter(self._running.values())) < time.monotonic():
-            self._count_bad(self._running.popitem(last=False)[1])
+        while self._calls_in_flight and next(iter(self._calls_in_flight.values())) < time.monotonic():
+            self._count_bad(self._calls_in_flight.popitem(last=False)[1])
 
-    def _count_bad(self, at: float) -> None:
+    def _count_bad(self, timestamp: float) -> None:
         self._good_since = math.inf
-        self._bad_at.append(at)
-        if len(self._bad_at) == self._bad_at.maxlen and at - self._bad_at[0] <= (self._within_s or math.inf):
-            self._change(True)
+        self._bad_call_times.append(timestamp)
+        if len(self._bad_call_times) == self._bad_call_times.maxlen and timestamp - self._bad_call_times[0] <= (
+            self._within_s or math.inf
+        ):
+            self._set_active(True)
 
-    def _count_good(self, at: float) -> None:
-        self._good_since = min(self._good_since, at)
+    def _count_good(self, timestamp: float) -> None:
+        self._good_since = min(self._good_since, timestamp)
         if self._within_s is None:
-            self._bad_at.clear()
-        if at - self._good_since >= self._healthy_s:
-            self._change(False)
+            self._bad_call_times.clear()
+        if timestamp - self._good_since >= self._healthy_s:
+            self._set_active(False)
 
-    def _change(self, active: bool) -> None:
+    def _set_active(self, active: bool) -> None:
         if active != self._active:
             self._active = active
-            self._bad_at.clear()
+            self._bad_call_times.clear()
             self._next_probe_at = time.monotonic() + self._probe_every_s
-            LOG.warning("raftkv safe mode %r %s", self.name, "begins" if active else "ends")
-            self._listeners.tell(active)
+            LOG.warning("raftkv safe mode %r %s", self.name, "activated" if active else "deactivated")
+            self._listeners.notify(active)
 
 
 class _Call(Block):
+    """Measures one call. `Block` calls `_begin` on entry and `_end` on exit."""
+
     def __init__(self, mode: SafeMode) -> None:
         self._mode = mode
 

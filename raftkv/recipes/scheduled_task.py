@@ -1,19 +1,18 @@
-"""Work that is done once per scheduled time, however many processes have the same schedule.
+"""`ScheduledTask`: a periodic job that runs once per scheduled time across all processes.
 
     async def report(run: ScheduledRun) -> None:
         await client.put("report", await build_report(run.time), guards=[run.guard])
 
     await ScheduledTask(client, "report", report, every=3600).run()     # in each process
 
-One process leads and does the work. If it dies, another one leads after `ttl` seconds, and continues with the schedule.
-The key `<name>/.schedule/done` holds the last scheduled time that is done. So a new leader neither repeats nor forgets
-a time, whatever its clock says.
+The processes elect a leader, which runs the job. If the leader dies, another process takes over after `ttl` seconds.
+`run.guard` makes the put above fail after such a takeover. The key `<name>/.schedule/done` holds the scheduled time of
+the last completed run, so a new leader neither repeats nor forgets a run, even if its clock differs.
 
-If the leader dies in the middle of the work, other processes cannot know how much of the work was done.
-`at_least_once` decides what they do:
+If the leader dies during a run, the next leader cannot know how far the run got. `at_least_once` decides what happens:
 
-    False: the time is marked as done before the work starts, so another process does not do the work again
-    True:  the time is marked as done after the work has ended, so another process does all of the work again
+    False: a run is marked as done before it starts, so the next leader skips it
+    True:  a run is marked as done after it ends, so the next leader repeats it
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from raftkv.client import (
     OutcomeUnknown,
     Unavailable,
 )
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.leader_task import LeaderTask
 from raftkv.recipes.names import prefix_of
@@ -43,24 +42,26 @@ from raftkv.recipes.names import prefix_of
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 START: Final = datetime(1970, 1, 1, tzinfo=UTC)  # scheduled times are counted from here
-WORK_FAILED: Final = "raftkv schedule: the work for %s failed"  # message in the log
+WORK_FAILED: Final = "raftkv schedule: the work for %s failed"
 EVERY_MIN_S: Final = 0.01
-PAUSE_S: Final = 0.5  # between calls that the cluster did not answer
-SLEEP_MAX_S: Final = 10.0  # then look at the clock again: it may have been set, or the machine suspended
+PAUSE_S: Final = 0.5  # delay before retrying a call that got no response
+SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
 
 
 @dataclass(frozen=True, slots=True)
 class ScheduledRun:
-    """What a `ScheduledTask` passes to its work."""
+    """The argument that a `ScheduledTask` passes to its `work` function."""
 
     time: datetime
-    """The scheduled time, in UTC. It is in the past: by a moment, or by longer if no process could do the work."""
+    """The scheduled time, in UTC. The run may start much later if no process was available."""
     guard: Guard
-    """Makes a write fail with LockLost if another process leads: `client.put(..., guards=[run.guard])`."""
+    """Makes a write fail with LockLost if another process has become leader: `client.put(..., guards=[run.guard])`."""
 
 
 class Schedule:
-    """The scheduled times of a task, and the last one that is done. Shared by the recipes for asyncio and threads.
+    """Computes a task's scheduled times and records which one was done last.
+
+    The thread-based version of `ScheduledTask` uses this class too.
 
     Attributes:
         leader: the name of the election whose leader does the work.
@@ -71,74 +72,77 @@ class Schedule:
         if every_s < EVERY_MIN_S:
             raise ConfigError("every", f"{every_s!r} is less than {EVERY_MIN_S:g} s")
         if not 0 <= offset_s < every_s:
-            raise ConfigError("offset", f"{offset_s!r} is not from 0 to less than `every`")
+            raise ConfigError("offset", f"{offset_s!r} must be at least 0 and less than `every`")
         prefix = prefix_of(name, "schedule")
         self.leader: Final = prefix + b"leader"
         self._client = client
         self._name = name
         self._key = prefix + b"done"
-        self._every = timedelta(seconds=every_s)
-        self._first = START + timedelta(seconds=offset_s)
+        self._interval = timedelta(seconds=every_s)
+        self._first_time = START + timedelta(seconds=offset_s)
 
     def due(self, done: datetime) -> datetime | None:
-        """The latest scheduled time, unless it is done. Earlier times that were missed are left out."""
-        time = self._latest()
-        return time if time > done else None
+        """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped.
+
+        `done` is the latest scheduled time that is marked as done.
+        """
+        scheduled_time = self._latest_scheduled_time()
+        return scheduled_time if scheduled_time > done else None
 
     def pause_s(self) -> float:
-        """How long to sleep before the next call of `due`."""
-        return min(SLEEP_MAX_S, (self._latest() + self._every - now()).total_seconds())
+        """Return how long to sleep before the next call of `due`."""
+        return min(SLEEP_MAX_S, (self._latest_scheduled_time() + self._interval - now()).total_seconds())
 
-    def _latest(self) -> datetime:
-        return self._first + (now() - self._first) // self._every * self._every
+    def _latest_scheduled_time(self) -> datetime:
+        return self._first_time + (now() - self._first_time) // self._interval * self._interval
 
     async def read(self, guard: Guard) -> datetime:
-        """The last time that is done. On the first start ever, all times up to now count as done.
+        """Return the last time marked as done. For a new schedule, all past times count as done.
 
         Raises:
             ConditionFailed: the key does not hold a time (code NOT_A_TIME).
-            LockLost: another process leads.
+            LockLost: another process has become leader.
         """
-        item = await _until_answered(lambda: self._client.get(self._key, serializable=False))
+        item = await _retry_until_response(lambda: self._client.get(self._key, serializable=False))
         if item is None:
-            done = self._latest()
-            await self.mark(done, guard)
-            return done
+            last_done_time = self._latest_scheduled_time()
+            await self.mark(last_done_time, guard)
+            return last_done_time
         try:
-            done = datetime.fromisoformat(item.text).astimezone(UTC)
+            last_done_time = datetime.fromisoformat(item.text).astimezone(UTC)
         except ValueError:
-            text = f"schedule {self._name!r}: {self._key!r} holds {item.value[:40]!r}, which is no time"
+            text = f"schedule {self._name!r}: {self._key!r} holds {item.value[:40]!r}, which is not a timestamp"
             error = ConditionFailed(text, code="NOT_A_TIME")
             error.key = self._key
             error.current = item
             raise error from None
-        if done > now() + self._every:
+        if last_done_time > now() + self._interval:
             LOG.warning(
-                "raftkv schedule %r: nothing is done before %s, because a process whose clock was ahead marked that "
-                "time as done; delete the key %r to go on at once", self._name, done, self._key
+                "raftkv schedule %r: nothing will run before %s, because a process whose clock was ahead marked that "
+                "time as done; delete the key %r to resume immediately", self._name, last_done_time, self._key
             )  # fmt: skip
-        return done
+        return last_done_time
 
     async def mark(self, time: datetime, guard: Guard) -> None:
-        """Mark a time as done. Raises LockLost if another process leads."""
-        # Only the leader writes this key. So if the outcome is unknown, it may write the same time again.
-        await _until_answered(lambda: self._client.put(self._key, time.isoformat(), guards=[guard]))
+        """Mark a time as done. Raise LockLost if another process has become leader."""
+        # Only the leader writes this key, so it is safe to retry the put after an unknown outcome.
+        await _retry_until_response(lambda: self._client.put(self._key, time.isoformat(), guards=[guard]))
 
 
 class ScheduledTask:
     """Work that is done once per scheduled time by one of many processes.
 
     Args:
-        client: of raftkv or etcd.
+        client: a raftkv or etcd client.
         name: processes that use the same name share the schedule.
-        work: called with a `ScheduledRun`. Cancelled if another process leads.
-        every: seconds from one scheduled time to the next. The times are counted from midnight UTC, if a day is a
-            multiple of `every`.
-        offset: moves all times by so many seconds: `every=86400, offset=9000` is each day at 02:30 UTC.
-        at_least_once: what happens to a time if the process that does the work dies, is stopped or loses the lead.
-            False: the rest of the work is not done. True: another process does all of the work again.
-        owner: shows which process leads, as the value of its key in the election `<name>/.schedule/leader`.
-        ttl: seconds after which another process takes over from one that is not heard from.
+        work: called with a `ScheduledRun`. Cancelled if another process has become leader.
+        every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
+            `every=3600` runs on the hour.
+        offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.
+        at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
+            incomplete. If True, the next leader repeats the whole run.
+        owner: the label that this process publishes in the election `<name>/.schedule/leader`.
+        ttl: seconds after which another process takes over from an unresponsive leader.
     """
 
     def __init__(
@@ -157,15 +161,16 @@ class ScheduledTask:
         self._work = work
         self._at_least_once = at_least_once
         self._leader_task: LeaderTask[NoReturn] = LeaderTask(
-            client, self._schedule.leader, self._lead, value=owner, ttl=ttl
+            client, self._schedule.leader, self._run_as_leader, value=owner, ttl=ttl
         )
 
     async def run(self) -> NoReturn:
-        """Do the work at each scheduled time at which this process leads, until this call is cancelled.
+        """Run `work` at each scheduled time while this process is the leader, until cancelled.
 
-        The work never overlaps with itself. If it takes longer than `every`, or if no process runs for a while, only
-        the latest of the missed times is made up for. An exception of the work is logged, and its time counts as done.
-        If the work raises LockLost, this process first has to become the leader again.
+        Runs never overlap. If a run takes longer than `every`, or no process is available for a while, scheduled times
+        are missed. `work` then runs only once, for the latest of them. If `work` raises an exception, it is logged and
+        the run counts as completed. If `work` raises LockLost, this process campaigns again before it does any more
+        work.
 
         Raises:
             Closed: the client was closed.
@@ -173,29 +178,29 @@ class ScheduledTask:
         """
         await self._leader_task.run()
 
-    async def _lead(self, leadership: Leadership) -> NoReturn:
+    async def _run_as_leader(self, leadership: Leadership) -> NoReturn:
         schedule, guard = self._schedule, leadership.guard()
-        done = await schedule.read(guard)
+        last_done_time = await schedule.read(guard)
         while True:
-            time = schedule.due(done)
-            if time is None:
+            scheduled_time = schedule.due(last_done_time)
+            if scheduled_time is None:
                 await asyncio.sleep(schedule.pause_s())
                 continue
             if not self._at_least_once:
-                await schedule.mark(time, guard)
+                await schedule.mark(scheduled_time, guard)
             try:
-                await self._work(ScheduledRun(time, guard))
+                await self._work(ScheduledRun(scheduled_time, guard))
             except LockLost:
                 raise
             except Exception:
-                LOG.exception(WORK_FAILED, time)
+                LOG.exception(WORK_FAILED, scheduled_time)
             if self._at_least_once:
-                await schedule.mark(time, guard)
-            done = time
+                await schedule.mark(scheduled_time, guard)
+            last_done_time = scheduled_time
 
 
-async def _until_answered(call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a call until the cluster has answered, or `LeaderTask` cancels it because the lead was lost."""
+async def _retry_until_response(call: Callable[[], Awaitable[T]]) -> T:
+    """Retry `call` until the cluster responds. `LeaderTask` cancels the retries if leadership is lost."""
     while True:
         try:
             return await call()
@@ -204,5 +209,5 @@ async def _until_answered(call: Callable[[], Awaitable[T]]) -> T:
 
 
 def now() -> datetime:
-    """The time by this machine's clock."""
+    """Return the time by this machine's clock."""
     return datetime.now(UTC)

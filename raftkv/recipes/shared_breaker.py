@@ -1,8 +1,10 @@
 """Shares a circuit breaker through the cluster: when it opens in one process, it opens in all.
 
-The process whose breaker opens puts `<name>/.breaker/open`, with a lease for as long as it stays open. The others open
-when they see the put, and allow trials when the key goes. So no clocks are compared, and a dead process cannot leave
-the breaker open. Calls never wait for the cluster: without it, each breaker works alone.
+When a breaker opens, its process puts the key `<name>/.breaker/open`. The key's lease expires when trial calls are due.
+Other processes open their breakers on the put, and allow trial calls when the key is deleted. This needs no
+synchronized clocks, and a dead process cannot leave the breaker open.
+
+Protected calls never wait for the cluster. If the cluster is unreachable, each breaker works independently.
 """
 
 from __future__ import annotations
@@ -19,53 +21,58 @@ from raftkv.client.connections.breaker import BreakerState
 from raftkv.recipes.background import Background, wait_at_most
 from raftkv.recipes.circuit_breaker import CircuitBreaker
 from raftkv.recipes.following import follow
-from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import prefix_of
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.wrapping import LOG
 
-WAIT_S: Final = 2.0  # for the cluster, when the sharing begins and ends, and after a failure
+# The longest wait for the cluster when entering or leaving `share_breaker`. Also the delay between retries.
+WAIT_S: Final = 2.0
 LEASE_MIN_S: Final = 1.0
 LEASE_MAX_S: Final = 86_400.0
 
 
 @asynccontextmanager
 async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIterator[CircuitBreaker]:
-    """During the block, `breaker` opens together with all shared breakers of the same name."""
-    sharing = _Sharing(client, breaker)
+    """Link `breaker` to all shared breakers of the same name for the duration of the block."""
+    sync = _BreakerSync(client, breaker)
     tasks = Background(f"raftkv breaker {breaker.name}")
-    stop_listening = breaker.on_change(sharing.on_change)
+    stop_listening = breaker.on_change(sync.on_change)
     try:
-        sharing.on_change(breaker.state)
-        tasks.start(sharing.publish())
-        tasks.start(sharing.subscribe())
-        await wait_at_most(sharing.informed, WAIT_S)
+        sync.on_change(breaker.state)
+        tasks.start(sync.publish())
+        tasks.start(sync.subscribe())
+        await wait_at_most(sync.first_read_done, WAIT_S)
         yield breaker
     finally:
         stop_listening()
         try:
-            await asyncio.sleep(0)  # an opening may be on its way from `on_change`
-            await wait_at_most(sharing.published, WAIT_S)
+            await asyncio.sleep(0)  # run any `_publish_soon` callback that `on_change` has scheduled
+            await wait_at_most(sync.published, WAIT_S)
         finally:
             await tasks.stop()
 
 
-class _Sharing:
+class _BreakerSync:
+    """Publishes the local breaker's trips, and applies those of other processes. A *trip* is a change to OPEN."""
+
     def __init__(self, client: AsyncClient, breaker: CircuitBreaker) -> None:
         check_client(client, AsyncClient)
         self._client = client
         self._breaker = breaker
         self._key = prefix_of(breaker.name, "breaker") + b"open"
-        self._id = secrets.token_hex(8).encode()  # the key's value, by which a process knows its own put
+        self._id = secrets.token_hex(8).encode()  # stored as the key's value, so that we can recognize our own put
         self._loop = asyncio.get_running_loop()
-        self._adopting_thread = 0  # while the breaker is being opened for another process: that is not published again
+        # The id of the thread that is currently applying another process's trip, or 0. `on_change` checks this id to
+        # avoid publishing that trip again.
+        self._remote_trip_thread_id = 0
         self._opened = asyncio.Event()
-        self.informed = asyncio.Event()  # the key was read once
-        self.published = asyncio.Event()  # nothing waits to be published
+        self.first_read_done = asyncio.Event()  # set after the first read of the key
+        self.published = asyncio.Event()  # set while no local trip is waiting to be published
         self.published.set()
 
     def on_change(self, state: BreakerState) -> None:
-        """The breaker's listener. It runs in the thread of the call that changed the state."""
-        if state is BreakerState.OPEN and threading.get_ident() != self._adopting_thread:
+        """Schedule the publication of a local trip. Runs in whichever thread changed the breaker's state."""
+        if state is BreakerState.OPEN and threading.get_ident() != self._remote_trip_thread_id:
             self._loop.call_soon_threadsafe(self._publish_soon)
 
     def _publish_soon(self) -> None:
@@ -75,14 +82,14 @@ class _Sharing:
     async def publish(self) -> None:
         while await self._opened.wait():
             self._opened.clear()
-            while open_s := self._breaker.retry_after():
+            while open_s := self._breaker.retry_after():  # seconds for which the breaker stays open
                 try:
                     lease = await self._client.grant_lease(min(max(open_s, LEASE_MIN_S), LEASE_MAX_S))
                     await self._client.put(self._key, self._id, lease=lease.id)
                 except Closed:
                     pass
                 except RaftkvError as error:
-                    await self._pause(error)
+                    await self._log_and_back_off(error)
                     continue
                 break
             if not self._opened.is_set():
@@ -96,9 +103,9 @@ class _Sharing:
                 except Closed:
                     return None
                 except RaftkvError as error:
-                    await self._pause(error)
+                    await self._log_and_back_off(error)
         finally:
-            self.informed.set()
+            self.first_read_done.set()
 
     async def _follow(self) -> None:
         async with aclosing(follow(self._client, self._key, prefix=False)) as states:
@@ -106,11 +113,11 @@ class _Sharing:
                 if state.deleted and self.published.is_set():
                     self._breaker.allow_trials()
                 elif state.changed and state.changed[0].value != self._id:
-                    self._adopting_thread = threading.get_ident()
+                    self._remote_trip_thread_id = threading.get_ident()
                     self._breaker.trip()
-                    self._adopting_thread = 0
-                self.informed.set()
+                    self._remote_trip_thread_id = 0
+                self.first_read_done.set()
 
-    async def _pause(self, error: RaftkvError) -> None:
-        LOG.warning("raftkv breaker %r is not shared at present: %s", self._breaker.name, error)
+    async def _log_and_back_off(self, error: RaftkvError) -> None:
+        LOG.warning("raftkv breaker %r cannot currently be shared: %s", self._breaker.name, error)
         await asyncio.sleep(WAIT_S)

@@ -1,10 +1,11 @@
-"""Leases that many keys share, so that a call of a recipe needs no round trip for a lease of its own."""
+"""Leases shared by many keys, so that recipes (coordination helpers) need not grant a lease for each call."""
 
 from __future__ import annotations
 
 import asyncio
 import weakref
 from collections.abc import Coroutine
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from raftkv.client import AsyncClient, Lease, clock
@@ -12,74 +13,91 @@ from raftkv.client.coordination.lease import check_ttl
 from raftkv.recipes.background import Background
 
 T = TypeVar("T")
-IDLE_S: Final = 300.0  # a worker's lease is revoked after this time without a user
-KEEP_SLACK: Final = 0.1  # a kept key may live longer than asked for, by this share
+IDLE_S: Final = 300.0  # a worker lease is revoked after being unused for this long
+KEEP_SLACK: Final = 0.1  # the fraction by which a key may outlive its requested retention time
 
 _background: Final = Background("raftkv recipe")
 
 
 def in_background(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Run `coroutine` in a task that outlives its caller. Its error goes only to callers that await the task."""
+    """Run `coroutine` in a task that may outlive the caller. An exception is dropped unless the task is awaited."""
     task = _background.start(coroutine)
-    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+    task.add_done_callback(lambda done_task: done_task.cancelled() or done_task.exception())
     return task
 
 
 class WorkerLease:
-    """A lease that stands for a living worker, and a count of its users."""
+    """A reference-counted lease that is kept alive while this worker process runs."""
 
     def __init__(self, client: AsyncClient, ttl_s: float) -> None:
         self.lease: Final[Lease] = client.lease(ttl_s)
-        self.retired = False  # if True, the lease gets no new users, and is revoked when its last user has left
-        self._granted: Final = in_background(self.lease.grant())
-        self._users = 0
-        self._idle: asyncio.TimerHandle | None = None
+        self.retired = False  # a retired lease gets no new users, and is revoked when its last user leaves
+        self._grant_task: Final = in_background(self.lease.grant())
+        self._user_count = 0
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     @property
     def usable(self) -> bool:
         """Whether the lease can get new users."""
-        return not self.retired and (not self._granted.done() or self.lease.remaining() > 0)
+        return not self.retired and (not self._grant_task.done() or self.lease.remaining() > 0)
 
     async def join(self) -> None:
-        """Become a user, and wait until the lease is granted."""
-        self._users += 1
-        if self._idle is not None:
-            self._idle.cancel()
+        """Add a reference, and wait until the lease is granted."""
+        self._user_count += 1
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         try:
-            await asyncio.shield(self._granted)
+            await asyncio.shield(self._grant_task)
         except BaseException:
             self.leave()
             raise
 
     def leave(self) -> None:
-        """Stop being a user."""
-        self._users -= 1
-        if self._users:
+        """Drop a reference."""
+        self._user_count -= 1
+        if self._user_count:
             return
         if self.usable:
-            self._idle = asyncio.get_running_loop().call_later(IDLE_S, self._end)
+            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_S, self._revoke)
         else:
-            self._end()
+            self._revoke()
 
-    def _end(self) -> None:
+    def _revoke(self) -> None:
         self.retired = True
-        self._granted.cancel()
-        self.lease.abandon()
+        self._grant_task.cancel()
+        self.lease.abandon()  # revokes the lease in the background
 
 
-_workers: Final[weakref.WeakKeyDictionary[AsyncClient, dict[float, WorkerLease]]] = weakref.WeakKeyDictionary()
+# `client.root` -> TTL in seconds -> lease. A client and its `with_options` clones have the same `root`.
+_worker_leases: Final[weakref.WeakKeyDictionary[AsyncClient, dict[float, WorkerLease]]] = weakref.WeakKeyDictionary()
 
 
 def worker_lease(client: AsyncClient, ttl_s: float) -> WorkerLease:
-    """The lease that all recipes of this client share if they have this time to live."""
-    leases = _workers.setdefault(client, {})
+    """Return the worker lease with this TTL, which is shared by `client` and its `with_options` clones."""
+    leases = _worker_leases.setdefault(client.root, {})
     if ttl_s not in leases or not leases[ttl_s].usable:
         leases[ttl_s] = WorkerLease(client, ttl_s)
     return leases[ttl_s]
 
 
+@dataclass(slots=True)
+class _ExpiryLease:
+    """The current lease for new keys. There is one such lease per retention time."""
+
+    grant_task: asyncio.Task[int] | None = None  # returns the lease id
+    usable_until: float = 0.0  # a key attached after this time would expire too early
+
+
+# root client -> retention time in seconds -> lease
+_expiry_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[float | None, _ExpiryLease]]()
+
+
 class Expiry:
-    """Leases for keys that stay for `keep_s` seconds. Keys that are written at about the same time share one."""
+    """Provides leases for keys that should expire after `keep_s` seconds, or never if `keep_s` is None.
+
+    Keys that are written at about the same time share a lease. For example, with `keep_s=100`, a lease lasts 110
+    seconds and accepts new keys during the first 10 seconds.
+    """
 
     def __init__(self, client: AsyncClient, keep_s: float | None) -> None:
         if keep_s is not None:
@@ -87,17 +105,16 @@ class Expiry:
             check_ttl(keep_s * (1 + KEEP_SLACK), "keep")
         self._client = client
         self._keep_s = keep_s
-        self._granted: asyncio.Task[int] | None = None
-        self._usable_until = 0.0
+        self._shared_lease = _expiry_leases.setdefault(client.root, {}).setdefault(keep_s, _ExpiryLease())
 
     async def lease(self) -> int:
-        """A lease that lives for at least `keep_s` from now on; 0 if keys stay for ever."""
+        """Return the id of a lease that lasts at least another `keep_s` seconds, or 0 if keys never expire."""
         if self._keep_s is None:
             return 0
-        if self._granted is None or clock.now() > self._usable_until:
-            self._usable_until = clock.now() + self._keep_s * KEEP_SLACK
-            self._granted = in_background(self._grant(self._keep_s * (1 + KEEP_SLACK)))
-        return await asyncio.shield(self._granted)
+        if self._shared_lease.grant_task is None or clock.now() > self._shared_lease.usable_until:
+            self._shared_lease.usable_until = clock.now() + self._keep_s * KEEP_SLACK
+            self._shared_lease.grant_task = in_background(self._grant(self._keep_s * (1 + KEEP_SLACK)))
+        return await asyncio.shield(self._shared_lease.grant_task)
 
     async def _grant(self, ttl_s: float) -> int:
         try:
@@ -108,4 +125,4 @@ class Expiry:
 
     def reset(self) -> None:
         """Use a new lease from now on."""
-        self._granted = None
+        self._shared_lease.grant_task = None

@@ -1,8 +1,8 @@
-"""The state of a rate limit, as it is stored in one key. Pure: no I/O and no clock.
+"""`TokenBucket`: the state of a rate limit, as stored in one key. This module does no I/O and reads no clock.
 
-A busy process takes tokens in advance, as a *batch*. A batch takes up room in the bucket until its process reports what
-is left of it, or until it expires. So the tokens in the bucket and in all processes are never more than `burst`, and
-any `t` seconds see at most `burst + rate * t` of them spent, however many processes there are.
+A busy process (a *holder*) borrows a *batch* of tokens in advance. The batch counts against the bucket's capacity,
+`burst`, until the process returns the unused tokens or the batch expires. The bucket and its batches never hold more
+than `burst` tokens in total. So in any `t` seconds, all processes together spend at most `burst + rate * t` tokens.
 """
 
 from __future__ import annotations
@@ -15,55 +15,61 @@ from dataclasses import dataclass, field
 class TokenBucket:
     """A token bucket whose tokens may be lent out."""
 
-    rate: float  # tokens a second
-    burst: int
-    tokens: float
-    time: float  # up to which `tokens` was refilled
-    batches: dict[str, tuple[int, float]] = field(default_factory=dict)  # by process: its size, and when it expires
+    rate: float  # tokens per second
+    burst: int  # the capacity, in tokens
+    tokens: float  # the tokens available now, excluding batches
+    time: float  # the time of the last refill
+    batches: dict[str, tuple[int, float]] = field(default_factory=dict)  # holder id -> (batch size, expiry time)
 
     @classmethod
     def decode(cls, value: bytes) -> TokenBucket:
-        """Raises ValueError unless `value` is what `encode` returns."""
+        """Parse the output of `encode`. Raise ValueError if `value` is malformed."""
         try:
-            found = json.loads(value)
-            batches = {holder: (int(size), float(end)) for holder, (size, end) in found["batches"].items()}
-            return cls(float(found["rate"]), int(found["burst"]), float(found["tokens"]), float(found["time"]), batches)
+            fields = json.loads(value)
+            batches = {
+                holder: (int(size), float(expires_at)) for holder, (size, expires_at) in fields["batches"].items()
+            }
+            return cls(
+                float(fields["rate"]), int(fields["burst"]), float(fields["tokens"]), float(fields["time"]), batches
+            )
         except (KeyError, TypeError, AttributeError, OverflowError) as error:
             raise ValueError(repr(error)) from None
 
     def encode(self) -> str:
-        """The value of the key."""
+        """Serialize the bucket as JSON."""
         return json.dumps(vars(self), separators=(",", ":"))
 
     def advance(self, now: float) -> None:
         """Refill the bucket up to `now`."""
-        for end, holder in sorted((end, holder) for holder, (_, end) in self.batches.items() if end <= now):
-            self._refill(end)
+        for expires_at, holder in sorted(
+            (expires_at, holder) for holder, (_, expires_at) in self.batches.items() if expires_at <= now
+        ):
+            self._refill(expires_at)
             del self.batches[holder]
         self._refill(now)
 
     def _refill(self, until: float) -> None:
         if until > self.time:
-            room = self.burst - sum(size for size, _ in self.batches.values())
-            self.tokens = min(room, self.tokens + (until - self.time) * self.rate)
+            capacity = self.burst - sum(size for size, _ in self.batches.values())
+            self.tokens = min(capacity, self.tokens + (until - self.time) * self.rate)
             self.time = until
 
     def take(self, cost: int) -> bool:
-        """Spend tokens now, if there are enough."""
+        """Spend `cost` tokens if they are available, and return whether they were spent."""
         if cost > self.tokens:
             return False
         self.tokens -= cost
         return True
 
-    def lend(self, holder: str, wanted: int, seconds: float) -> int:
-        """Give a batch to a process that has none, to be spent within `seconds`. Returns its size."""
-        size = min(wanted, int(self.tokens))
+    def lend(self, holder: str, requested_tokens: int, seconds: float) -> int:
+        """Lend a batch for `seconds`, and return its size. `holder` must not have a batch already."""
+        size = min(requested_tokens, int(self.tokens))
         if size:
             self.tokens -= size
             self.batches[holder] = (size, self.time + seconds)
         return size
 
-    def settle(self, holder: str, unused: int) -> None:
-        """End the batch of a process, and take back what it has not spent."""
+    def settle(self, holder: str, unused_tokens: int) -> None:
+        """Close the batch of `holder`, and return its unused tokens to the bucket."""
         size, _ = self.batches.pop(holder, (0, 0.0))
-        self.tokens += min(size, unused)
+        self.tokens += min(size, unused_tokens)

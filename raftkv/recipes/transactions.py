@@ -1,4 +1,4 @@
-"""Transactions that recipes repeat: after a lost answer, and after a conflict with another writer."""
+"""Helpers for retrying transactions after a lost response or a conflict with another writer."""
 
 from __future__ import annotations
 
@@ -11,30 +11,32 @@ from raftkv.client.txn import Branches
 from raftkv.recipes.names import TRIES_MAX
 
 
-async def commit_repeatable(client: AsyncClient, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
-    """Commit a transaction that does no harm when it is repeated, and repeat it while its outcome is unknown.
+async def commit_with_retries(client: AsyncClient, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
+    """Commit an idempotent transaction, retrying while its outcome is unknown.
 
-    Raises Unavailable only if no attempt can have taken effect.
+    The transaction takes effect only if all locks in `guards` are still held.
+
+    Raises Unavailable only if no attempt took effect.
     """
-    unknown: OutcomeUnknown | None = None
+    unknown_outcome: OutcomeUnknown | None = None
     for _ in range(TRIES_MAX):
         try:
             return await client.commit(branches, guards=guards)
         except OutcomeUnknown as error:
-            unknown = error
+            unknown_outcome = error
         except Unavailable:
-            if unknown is None:
+            if unknown_outcome is None:
                 raise
             break
-    assert unknown is not None
-    raise unknown
+    assert unknown_outcome is not None
+    raise unknown_outcome
 
 
 def items_read(result: TxnResult) -> list[KeyValue | None]:
-    """For each `Get` of the branch that was carried out: its key, or None if that does not exist."""
-    return [each.items[0] if each.items else None for each in result.results if isinstance(each, RangeResult)]
+    """Return the item read by each `Get` of the executed branch, with None for a key that does not exist."""
+    return [read.items[0] if read.items else None for read in result.results if isinstance(read, RangeResult)]
 
 
 async def pause_after_conflict(conflicts: int) -> None:
-    """Wait a random time that grows with the number of conflicts in a row, so that writers stop meeting."""
+    """Sleep for a randomized exponential backoff. `conflicts` is the number of consecutive conflicts so far."""
     await asyncio.sleep(random.uniform(0, 0.002 * 2 ** min(conflicts, 7)))

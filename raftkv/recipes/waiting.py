@@ -1,4 +1,4 @@
-"""What recipes use to wait: time limits, deadlines, and waiting for an event of a watch."""
+"""Helpers for timeouts and for waiting on watch events."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from raftkv.client import Compacted, DeadlineExceeded, Event, RaftkvError, Watch
 async def time_limit(
     timeout_s: float | None, error: type[DeadlineExceeded], text: str, code: str
 ) -> AsyncIterator[None]:
-    """Raise `error`, with this text and code, if the block takes longer than `timeout_s`.
+    """If the block takes longer than `timeout_s`, raise `error` with a message that begins with `text`.
 
-    If a call inside the block reaches its own timeout, its error is raised unchanged.
+    Timeout errors from SDK calls inside the block propagate unchanged.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -27,25 +27,28 @@ async def time_limit(
 
 
 class Deadline:
-    """The end of a timeout that starts now. With a timeout of None, the end never comes."""
+    """The time `timeout_s` seconds from now. If `timeout_s` is None, the deadline never passes."""
 
     def __init__(self, timeout_s: float | None) -> None:
-        self._at = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        self._expires_at = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
 
     def remaining(self) -> float | None:
-        """Seconds left, or None if there is no limit. At least a millisecond, because a call's timeout cannot be 0."""
-        return None if self._at is None else max(0.001, self._at - asyncio.get_running_loop().time())
+        """Return the remaining seconds, or None without a timeout.
+
+        The minimum is 1 ms, because SDK calls reject a timeout of 0.
+        """
+        return None if self._expires_at is None else max(0.001, self._expires_at - asyncio.get_running_loop().time())
 
     @property
     def passed(self) -> bool:
         """Whether no time is left."""
-        return self._at is not None and asyncio.get_running_loop().time() >= self._at
+        return self._expires_at is not None and asyncio.get_running_loop().time() >= self._expires_at
 
 
 async def wait_for_event(watch: Watch, wanted: Callable[[Event], bool]) -> bool:
-    """Return True when a wanted event comes, and stop `watch`.
+    """Wait for an event that satisfies `wanted`, then stop `watch` and return True.
 
-    Returns False if `watch` was stopped, or if its next events were compacted. In both cases, a wanted event may have
+    Returns False if `watch` ends first, or if its next events were compacted. In both cases, a wanted event may have
     been missed.
     """
     try:
@@ -60,15 +63,15 @@ async def wait_for_event(watch: Watch, wanted: Callable[[Event], bool]) -> bool:
 
 
 def is_put(event: Event) -> bool:
-    """Whether a key was written."""
+    """Return whether a key was written."""
     return event.kind == "put"
 
 
 def is_delete(event: Event) -> bool:
-    """Whether a key was deleted, also by the end of its lease."""
+    """Return whether a key was deleted, explicitly or because its lease expired."""
     return event.kind == "delete"
 
 
 def is_any(event: Event) -> bool:
-    """True for every event."""
+    """Return True for every event."""
     return True

@@ -1,4 +1,7 @@
-"""Shared by the recipes that wrap a user's own calls: decorating a function, choosing errors, telling listeners."""
+"""Helpers that wrap functions, match errors and notify listeners.
+
+They are shared by the fault-tolerance recipes: `retry`, `deadline`, `CircuitBreaker` and `SafeMode`.
+"""
 
 from __future__ import annotations
 
@@ -11,24 +14,24 @@ from types import TracebackType
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from raftkv.client import ConfigError
-from raftkv.recipes.mixups import check_plain, checked_result, is_async
+from raftkv.recipes.sync_async_checks import check_synchronous, is_async, reject_coroutine
 
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 LOG: Final = logging.getLogger("raftkv")
 
-Errors: TypeAlias = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], bool]
-"""Some errors: classes as after `except`, or a function that says whether an error is among them."""
+ExceptionFilter: TypeAlias = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], bool]
+"""Selects exceptions, either by class as in an `except` clause, or with a predicate."""
 
 
-def matcher(on: Errors) -> Callable[[Exception], bool]:
-    """The function that says whether an error is among `on`."""
+def matcher(on: ExceptionFilter) -> Callable[[Exception], bool]:
+    """Return a predicate that tests whether an exception matches `on`."""
     if callable(on) and not isinstance(on, type):
-        check_plain("on", on)
+        check_synchronous("on", on)
         return on
     classes: tuple[Any, ...] = on if isinstance(on, tuple) else (on,)
-    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
-        raise ConfigError("on", f"{on!r} is not a class of Exception, a tuple of such classes, or a function")
+    if not all(isinstance(candidate, type) and issubclass(candidate, Exception) for candidate in classes):
+        raise ConfigError("on", f"{on!r} is not an Exception subclass, a tuple of such classes, or a function")
     return lambda error: isinstance(error, classes)
 
 
@@ -37,9 +40,12 @@ def decorate(
     run: Callable[[functools.partial[Any]], Any],
     run_async: Callable[[functools.partial[Any]], Awaitable[Any]],
 ) -> F:
-    """A function like `function` whose calls are made by `run`, or by `run_async` if it is asynchronous.
+    """Wrap `function` so that each call goes through `run`, or through `run_async` if `function` is async.
 
-    A generator or a returned coroutine would run after the wrapper has ended, unprotected. Both raise TypeError.
+    `run` and `run_async` receive `function` with the call's arguments already bound.
+
+    The work must finish before the wrapper returns. So `decorate` raises TypeError for a generator function, and the
+    wrapper raises TypeError if a synchronous `function` returns a coroutine.
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function!r} is a generator: wrap the calls inside it instead")
@@ -48,13 +54,13 @@ def decorate(
         return await run_async(functools.partial(function, *args, **kwargs))
 
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return checked_result(function, run(functools.partial(function, *args, **kwargs)))
+        return reject_coroutine(function, run(functools.partial(function, *args, **kwargs)))
 
     return cast("F", functools.wraps(function)(wrapper_async if is_async(function) else wrapper))
 
 
 class Block(abc.ABC):
-    """The context manager around one call, for `with` and for `async with`."""
+    """Base class for a context manager that wraps one call, and supports both `with` and `async with`."""
 
     @abc.abstractmethod
     def _begin(self) -> None: ...
@@ -79,8 +85,8 @@ class Block(abc.ABC):
         self._end(error)
 
 
-def in_block(function: F, block: Callable[[], Block]) -> F:
-    """A function like `function` that makes each call in a new block."""
+def wrap_in_block(function: F, block: Callable[[], Block]) -> F:
+    """Wrap `function` so that each call runs inside `with block():`."""
 
     def run(call: Callable[[], T]) -> T:
         with block():
@@ -94,19 +100,19 @@ def in_block(function: F, block: Callable[[], Block]) -> F:
 
 
 class Listeners(Generic[T]):
-    """Functions that are told of each new state. Their exceptions are logged, so that they cannot fail a call."""
+    """A set of state-change callbacks. Their exceptions are logged rather than propagated."""
 
     def __init__(self) -> None:
         self._listeners: dict[object, Callable[[T], object]] = {}
 
     def add(self, listener: Callable[[T], object]) -> Callable[[], object]:
-        """Add a listener. Returns a function that removes it."""
-        check_plain("listener", listener)
+        """Add a listener. Return a function that removes it."""
+        check_synchronous("listener", listener)
         key = object()
         self._listeners[key] = listener
         return lambda: self._listeners.pop(key, None)
 
-    def tell(self, state: T) -> None:
+    def notify(self, state: T) -> None:
         """Call all listeners."""
         for listener in tuple(self._listeners.values()):
             try:

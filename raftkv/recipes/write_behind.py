@@ -1,4 +1,7 @@
-"""The writes that a cache has accepted, and has not yet made at its source. A later write of a key replaces one."""
+"""`WriteBehind`: buffers a cache's writes and applies them later to the *source*, the system being cached.
+
+A newer write replaces a buffered write of the same key. Writing None deletes the key.
+"""
 
 from __future__ import annotations
 
@@ -8,40 +11,45 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Generic
 
 from raftkv.client import Closed, InvalidRequest, QuotaExceeded, Unauthenticated
-from raftkv.recipes.background import Background
-from raftkv.recipes.cache_entries import Entries, Entry, V
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.recipes.background import Background  # a set of running tasks
+from raftkv.recipes.cache_entries import CacheEntry, Entries, V
 
 LOG: Final = logging.getLogger("raftkv")
-WRITERS: Final = 16  # writes of different keys that are under way at a time
+WRITERS: Final = 16  # maximum number of concurrent writes, each to a different key
 RETRY_S: Final = 1.0
-PASSING_REFUSALS: Final = (QuotaExceeded, Unauthenticated)  # they say nothing against the write itself
+TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)  # the same write may succeed later
 
 
 class WriteBehind(Generic[V]):
-    """Makes writes after `delay_s`, and repeats those that fail. `pending` has them until then."""
+    """Buffers writes in `pending`, flushes them after `delay_s`, and retries failed writes."""
 
     def __init__(
         self, write: Callable[[str, V | None], Awaitable[None]], delay_s: float, pending: Entries[V], tasks: Background
     ) -> None:
-        self.pending = pending
-        self._write = write
+        self.pending = pending  # a table of entries by key, bounded by count and size
+        self._write = write  # writes one key and its value to the source
         self._delay_s = delay_s
         self._tasks = tasks
-        self._flushing = asyncio.Lock()  # so that two writes of one key never overtake each other
+        self._flush_mutex = asyncio.Lock()  # prevents two writes of the same key from being reordered
         self._timer: asyncio.Task[None] | None = None
-        self._refused: InvalidRequest | None = None  # why a write was given up; the next `flush` raises it
+        # A permanently rejected write is dropped. `flush` raises its error later.
+        self._dropped_write_error: InvalidRequest | None = None
 
-    async def add(self, key: str, entry: Entry[V]) -> None:
-        """Accept a write. If too many wait, make them first; if that fails, raise the error and accept nothing."""
-        while not self.pending.has_room(entry.size):
-            replaced = self.pending.by_key.get(key)
-            if replaced is not None and replaced.size >= entry.size:
+    async def add(self, key: str, entry: CacheEntry[V]) -> None:
+        """Buffer a write.
+
+        If the buffer is full, flush it first. If the flush fails and the buffer is still full, raise the error.
+        """
+        while not self.pending.has_capacity(entry.size):
+            previous_entry = self.pending.by_key.get(key)
+            if previous_entry is not None and previous_entry.size >= entry.size:
                 break
-            if not self.pending.by_key:  # it is larger than the limit
-                async with self._flushing:
+            if not self.pending.by_key:  # the entry is larger than the whole buffer, so write it through
+                async with self._flush_mutex:
                     return await self._write(key, entry.value)
             error = await self._write_all()
-            if error is not None and not self.pending.has_room(entry.size):
+            if error is not None and not self.pending.has_capacity(entry.size):
                 raise error
         self.pending.add(key, entry)
         if self._timer is None or self._timer.done():
@@ -49,44 +57,48 @@ class WriteBehind(Generic[V]):
         return None
 
     async def flush(self) -> None:
-        """Make all writes that were accepted so far, or raise the error of one of them."""
+        """Apply all buffered writes. If a write fails, raise its error."""
         error = await self._write_all()
         if error is None:
-            error, self._refused = self._refused, None
+            error, self._dropped_write_error = self._dropped_write_error, None
         if error is not None:
             raise error
 
     async def _write_later(self) -> None:
         error = None
-        while self.pending.by_key and not isinstance(error, Closed):
+        while self.pending.by_key and not isinstance(error, Closed):  # stop once the client is closed
             await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_S))
             error = await self._write_all()
             if error is not None:
-                LOG.warning("raftkv cache: %d writes are not made yet: %r", len(self.pending.by_key), error)
+                LOG.warning("raftkv cache: %d writes are still pending: %r", len(self.pending.by_key), error)
 
+    @bounded_by_enclosing_deadline  # raises TimeIsUp when the caller's deadline passes
     async def _write_all(self) -> Exception | None:
-        """One attempt at the pending writes. It goes on if the caller is cancelled, as a write in a thread would."""
+        """Try to apply the buffered writes once, and return an error if any failed.
+
+        The writes continue if the caller is cancelled, because a write that runs in a thread cannot be stopped.
+        """
         return await asyncio.shield(self._tasks.start(self._run_writers()))
 
     async def _run_writers(self) -> Exception | None:
-        async with self._flushing:
+        async with self._flush_mutex:
             keys = list(reversed(self.pending.by_key))
-            errors = await asyncio.gather(*(self._writer(keys) for _ in range(min(WRITERS, len(keys)))))
+            errors = await asyncio.gather(*(self._write_keys(keys) for _ in range(min(WRITERS, len(keys)))))
         return next((error for error in errors if error is not None), None)
 
-    async def _writer(self, keys: list[str]) -> Exception | None:
-        """Write keys until one fails: a source that is down is not asked for each of them."""
+    async def _write_keys(self, keys: list[str]) -> Exception | None:
+        """Pop and write keys. Return the first retryable error at once, to avoid flooding a failing source."""
         while keys:
             key = keys.pop()
             entry = self.pending.by_key[key]
             try:
                 await self._write(key, entry.value)
             except Exception as error:  # noqa: BLE001 - the source is the user's code; the caller reports it
-                if not isinstance(error, InvalidRequest) or isinstance(error, PASSING_REFUSALS):
-                    self.pending.by_key.move_to_end(key)  # so that keys which always fail do not hold up the others
+                if not isinstance(error, InvalidRequest) or isinstance(error, TRANSIENT_REJECTIONS):
+                    self.pending.by_key.move_to_end(key)  # a key that always fails must not block other keys
                     return error
-                LOG.error("raftkv cache: the write of %r is given up: %s", key, error)  # it can never succeed
-                self._refused = error
+                LOG.error("raftkv cache: dropping the write of %r: %s", key, error)
+                self._dropped_write_error = error
             if self.pending.by_key[key] is entry:
                 self.pending.remove(key)
         return None

@@ -1,20 +1,23 @@
-"""Carries out the `Effects` of a replica. Only this module decides the order of writes, messages and answers.
+"""The driver, which executes a replica's `Effects`: disk writes, messages, entries to apply, and responses.
 
-The server's runtime and the simulator's node both run this code, so the simulator tests the order that a real node
-follows. Each of them implements `DriverHost` with its own disk, network, state machine and callers.
+A *replica* is one node's Raft logic, which does no I/O itself. It describes each disk write as a `Persist`, and each
+committed entry as an `Apply`.
+
+Only this module orders the effects, so the simulator tests the same order that the server uses. The server and the
+simulator each implement `DriverHost`.
 
 For each `Effects`, the driver
 
-    1. begins the write in the background, unless it is so small that handing it to the disk thread would cost more;
-    2. sends the messages, while the disk may already write;
-    3. makes the write now if step 1 did not begin it;
-    4. keeps the committed entries for later, and answers the callers whose reads can be served already.
+    1. starts the write in a background thread, unless a small write is cheaper to do synchronously;
+    2. sends the messages, in parallel with the background write;
+    3. performs the write synchronously if step 1 did not start it;
+    4. buffers the committed entries, and answers the reads that can already be served.
 
-When the replica has no more effects, the driver applies the kept entries in one write of the state, and answers their
-callers. Meanwhile, the other nodes already work on the messages.
+When the replica has no more effects, the driver applies the buffered entries in one batch, and answers their callers.
+Meanwhile, the other nodes are already processing the messages.
 
-This order is chosen for speed, and sending before the write is safe. If a message must wait until a write is durable,
-the replica puts it into `Effects.send` only after `Replica.persisted`.
+This order is chosen for speed. Sending before the write is safe, because the replica holds back every message that
+depends on a write. Such a message appears in `Effects.send` only after the write was reported durable.
 """
 
 from __future__ import annotations
@@ -29,25 +32,24 @@ from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.replica import Replica
 
 UNAPPLIED_BYTES_MAX = 256 << 10
-"""When the kept entries reach this size, they are applied at once."""
+"""Buffered committed entries are applied immediately once they reach this size."""
 APPLY_WAIT_TICKS = 2
-"""How long kept entries may wait for a disk write that is under way. After that they are applied during the write, so
-that watchers do not wait for a slow disk."""
+"""How long committed entries may wait for an in-flight write. The limit keeps a slow disk from delaying watchers."""
 
 
 class DriverHost(Protocol):
     """What the driver needs from its node."""
 
     def begin_write(self, persist: Persist) -> bool:
-        """Begin a write in the background. When it is durable, call `Driver.persisted` and `Driver.run`.
+        """Try to start a background write. When it is durable, the host must call `Driver.persisted` and `Driver.run`.
 
         Returns:
-            Whether the write was begun. If not, the driver calls `write` after it has sent the messages.
+            Whether the write was started. If not, the driver calls `write` after it has sent the messages.
         """
         ...
 
     def write(self, persist: Persist) -> None:
-        """Make a write that `begin_write` did not begin. It is durable on return."""
+        """Synchronously perform a write that `begin_write` declined. The write is durable on return."""
         ...
 
     def send(self, messages: Sequence[tuple[NodeId, PeerMessage]]) -> None:
@@ -55,46 +57,46 @@ class DriverHost(Protocol):
         ...
 
     def flush(self) -> None:
-        """Send messages that are still buffered, such as those about leases, which do not pass through `send`."""
+        """Flush all buffered messages, including lease messages, which bypass `send`."""
         ...
 
     def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
         """Apply committed entries.
 
         Returns:
-            For each entry and each of its groups (see `Apply.groups`), the results of the commands.
+            The command results, indexed as [entry][group][command]. A group holds the commands from one node.
         """
         ...
 
     def answer(self, answers: Answers) -> None:
-        """Pass answers on to the callers."""
+        """Deliver results to the waiting callers."""
         ...
 
     def applied(self) -> None:
-        """Entries were applied, and their callers were answered."""
+        """Run any follow-up work after entries have been applied and their callers answered."""
         ...
 
     def installed(self, meta: SnapshotMeta) -> None:
-        """A received snapshot has replaced the log: from now on, use the state in it."""
+        """Switch to the state in a received snapshot, which has just replaced the log."""
         ...
 
     def send_snapshot(self, peer: NodeId, index: int) -> None:
-        """Begin to send a snapshot that includes at least `index`."""
+        """Start sending a snapshot that includes at least `index`."""
         ...
 
     def report(self, event: RaftEvent) -> None:
-        """Log an event of consensus, and react to it if necessary."""
+        """Log a Raft event, and react to it if necessary."""
         ...
 
     def must_pause(self) -> bool:
-        """Whether to return from `Driver.run` before the next `Effects`, so that other tasks can run.
+        """Return whether `Driver.run` must yield before the next `Effects`, so that other tasks can run.
 
-        If so, the host has already arranged to call `Driver.run` again.
+        A host that returns True must have scheduled another call to `Driver.run`.
         """
         ...
 
     @property
-    def is_awaited(self) -> bool:
+    def has_waiting_clients(self) -> bool:
         """Whether a client of this node waits for entries to be applied, for example with a watch."""
         ...
 
@@ -112,10 +114,10 @@ class Driver:
     ) -> None:
         """
         Args:
-            replica: decides what is to be done.
-            leases: the leases and sessions of the same node.
+            replica: the source of the effects.
+            leases: renews and expires leases and client sessions on the same node.
             host: the node: its disk, network, state machine and callers.
-            unapplied_bytes_max: see the constant.
+            unapplied_bytes_max: see `UNAPPLIED_BYTES_MAX`.
         """
         self._replica = replica
         self._leases = leases
@@ -123,8 +125,8 @@ class Driver:
         self._unapplied_bytes_max = unapplied_bytes_max
         self._unapplied: list[Apply] = []  # committed entries, in order
         self._unapplied_bytes = 0
-        self._unapplied_ticks = 0  # how long the first of them has waited
-        self._last_write = 0  # number of the last write in the background; 0 once it is durable
+        self._unapplied_ticks = 0  # how long the oldest unapplied entry has waited
+        self._last_write = 0  # `Persist.number` of the latest background write; 0 once it is durable
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
 
     @property
@@ -133,51 +135,55 @@ class Driver:
         return bool(self._installing)
 
     def tick(self) -> None:
-        """One tick of time has passed."""
+        """Advance the replica and the leases by one tick."""
         self._replica.tick()
         self._leases.tick()
         if self._unapplied:
             self._unapplied_ticks += 1
 
     def persisted(self, number: int) -> None:
-        """The write `number`, and all before it, are durable."""
+        """Record that all writes up to and including `number` are durable."""
         if number >= self._last_write:
             self._last_write = 0
-        for installed in [write for write in self._installing if write <= number]:
-            meta = self._installing.pop(installed)
+        for write_number in [write for write in self._installing if write <= number]:
+            meta = self._installing.pop(write_number)
             self._replica.installed(meta)
             self._host.installed(meta)
         self._replica.persisted(number)
 
     def run(self) -> None:
-        """Carry out everything that can be done now."""
+        """Execute effects until none are left or the host requests a pause."""
         host, next_effects = self._host, self._replica.next_effects
         while True:
             self._leases.update()
             while (effects := next_effects()) is not None:
-                changed = self._carry_out(effects)
+                replica_changed = self._execute(effects)
                 if host.must_pause():
                     host.flush()
                     return
-                if not (changed or effects.more):
+                if not (replica_changed or effects.more):
                     break
             host.flush()
-            if not self._unapplied or self._may_wait():
+            if not self._unapplied or self._should_defer_apply():
                 return
-            self._apply()
+            self._apply_buffered()
 
-    def _may_wait(self) -> bool:
-        """Whether to apply only after the write that is under way. Applying now would slow down the disk thread, which
-        needs the interpreter lock too."""
-        return bool(self._last_write) and self._unapplied_ticks < APPLY_WAIT_TICKS and not self._host.is_awaited
+    def _should_defer_apply(self) -> bool:
+        """Return whether to defer applying until the in-flight write has completed.
 
-    def _carry_out(self, effects: Effects) -> bool:
-        """Carry out `effects`; returns whether that reported something to the replica, so that it may have more."""
-        host, persist, changed = self._host, effects.persist, False
+        Applying during the write would slow down the writing thread, because both need the GIL.
+        """
+        return (
+            bool(self._last_write) and self._unapplied_ticks < APPLY_WAIT_TICKS and not self._host.has_waiting_clients
+        )
+
+    def _execute(self, effects: Effects) -> bool:
+        """Execute `effects`. Return whether this changed the replica's state, which may produce more effects."""
+        host, persist, replica_changed = self._host, effects.persist, False
         if persist is not None:
-            if persist.install is not None:
-                self._apply()  # the kept entries belong to the state that the snapshot replaces
-                changed = True
+            if persist.install is not None:  # the write installs a received snapshot
+                self._apply_buffered()  # apply the buffered entries to the old state before the snapshot replaces it
+                replica_changed = True
                 self._installing[persist.number] = persist.install
             if host.begin_write(persist):
                 self._last_write = persist.number
@@ -186,23 +192,23 @@ class Driver:
         if persist is not None:
             host.write(persist)
             self._replica.persisted(persist.number)
-            changed = True
+            replica_changed = True
         if effects.apply:
             self._unapplied += effects.apply
             self._unapplied_bytes += sum([len(apply.entry.data) for apply in effects.apply])
             if self._unapplied_bytes >= self._unapplied_bytes_max:
-                self._apply()
-                changed = True
+                self._apply_buffered()
+                replica_changed = True
         if self._replica.has_answers:
-            host.answer(self._replica.applied((), ()))
-            changed = True
+            host.answer(self._replica.applied((), ()))  # with no entries, this only collects the ready answers
+            replica_changed = True
         for peer, index in effects.send_snapshots:
             host.send_snapshot(peer, index)
         for event in effects.events:
             host.report(event)
-        return changed
+        return replica_changed
 
-    def _apply(self) -> None:
+    def _apply_buffered(self) -> None:
         applies, self._unapplied, self._unapplied_bytes, self._unapplied_ticks = self._unapplied, [], 0, 0
         if applies:
             results = self._host.apply(applies)

@@ -1,7 +1,10 @@
-"""What a replica gives to its driver: `Effects` to carry out, and `Answers` to pass on to callers.
+"""The output types of a `Replica`: `Effects` (I/O to perform) and `Answers` (results for waiting callers).
 
-Every message in `Effects.send` may leave at once, whatever the disk does. If a message must wait until a write is
-durable, the replica keeps it until `Replica.persisted` reports that write, and only then puts it into `Effects.send`.
+A `Replica` manages one node's log and state, but does no I/O itself.
+
+The *driver* (`raftkv.replica.driver`) performs the I/O. It may send every message in `Effects.send` immediately,
+without waiting for the disk. The replica withholds any message that depends on a write until `Replica.persisted`
+reports that write as durable.
 """
 
 from __future__ import annotations
@@ -19,16 +22,16 @@ from raftkv.state.commands import Command, Group
 class Forward:
     """Commands that a node has received from its clients and sends to the leader.
 
-    The leader proposes the commands only in `term`. So when an entry of a later term is applied, those that were not
-    applied before it are lost for good.
+    The leader proposes the commands only in `term`, and terms never decrease along the log. So once the sender applies
+    an entry of a later term, its unapplied commands are certainly lost.
     """
 
     term: int
     """The term in which the receiver is leader."""
     incarnation: int
-    """Identifies the sender's process; it changes with each start of the sender."""
+    """An id that changes whenever the sender restarts."""
     commands: tuple[Command, ...]
-    """Their sequence numbers rise, within a message and from one message of a stream to the next."""
+    """The commands' sequence numbers increase within a message and across the messages of a stream."""
 
 
 PeerMessage = Message | Forward
@@ -43,7 +46,7 @@ class Persist:
     hard_state: HardState | None
     """None leaves the hard state on disk as it is."""
     entries: tuple[Entry, ...]
-    """They replace all entries that the log has from `entries[0].index` on."""
+    """These entries replace any existing entries from `entries[0].index` on."""
     install: SnapshotMeta | None
     """A received snapshot that replaces the log and the state."""
 
@@ -67,10 +70,10 @@ class Effects:
     send_snapshots: tuple[tuple[NodeId, int], ...]
     """(peer, index): send `peer` a snapshot that includes at least `index`."""
     events: tuple[RaftEvent, ...]
-    """What happened in consensus, such as an election, for the node's log output."""
+    """Raft events, such as elections, for the node's diagnostic log."""
     more: bool
-    """Whether `Replica.next_effects` may have more to do now. If not, it has nothing until something is reported to the
-    replica."""
+    """Whether to call `Replica.next_effects` again. If False, there is no more work until the replica gets new
+    input."""
 
 
 @dataclass(slots=True)
@@ -82,5 +85,7 @@ class Answers:
     reads: list[object]
     """Waiters of reads that may be served now."""
     unknown: list[object]
-    """Waiters of commands whose outcome is unknown: a received snapshot may include them, or they were valid only while
-    this node led."""
+    """Waiters of commands whose outcome is unknown. There are two causes:
+    - The node installed a snapshot that may include the command.
+    - The node lost leadership, and the command (such as a lease expiry) was valid only in that term.
+    """

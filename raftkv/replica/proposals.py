@@ -1,24 +1,24 @@
-"""The commands of this node's callers, until the log shows what became of them.
+"""Tracks each state machine command submitted on this node, such as a put, until its outcome is known.
 
-A command is QUEUED until a leader is known. Then it is SENT in the term of that leader: proposed if this node is the
-leader, otherwise forwarded to it. The command ends when it appears in an applied entry. If an entry of a *later* term
-is applied first, the command can never be committed, because the terms of a log never fall. It is then queued again
-under a new sequence number. So when a leader fails, the caller waits a little longer instead of getting an unknown
-outcome.
+A command is QUEUED until a leader is known. Then it is SENT in that leader's term. A leader proposes the command, and a
+follower forwards it. The command completes when it appears in an applied entry. If an entry of a *later*
+term is applied first, the command can never be committed, because terms never decrease along the log. The command is
+then queued again under a new sequence number. So when a leader fails, the caller waits a little longer instead of
+getting an unknown outcome.
 
     QUEUED --leader known--> SENT --applied--> answered
        ^                      |
        +--later term applied--+
 
-A *leader-only* command, such as the end of a lease, takes effect only in an entry of the term in which the leader
-queued it (rule Z7 in docs/invariants.md). It is proposed before the commands of clients and never forwarded. If the
-leadership ends first, the command is not queued again, and its caller gets an unknown outcome.
+A leader also creates *leader-only* commands, such as lease expiries, which are valid only in its term (rule Z7 in
+docs/invariants.md). They go ahead of client commands and are never forwarded or requeued. If such a command is lost,
+its caller gets an unknown outcome.
 
-Each process of a node is an *incarnation*. It never uses a sequence number twice, and the leader accepts the numbers of
-an incarnation only in rising order. So when commands are sent again after a stream broke, none is executed twice.
+An *incarnation* is one run of a node's process. An incarnation never reuses a sequence number, and the leader accepts
+each incarnation's numbers only in increasing order. So if the stream to the leader breaks, commands can be resent
+without being executed twice.
 
-Ongaro 6.3 shows that clients must not retry blindly. The same is true of a node that retries for its clients; see
-docs/raft.md.
+See docs/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from raftkv.state.commands import Command, Group
 
 @dataclass(slots=True)
 class PendingCommand:
-    """One command that a caller waits for. `Replica.propose` returns it, and `Replica.abandon` takes it."""
+    """A handle for a submitted command. `Replica.propose` returns it; pass it to `Replica.abandon` to cancel."""
 
     kind: int
-    """A `CommandKind`."""
+    """The type of the command, such as `CommandKind.PUT`."""
     payload: bytes
     waiter: object
-    """Stands for the caller. It is returned with the result."""
+    """An opaque object that identifies the caller. It is returned with the result."""
     leader_only: bool = False
-    """Whether the command is valid only in the term in which this node led when the command was queued."""
+    """Whether the command is valid only during this node's current term as leader."""
     term: int = 0
     """The term in which the command was sent; 0 while it is queued."""
     abandoned: bool = False
-    """Whether the caller has gone."""
+    """Whether the caller has stopped waiting."""
 
 
 class Proposals:
@@ -54,13 +54,13 @@ class Proposals:
     def __init__(self, origin: NodeId, incarnation: int) -> None:
         """
         Args:
-            origin: this node, whose clients send the commands.
-            incarnation: identifies this process of the node.
+            origin: this node's id.
+            incarnation: the number of this node's current incarnation.
         """
         self._origin = origin
         self._incarnation = incarnation
-        self._seqs = itertools.count(1)  # the numbers not used yet
-        self._pending: dict[int, PendingCommand] = {}  # by sequence number, in rising order
+        self._seqs = itertools.count(1)
+        self._pending: dict[int, PendingCommand] = {}  # by sequence number, in increasing order
         self.queue: list[int] = []
         """Sequence numbers of the queued commands, except leader-only ones."""
         self.leader_only_queue: list[int] = []
@@ -77,7 +77,7 @@ class Proposals:
         return len(self.queue) + len(self.leader_only_queue)
 
     def has_sent(self, term: int) -> bool:
-        """Whether a command that was sent in `term` has not been applied yet."""
+        """Return whether a command that was sent in `term` has not been applied yet."""
         return self._sent_term == term and self._sent_count > 0
 
     def add(self, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False) -> PendingCommand:
@@ -91,21 +91,21 @@ class Proposals:
     def take(self, term: int) -> tuple[Command, ...]:
         """Take the queued commands, except leader-only ones, and mark them as sent in `term`.
 
-        Commands whose caller has gone are dropped.
+        Abandoned commands are dropped.
         """
-        return self._take(self.queue, term)
+        return self._drain_queue(self.queue, term)
 
     def take_leader_only(self, term: int) -> tuple[Command, ...]:
-        """Take the queued leader-only commands, and mark them as sent in `term`, in which this node is leader."""
-        return self._take(self.leader_only_queue, term)
+        """Take the queued leader-only commands, and mark them as sent in `term`. This node must be the leader."""
+        return self._drain_queue(self.leader_only_queue, term)
 
     def drop_leader_only(self) -> list[object]:
-        """Forget the queued leader-only commands, because this node is not the leader; returns their waiters."""
-        dropped = [self._pending.pop(seq) for seq in self.leader_only_queue]
+        """Drop the queued leader-only commands and return their waiters. Call this if the node is not the leader."""
+        dropped_commands = [self._pending.pop(seq) for seq in self.leader_only_queue]
         self.leader_only_queue.clear()
-        return [pending.waiter for pending in dropped if not pending.abandoned]
+        return [pending.waiter for pending in dropped_commands if not pending.abandoned]
 
-    def _take(self, queue: list[int], term: int) -> tuple[Command, ...]:
+    def _drain_queue(self, queue: list[int], term: int) -> tuple[Command, ...]:
         if term != self._sent_term:
             self._sent_term, self._sent_count = term, 0
         commands = []
@@ -120,33 +120,35 @@ class Proposals:
         self._sent_count += len(commands)
         return tuple(commands)
 
-    def send_again(self, term: int) -> tuple[Command, ...]:
-        """The commands sent in `term` that a broken stream may have lost, in the order in which they were sent.
+    def commands_to_resend(self, term: int) -> tuple[Command, ...]:
+        """Return the pending commands of `term`, in their original order, for resending after a broken stream.
 
-        Commands whose caller has gone are left out and forgotten. Such a command still takes effect if it was not lost.
+        Abandoned commands are dropped instead. They may still take effect if the first attempt reached the leader.
         """
-        sent = [(seq, pending) for seq, pending in self._pending.items() if pending.term == term]
-        for seq, pending in sent:
+        sent_commands = [(seq, pending) for seq, pending in self._pending.items() if pending.term == term]
+        for seq, pending in sent_commands:
             if pending.abandoned:
                 del self._pending[seq]
                 self._sent_count -= 1
-        return tuple(Command(seq, pending.kind, pending.payload) for seq, pending in sent if not pending.abandoned)
+        return tuple(
+            Command(seq, pending.kind, pending.payload) for seq, pending in sent_commands if not pending.abandoned
+        )
 
     def forget_abandoned(self) -> None:
-        """Forget queued commands whose caller has gone. While there is no leader, nothing else removes them."""
-        gone = {seq for seq in self.queue if self._pending[seq].abandoned}
-        if gone:
-            self.queue = [seq for seq in self.queue if seq not in gone]
-            for seq in gone:
+        """Drop abandoned commands from the queue. Otherwise they would accumulate while there is no leader."""
+        abandoned_seqs = {seq for seq in self.queue if self._pending[seq].abandoned}
+        if abandoned_seqs:
+            self.queue = [seq for seq in self.queue if seq not in abandoned_seqs]
+            for seq in abandoned_seqs:
                 del self._pending[seq]
 
     def applied(self, group: Group, results: Sequence[object], out: list[tuple[object, object]]) -> None:
-        """Add to `out` the waiter and the result of each command in an applied group, if the group is of this node.
+        """Complete commands that were applied. Ignore those from other nodes or incarnations.
 
         Args:
             group: the commands of one node in an entry.
-            results: the result of each of them.
-            out: gets the pairs of waiter and result.
+            results: the result of each command.
+            out: a list to which the (waiter, result) pairs are appended.
         """
         if group.origin != self._origin or group.incarnation != self._incarnation:
             return
@@ -161,71 +163,70 @@ class Proposals:
                 out.append((pending.waiter, result))
 
     def term_applied(self, term: int) -> list[object]:
-        """An entry of `term` was applied. Commands sent in earlier terms and not applied yet are lost: queue them
-        again.
+        """Requeue the commands sent before `term`. They are known to be lost once an entry of `term` is applied.
 
         Returns:
             The waiters of lost leader-only commands, which are not queued again.
         """
-        lost = [(seq, pending) for seq, pending in self._pending.items() if 0 < pending.term < term]
-        unknown: list[object] = []
-        # Lost commands need new sequence numbers, because the leader accepts only rising ones and may already have
-        # later commands.
-        for seq, pending in lost:
+        lost_commands = [(seq, pending) for seq, pending in self._pending.items() if 0 < pending.term < term]
+        leader_only_waiters: list[object] = []
+        # Lost commands need new sequence numbers, because the leader accepts only increasing numbers and may already
+        # have seen higher numbers from this node.
+        for seq, pending in lost_commands:
             del self._pending[seq]
             if pending.leader_only:
-                unknown.append(pending.waiter)
+                leader_only_waiters.append(pending.waiter)
                 continue
             pending.term = 0
             seq = next(self._seqs)
             self._pending[seq] = pending
             self.queue.append(seq)
-        return unknown
+        return leader_only_waiters
 
     def drop_unknown(self, term: int) -> list[object]:
-        """Forget the commands that may be in a received snapshot, which does not show their results.
+        """Drop the commands that a received snapshot may include. Their results cannot be recovered from a snapshot.
 
         Args:
             term: the term of the last entry in the snapshot.
         Returns:
             The waiters of these commands.
         """
-        unknown = [(seq, pending) for seq, pending in self._pending.items() if 0 < pending.term <= term]
-        for seq, pending in unknown:
+        dropped_commands = [(seq, pending) for seq, pending in self._pending.items() if 0 < pending.term <= term]
+        for seq, pending in dropped_commands:
             del self._pending[seq]
             if pending.term == self._sent_term:
                 self._sent_count -= 1
-        return [pending.waiter for _, pending in unknown if not pending.abandoned]
+        return [pending.waiter for _, pending in dropped_commands if not pending.abandoned]
 
 
 class ForwardFilter:
-    """Lets the leader drop forwarded commands that have already arrived in its term.
+    """Deduplicates forwarded commands on the leader, within one term.
 
-    It remembers the last sequence number from each incarnation of the other nodes. It keeps the earlier incarnations of
-    a node too, because their messages may arrive after the first ones of the next incarnation.
+    The filter remembers the last sequence number from each incarnation of each peer. A peer's earlier incarnations are
+    kept too, because their messages may still arrive after the peer has restarted.
     """
 
     INCARNATIONS_MAX = 1024
-    """How many incarnations are remembered in one term. If there are more, the one that was not heard for the longest
-    time is forgotten. Its process is expected to have ended long before."""
+    """The maximum number of incarnations tracked per term. A full filter evicts the least recently seen incarnation,
+    whose process presumably exited long ago."""
 
     def __init__(self) -> None:
         self._term = 0
-        # (node, incarnation) -> last sequence number. The incarnation heard last is at the end.
+        # (node, incarnation) -> last sequence number, ordered from least to most recently seen.
         self._seen: dict[tuple[NodeId, int], int] = {}
 
     def unseen(self, term: int, origin: NodeId, incarnation: int, commands: Sequence[Command]) -> Sequence[Command]:
-        """Those of `commands` that have not arrived before in `term`, in which this node is leader."""
+        """Return the commands not seen before in `term`, and mark them as seen."""
         if term != self._term:
             self._term = term
             self._seen.clear()
         if not commands:
             return commands
         sender = (origin, incarnation)
-        last = self._seen.pop(sender, 0)
-        if commands[0].seq <= last:
-            commands = [command for command in commands if command.seq > last]
+        last_seq = self._seen.pop(sender, 0)
+        if commands[0].seq <= last_seq:
+            commands = [command for command in commands if command.seq > last_seq]
         if len(self._seen) >= self.INCARNATIONS_MAX:
             del self._seen[next(iter(self._seen))]
-        self._seen[sender] = commands[-1].seq if commands else last
+        self._seen[sender] = commands[-1].seq if commands else last_seq
         return commands

@@ -1,12 +1,14 @@
 """Linearizable reads that wait for a read index (Ongaro 6.4).
 
-Each *round* asks consensus for one read index. A read is served once this node has applied the index of a round that
-*began* after the read arrived. All reads that arrive during a round share the next round, so the number of rounds does
-not grow with the number of readers.
+Each *round* requests one read index from Raft. A read can only use a round that *began* after the read arrived.
+All reads that arrive during a round share the next round, so more readers do not cause more rounds.
 
-    waiting --round begins--> in a round --index known--> confirmed --applied--> served
-       ^                         |
-       +--leader lost, timeout---+
+A read goes through these states:
+
+    waiting       until the next round begins
+    in a round    until the read index is known; goes back to waiting if the round times out or the leader is lost
+    confirmed     until the read index is applied
+    served
 """
 
 from __future__ import annotations
@@ -18,12 +20,12 @@ from dataclasses import dataclass
 
 @dataclass(slots=True)
 class PendingRead:
-    """One read that a caller waits for. `Replica.read` returns it, and `Replica.abandon` takes it."""
+    """A handle for a pending read. `Replica.read` returns it; pass it to `Replica.abandon` to cancel."""
 
     waiter: object
-    """Stands for the caller. It is returned when the read may be served."""
+    """An opaque object that identifies the caller. `take_served` hands it back when the read may be served."""
     abandoned: bool = False
-    """Whether the caller has gone."""
+    """Whether the caller has stopped waiting."""
 
 
 class PendingReads:
@@ -32,18 +34,18 @@ class PendingReads:
     def __init__(self, retry_ticks: int) -> None:
         """
         Args:
-            retry_ticks: a round without an answer is given up after this time.
+            retry_ticks: the timeout after which an unanswered round is retried.
         """
         self._retry_ticks = retry_ticks
         self.waiting: list[PendingRead] = []  # reads that join the next round
-        # The reads of the round under way, by the number of the round (its *context*). Empty if none is under way.
+        # Maps a round's id (its *context*) to its reads. At most one round is in flight.
         self.in_round: dict[int, list[PendingRead]] = {}
-        self._round_tick = 0  # when that round began
-        self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()  # (read index, reads), in rising order
+        self._round_tick = 0  # when the in-flight round began
+        self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()  # (read index, reads), sorted by index
         self._next_context = 1
 
     def __len__(self) -> int:
-        """How many reads are kept, including abandoned ones."""
+        """Return the number of pending reads, including abandoned reads."""
         return (
             len(self.waiting) + sum(map(len, self.in_round.values())) + sum(len(reads) for _, reads in self._confirmed)
         )
@@ -55,14 +57,14 @@ class PendingReads:
         return read
 
     def ask(self, tick: int, read_index: Callable[[int], None]) -> None:
-        """Begin a round for all waiting reads, unless a round is under way.
+        """Start a round for all waiting reads. An in-flight round must finish or time out first.
 
         Args:
-            tick: the present time.
+            tick: the current time.
             read_index: `Raft.read_index`. Its argument, the context, identifies the round.
         """
         if self.in_round and tick - self._round_tick > self._retry_ticks:
-            self.end_round()
+            self.cancel_round()
         if self.waiting and not self.in_round:
             context = self._next_context
             self._next_context += 1
@@ -71,26 +73,26 @@ class PendingReads:
             self._round_tick = tick
             read_index(context)
 
-    def end_round(self) -> None:
-        """Give up the round under way. Its reads join the next one, and a late answer is ignored."""
+    def cancel_round(self) -> None:
+        """Cancel the in-flight round. Its reads join the next round, and a late answer is ignored."""
         for reads in self.in_round.values():
             reads += self.waiting
             self.waiting = reads
         self.in_round.clear()
 
     def dropped(self, context: int) -> None:
-        """Consensus has given up the round `context`."""
+        """Requeue the reads of round `context`, which Raft has dropped."""
         if context in self.in_round:
-            self.end_round()
+            self.cancel_round()
 
     def confirmed(self, context: int, index: int) -> None:
-        """The round `context` has found the read index `index`."""
+        """Record `index` as the read index of round `context`."""
         reads = self.in_round.pop(context, None)
         if reads is not None:
             self._confirmed.append((index, reads))
 
     def can_serve(self, applied: int) -> bool:
-        """Whether there are reads whose read index has been applied."""
+        """Return whether there are reads whose read index is at most `applied`, the last applied index."""
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
     def take_served(self, applied: int, out: list[object]) -> None:
@@ -104,7 +106,7 @@ class PendingReads:
         return self._confirmed[0][0] if self._confirmed else 0
 
     def forget_abandoned(self) -> None:
-        """Forget reads whose caller has gone. Without a leader or a quorum, nothing else removes them."""
+        """Drop abandoned reads. Otherwise they would accumulate while there is no leader or quorum."""
         confirmed = [reads for _, reads in self._confirmed]
         for reads in (self.waiting, *self.in_round.values(), *confirmed):
             reads[:] = [read for read in reads if not read.abandoned]

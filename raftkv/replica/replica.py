@@ -1,13 +1,20 @@
-"""One replica: connects consensus (`raftkv.raft`) with the callers of this node.
+"""`Replica`, which connects the Raft core (`raftkv.raft`) to the commands and reads of this node's callers.
 
-`Replica.next_effects` returns what the driver (`raftkv.replica.driver`) must do next. With the other methods, the
-driver reports what has happened. This code uses no clock, socket, disk or asyncio, so the simulator runs it unchanged.
+A replica performs no I/O and uses no clock or asyncio, so the simulator can run it unchanged. Its *driver*
+(`raftkv.replica.driver`) calls `Replica.next_effects` to get the I/O to perform, and reports events through the other
+methods.
 
-Three rules of order are kept here:
-  - a reply that promises durability leaves only after the write it depends on is durable (rule D1 in
+A *command* is a write to the state machine, such as a put. A log entry holds a batch of commands, divided into
+*groups*. The commands of a group come from one node, its `origin`.
+
+With each command or read, the caller passes a *waiter*: an opaque object that comes back with the outcome, in
+`Answers`. A command or read is *abandoned* if its caller has cancelled it or timed out.
+
+The replica enforces three ordering rules:
+  - a reply that promises durability is sent only after the write it depends on is durable (rule D1 in
     docs/invariants.md);
-  - a command is proposed in the term in which it was sent, or not at all (see `proposals`);
-  - a read is served at an index found by a round that began after the read arrived (see `reads`).
+  - a command is resent in a later term only if the earlier attempt is known to be lost (see proposals.py);
+  - a read's index is requested only after the read has arrived (see reads.py).
 """
 
 from __future__ import annotations
@@ -24,31 +31,31 @@ from raftkv.raft.types import UNKNOWN_STORE, Entry, EntryKind, NodeId, Role, Sna
 from raftkv.replica.effects import Answers, Apply, Effects, Forward, PeerMessage, Persist
 from raftkv.replica.proposals import ForwardFilter, PendingCommand, Proposals
 from raftkv.replica.reads import PendingRead, PendingReads
-from raftkv.state.commands import Command, CommandFields, Group, encode_batch, groups_in
+from raftkv.state.commands import Command, CommandFields, Group, decode_batch_or_empty, encode_batch
 
-_Fields = TypeVar("_Fields", bound=CommandFields)  # `_split` returns commands of the type that it is given
+_Fields = TypeVar("_Fields", bound=CommandFields)  # a command, as a (sequence number, kind, payload) tuple
 
 BATCH_COMMANDS_MIN = 256
-"""While earlier commands are under way, a node proposes or forwards further ones only when at least this many wait.
-Fewer wait and are sent together, because the cost is per message, not per byte. A single caller never waits, since
-nothing is under way when it sends."""
+"""While earlier commands are in flight, new commands are held back until this many have accumulated. Batching pays off
+because the cost is per message, not per byte. A single sequential caller is never delayed, since nothing is in flight
+when it submits a command."""
 
 ENTRIES_IN_FLIGHT_MAX = 8
 """While this many entries are uncommitted, the leader proposes nothing, and all commands wait."""
 
 ENTRY_BYTES_MAX = 1 << 20
-"""The largest size of an entry or a forwarded message, unless it has a single command. A larger one would delay
-heartbeats, or a peer would refuse it."""
+"""The maximum size of an entry or a forwarded message. Only a single oversized command may exceed it. Larger messages
+would delay heartbeats or be rejected by peers."""
 
 KIND_MAX = 255
-"""The largest kind that the encoding of a command can hold."""
+"""The highest `CommandKind` value that the command encoding supports."""
 
 FORGET_TICKS = 64
-"""The interval at which commands and reads whose caller has gone are forgotten."""
+"""The interval at which abandoned commands and reads are purged."""
 
 
 class Replica:
-    """One member's replica of the log and the state, without its disk and network."""
+    """One node's replica of the log and the state, without its disk and network."""
 
     def __init__(
         self,
@@ -62,10 +69,10 @@ class Replica:
     ) -> None:
         """
         Args:
-            raft: consensus, as recovered from the disk.
+            raft: the Raft core, recovered from disk.
             incarnation: a number that no earlier process of this node has used; 64 random bits in production.
-            read_retry_ticks: a round of reads without an answer is given up after this time.
-            batch_commands_min, entries_in_flight_max, entry_bytes_max: see the constants.
+            read_retry_ticks: the timeout after which a read index request is retried.
+            batch_commands_min, entries_in_flight_max, entry_bytes_max: see the module constants of the same names.
         """
         self.raft = raft
         self.incarnation = incarnation
@@ -75,33 +82,34 @@ class Replica:
         self._proposals = Proposals(raft.node_id, incarnation)
         self._forward_filter = ForwardFilter()
         self._reads = PendingReads(read_retry_ticks)
-        # Commands that other nodes have forwarded; a *group* has the commands of one message. They may be proposed only
-        # in `_forwarded_term`.
+        # Commands that other nodes have forwarded, as one `Group` per message. The commands may be proposed only in
+        # `_forwarded_term`.
         self._forwarded_groups: deque[Group] = deque()
         self._forwarded_term = 0
         self._outbox: list[tuple[NodeId, PeerMessage]] = []  # messages for the next Effects
-        self._reconnected: set[NodeId] = set()  # peers with a new stream, on which commands must be sent again
-        # For each write under way, its number and the messages that wait until it is durable.
+        self._reconnected_peers: set[NodeId] = set()  # peers whose old stream may have lost commands
+        # For each in-flight write: (write number, messages to send once the write is durable).
         self._held_messages: deque[tuple[int, tuple[tuple[NodeId, Message], ...]]] = deque()
-        # By index, the term and the commands of entries proposed here, which saves decoding them later.
+        # Index -> (term, command groups) for entries proposed by this node. Avoids decoding them when they are applied.
         self._proposed: dict[int, tuple[int, Sequence[Group]]] = {}
         self._applied_term = 0  # the term of the last applied entry; 0 until one is applied
         self._applied = raft.status().applied  # the applied index
         self._ticks = 0
         self._commit = 0  # the commit index at the last tick
-        self._commit_untold = False  # the commit index rose before the last tick, and followers may not know it
-        self._unknown: list[object] = []  # for the next `Answers.unknown`
+        self._commit_unannounced = False  # the commit index has advanced, and followers may not know yet
+        # Waiters whose command has an unknown outcome, for the next `Answers`.
+        self._unknown_outcome_waiters: list[object] = []
 
-    # What the driver and the callers report.
+    # Inputs from the driver and from callers.
 
     def propose(self, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False) -> PendingCommand:
-        """Have a command committed and applied. `Answers` then contains `waiter`, which may be any object.
+        """Submit a command. Its outcome is later reported in `Answers` with `waiter`.
 
         Args:
             kind: a `CommandKind`.
             payload: the command itself, encoded.
-            leader_only: the command is valid only in the present term, and only if this node is its leader; see
-                `proposals`.
+            leader_only: the command is valid only in the current term, and only if this node is its leader; see
+                proposals.py.
         """
         return self._proposals.add(kind, payload, waiter, leader_only=leader_only)
 
@@ -111,15 +119,15 @@ class Replica:
 
     @staticmethod
     def abandon(pending: PendingCommand | PendingRead) -> None:
-        """Forget the caller of `pending`, which has gone or timed out. A command that was not sent yet is never
-        sent."""
+        """Mark `pending` as cancelled or timed out. A command that is still queued will not be sent."""
         pending.abandoned = True
 
     @property
     def waiting(self) -> int:
-        """How many commands and reads are kept.
+        """The number of pending commands and reads.
 
-        An abandoned command that was sent counts until it ends. Other abandoned ones count for up to `FORGET_TICKS`.
+        An abandoned request counts until it is purged. A sent command is purged once its outcome is known. Reads and
+        unsent commands are purged within `FORGET_TICKS`.
         """
         return len(self._proposals) + len(self._reads)
 
@@ -140,65 +148,66 @@ class Replica:
             self.raft.step(sender, message, store)
 
     def tick(self) -> None:
-        """One tick of time has passed."""
+        """Advance the logical clock by one tick."""
         self._ticks += 1
         if self._ticks % FORGET_TICKS == 0:
             self._proposals.forget_abandoned()
             self._reads.forget_abandoned()
         self.raft.tick()
-        self._tell_last_commit()
+        self._announce_stable_commit()
 
-    def _tell_last_commit(self) -> None:
-        """Tell followers the commit index if it rose, and has then stayed the same for a whole tick.
+    def _announce_stable_commit(self) -> None:
+        """Send followers a new commit index once it has stayed unchanged for a whole tick.
 
-        While the commit index rises, appends carry it. When no more appends follow, watchers at the followers would
-        have to wait for a heartbeat.
+        Under load, the next append carries the commit index. When the writes stop, there is no next append. Without
+        this announcement, watchers on followers would see the last write only at the next heartbeat.
         """
         commit = self.raft.log.commit
         if commit > self._commit:
-            self._commit, self._commit_untold = commit, True
-        elif self._commit_untold:
-            self._commit_untold = False
-            self.raft.notify_commit(self.raft.progress)
+            self._commit, self._commit_unannounced = commit, True
+        elif self._commit_unannounced:
+            self._commit_unannounced = False
+            self.raft.notify_commit(self.raft.progress)  # the keys of `progress` are the ids of all followers
 
     def persisted(self, number: int) -> None:
-        """The write `number`, and all before it, are durable."""
+        """Record that all writes up to `number` are durable, and release the messages that waited for them."""
         self.raft.persisted(number)
         while self._held_messages and self._held_messages[0][0] <= number:
             self._outbox.extend(self._held_messages.popleft()[1])
 
     def connected(self, peer: NodeId) -> None:
-        """There is a new stream to a peer. Messages on the old stream may be lost."""
-        # The peer is noted even if it is not known as the leader, because it may turn out to lead this term.
-        self._reconnected.add(peer)
+        """Handle a new stream to `peer`, by retrying requests that may have been lost on the old stream."""
+        # Remember every peer, because any peer may turn out to be this term's leader.
+        self._reconnected_peers.add(peer)
         if peer == self.raft.leader:
-            self._reads.end_round()
+            self._reads.cancel_round()  # the read index must be requested again
 
     def disconnected(self, peer: NodeId) -> None:
-        """The stream to a peer broke."""
+        """Handle a broken stream to `peer`."""
         self.raft.peer_unreachable(peer)
 
     def gone(self, peer: NodeId) -> None:
-        """The process of a peer has certainly ended: its port refuses connections."""
+        """Handle proof that the process of `peer` is dead: its port refuses connections."""
         self.raft.leader_unreachable(peer)
 
     def applied(self, applies: Sequence[Apply], results: Sequence[Sequence[Sequence[object]]]) -> Answers:
-        """The driver has applied some entries.
+        """Record that the driver has applied entries, and collect the resulting answers.
 
         Args:
             applies: the entries; may be empty, to get the answers that are ready.
-            results: for each entry and each of its groups, the results of the commands.
+            results: the command results, indexed as [entry][group][command].
         Returns:
             The answers for this node's callers, including reads that may be served now.
         """
-        answers = Answers([], [], self._unknown)
-        self._unknown = []
-        for apply, by_group in zip(applies, results, strict=True):
+        answers = Answers([], [], self._unknown_outcome_waiters)
+        self._unknown_outcome_waiters = []
+        for apply, results_by_group in zip(applies, results, strict=True):
             entry = apply.entry
             if entry.term > self._applied_term:
                 self._applied_term = entry.term
+                # Requeue the lost commands of earlier terms. Lost leader-only commands are reported as unknown instead.
                 answers.unknown.extend(self._proposals.term_applied(entry.term))
-            for group, group_results in zip(apply.groups, by_group, strict=True):
+            for group, group_results in zip(apply.groups, results_by_group, strict=True):
                 self._proposals.applied(group, group_results, answers.results)
         if applies:
             self._applied = applies[-1].entry.index
@@ -208,32 +217,39 @@ class Replica:
 
     @property
     def has_answers(self) -> bool:
-        """Whether `applied` has answers for callers even if it is called without entries."""
-        return bool(self._unknown) or self._reads.can_serve(self._applied)
+        """Whether answers are ready without applying more entries."""
+        return bool(self._unknown_outcome_waiters) or self._reads.can_serve(self._applied)
 
     def installed(self, meta: SnapshotMeta) -> None:
-        """A received snapshot has durably replaced the log and the state of this node."""
-        self._unknown.extend(self._proposals.drop_unknown(meta.term))
+        """Record that a received snapshot has durably replaced the log and the state of this node."""
+        # The snapshot may include pending commands, but it does not contain their results.
+        self._unknown_outcome_waiters.extend(self._proposals.drop_unknown(meta.term))
         self._applied = max(self._applied, meta.index)
         self._applied_term = max(self._applied_term, meta.term)
         for index in [index for index in self._proposed if index <= meta.index]:
             del self._proposed[index]
 
-    # What the driver must do.
+    # Output for the driver.
 
     def next_effects(self) -> Effects | None:
-        """What the driver must do now; None if there is nothing. If `Effects.more` is set, call this method again."""
+        """Return the driver's next work, or None. If `Effects.more` is set, call this method again."""
         raft, proposals, reads = self.raft, self._proposals, self._reads
         # Usually there is nothing to propose. This method runs after every event, so the check saves a call.
-        if proposals.queue or proposals.leader_only_queue or self._forwarded_groups or raft.leader in self._reconnected:
+        if (
+            proposals.queue
+            or proposals.leader_only_queue
+            or self._forwarded_groups
+            or raft.leader in self._reconnected_peers
+        ):
             self._send_proposals()
+        # Request a read index for new reads (`waiting`), or retry the in-flight request (`in_round`) if it timed out.
         if (reads.waiting or reads.in_round) and raft.leader:
             reads.ask(self._ticks, self._read_index)
         if raft.has_ready():
             return self._handle_ready(raft.ready())
         if self._outbox:
-            send, self._outbox = self._outbox, []
-            return Effects(None, send, [], (), (), more=False)
+            outgoing_messages, self._outbox = self._outbox, []
+            return Effects(None, outgoing_messages, [], (), (), more=False)
         return None
 
     def _handle_ready(self, ready: Ready) -> Effects:
@@ -243,34 +259,36 @@ class Replica:
         for context in ready.dropped_reads:
             self._reads.dropped(context)
         persist = None
+        # `ready.install` is a received snapshot.
         if ready.hard_state is not None or ready.entries or ready.install is not None:
             persist = Persist(ready.number, ready.hard_state, ready.entries, ready.install)
             self._held_messages.append((ready.number, ready.messages_when_durable))
         else:
-            # This Ready writes nothing, so its `messages_when_durable` wait for the last write that is under way.
+            # This Ready writes nothing, so its `messages_when_durable` wait for the last in-flight write.
             assert not ready.messages_when_durable or self._held_messages, (
-                "a reply waits for a write that was never begun"
+                "a reply is waiting for a write that was never started"
             )
             if ready.messages_when_durable:
                 number, messages = self._held_messages[-1]
                 self._held_messages[-1] = (number, messages + ready.messages_when_durable)
-        send, self._outbox = self._outbox, []
-        send.extend(ready.messages)
+        outgoing_messages, self._outbox = self._outbox, []
+        outgoing_messages.extend(ready.messages)
         applies = [Apply(entry, self._groups_of(entry)) for entry in ready.committed]
         if applies and raft.role is Role.LEADER:
-            self._notify_waiting(applies)
+            self._notify_waiting_followers(applies)
+        # There is more to do if reads have progressed, or if Raft still has messages to send or entries to apply.
         more = bool(ready.reads or ready.dropped_reads or raft.ready_builder.messages or raft.log.has_committed)
-        return Effects(persist, send, applies, ready.send_snapshots, ready.events, more)
+        return Effects(persist, outgoing_messages, applies, ready.send_snapshots, ready.events, more)
 
     # Proposals.
 
     def _receive_forward(self, sender: NodeId, forward: Forward) -> None:
-        """Keep the commands that another node has forwarded until this leader proposes them."""
+        """Queue forwarded commands for this leader's next proposal."""
         raft = self.raft
         if raft.role is not Role.LEADER or forward.term != raft.term:
             return  # the sender sends its commands again once an entry of a later term is applied
         if any(command.kind > KIND_MAX for command in forward.commands):
-            return  # no node sends such a kind, and it could not be encoded
+            return  # a malformed message: the kind could not be encoded in an entry
         commands = self._forward_filter.unseen(forward.term, sender, forward.incarnation, forward.commands)
         if commands:
             if self._forwarded_term != raft.term:
@@ -281,15 +299,15 @@ class Replica:
     def _send_proposals(self) -> None:
         """Propose the waiting commands if this node is the leader; otherwise forward them to the leader.
 
-        The commands go on waiting if there is no leader, or if they are few and others are under way.
+        The commands stay queued if there is no leader, or if the batch is small and earlier commands are in flight.
         """
         raft = self.raft
         leader = raft.leader
         if leader != raft.node_id:
-            self._unknown.extend(self._proposals.drop_leader_only())
-        if leader in self._reconnected:
-            self._reconnected.discard(leader)
-            self._forward(leader, self._proposals.send_again(raft.term))
+            self._unknown_outcome_waiters.extend(self._proposals.drop_leader_only())
+        if leader in self._reconnected_peers:
+            self._reconnected_peers.discard(leader)
+            self._forward(leader, self._proposals.commands_to_resend(raft.term))
         if leader == 0 or not (self._proposals.queued or self._forwarded_groups):
             return
         if leader != raft.node_id:
@@ -297,9 +315,10 @@ class Replica:
             if self._proposals.queued >= self._batch_commands_min or not self._proposals.has_sent(raft.term):
                 self._forward(leader, self._proposals.take(raft.term))
             return
-        uncommitted = raft.log.last - raft.log.commit
-        if uncommitted == 0 or (
-            uncommitted < self._entries_in_flight_max and self._waiting_commands() >= self._batch_commands_min
+        uncommitted_count = raft.log.last - raft.log.commit
+        if uncommitted_count == 0 or (
+            uncommitted_count < self._entries_in_flight_max
+            and self._count_waiting_commands() >= self._batch_commands_min
         ):
             self._propose()
 
@@ -307,51 +326,55 @@ class Replica:
         for part, _ in _split(commands, self._entry_bytes_max):
             self._outbox.append((leader, Forward(self.raft.term, self.incarnation, part)))
 
-    def _waiting_commands(self) -> int:
+    def _count_waiting_commands(self) -> int:
         return self._proposals.queued + sum([len(group.commands) for group in self._forwarded_groups])
 
     def _propose(self) -> None:
         """Propose all waiting commands in one entry, or in several if they are large."""
         raft = self.raft
         if not raft.accepts_proposals():
-            return  # the commands wait: leadership is being transferred, the cluster formed, or too much is uncommitted
+            return  # Keep the commands queued during a leadership transfer, cluster formation or overload
         groups: list[Group] = []
-        # Leader-only commands come first. Otherwise, an overloaded leader would never end leases that block clients
-        # (etcd #20492).
+        # Leader-only commands come first. An overloaded leader must not delay lease expiries, because clients may be
+        # waiting for them (etcd #20492).
         leader_only = self._proposals.take_leader_only(raft.term)
         if leader_only:
             groups.append(Group(raft.node_id, self.incarnation, leader_only))
         if self._forwarded_term == raft.term:
             groups.extend(self._forwarded_groups)
         self._forwarded_groups.clear()
-        own = self._proposals.take(raft.term)
-        if own:
-            groups.append(Group(raft.node_id, self.incarnation, own))
+        local_commands = self._proposals.take(raft.term)
+        if local_commands:
+            groups.append(Group(raft.node_id, self.incarnation, local_commands))
         batches = list(_batches(groups, self._entry_bytes_max))
         if batches:
-            term, first = raft.propose([encode_batch(batch) for batch in batches], force=True)
+            # `force` skips the limit on uncommitted bytes, since `accepts_proposals` was checked above.
+            term, first_index = raft.propose([encode_batch(batch) for batch in batches], force=True)
             for offset, batch in enumerate(batches):
-                self._proposed[first + offset] = (term, batch)
+                self._proposed[first_index + offset] = (term, batch)
             for group in groups:
                 if group.origin != raft.node_id:
-                    raft.include_in_next_append(group.origin)  # its clients wait for these entries
+                    # Clients are waiting at the follower that forwarded this group, so replicate to it without delay.
+                    raft.include_in_next_append(group.origin)
 
     def _groups_of(self, entry: Entry) -> Sequence[Group]:
-        """The commands of a committed entry, decoded."""
+        """Return the decoded commands of a committed entry."""
         proposed = self._proposed.pop(entry.index, None)
         if proposed is not None and proposed[0] == entry.term:
             return proposed[1]
-        return groups_in(entry.data) if entry.kind is EntryKind.NORMAL else ()
+        return decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ()
 
-    def _notify_waiting(self, applies: Sequence[Apply]) -> None:
-        """If callers or watchers at a follower wait for these entries, tell it at once that they are committed."""
+    def _notify_waiting_followers(self, applies: Sequence[Apply]) -> None:
+        """Send the commit index immediately to followers whose callers or watchers are waiting for these entries."""
         raft = self.raft
-        waiting = {group.origin: None for apply in applies for group in apply.groups if group.origin != raft.node_id}
+        waiting_peers = {
+            group.origin: None for apply in applies for group in apply.groups if group.origin != raft.node_id
+        }
         for peer, progress in raft.progress.items():
-            if progress.wants_commit_notice:
-                waiting[peer] = None
-        if waiting:
-            raft.notify_commit(waiting)
+            if progress.wants_commit_notice:  # a client of this follower is waiting for commits
+                waiting_peers[peer] = None
+        if waiting_peers:
+            raft.notify_commit(waiting_peers)
 
     # Reads.
 
@@ -363,7 +386,7 @@ class Replica:
 
 
 def _split(commands: tuple[_Fields, ...], bytes_max: int) -> Iterable[tuple[tuple[_Fields, ...], int]]:
-    """Split `commands` into parts of at most `bytes_max`, each with its size; a single command may be larger."""
+    """Split `commands` into parts of at most `bytes_max`, and yield (part, size). A lone command may be larger."""
     start = size = 0
     for index, (_, _, payload) in enumerate(commands):
         command_bytes = len(payload)

@@ -1,29 +1,36 @@
-"""gRPC on the event loop: calls over HTTP/2 connections, without threads.
+"""A gRPC client and server that run on the asyncio event loop, without threads.
 
-    Channel ──► Connection ──open──► Call ══messages══► Call ◄──accept── Connection ◄── Server
-                                      └──── status, metadata ◄────┘
+     Channel                            Server
+        │                                  │
+    Connection                        Connection
+        │ opens                            │ accepts
+       Call ◄───────── messages ────────► Call
+            ◄───── status, metadata ─────
 
-The peer may be any gRPC stack. The library h2 keeps the state of the HTTP/2 protocol. grpc.aio is not used, because
-each message passes three of its threads on each side. On a machine that nodes and clients share, switching between
-these threads was most of the cost of a single write (docs/architecture.md).
+The peer may be any gRPC implementation. The h2 library tracks the HTTP/2 protocol state. We avoid grpc.aio because it
+passes each message through three threads on each side. Those thread switches dominated the cost of a write when nodes
+and clients shared a machine (docs/architecture.md).
 
-    channel     a client's way to one server: reconnects, and makes calls as grpc.aio does
-    dialing     connects a client: several addresses, TLS, the server's first answer
-    call        one call, on either side
-    connection  one HTTP/2 connection and its calls
-    http2       the state of the connection, by h2
-    frames      DATA frames that bypass h2
-    sending     lets the calls of a connection send by turns
-    pings       notices a peer that is gone, or pings too often
-    headers     headers and status codes on the wire
-    header_codec  encodes and decodes headers, from memory where it can
-    limits      how much each side may send to the other
-    server      the listening sockets, the connections, and a task for each call
-    methods     serves the handlers that grpc's generated code registers
-    dropped     log lines about connections that broke
-    accepting   accepts new connections at a listening socket
-    opening     begins an accepted connection: TLS, then HTTP/2 or HTTP/1.1
-    tls         PEM files, certificates, and words for a failed handshake
-    resolving   looks up host names, each in its own thread
-    trailers    names of the trailing metadata that explains a failed call
+    channel       a client channel with the interface of grpc.aio; reconnects automatically
+    dialing       opens a client connection: DNS, TCP, TLS and the HTTP/2 handshake
+    call          one gRPC call, on either side
+    connection    one HTTP/2 connection and its calls
+    http2         our subclass of h2's connection state machine
+    light_stream  a cheap replacement for h2's stream object, for unary calls
+    frames        splits received bytes into frames, so that the common frames can bypass h2
+    sending       interleaves the outgoing messages of a connection's calls
+    pings         detects a peer that is unresponsive or pings too often
+    headers       converts headers and status codes to and from their wire format
+    header_codec  HPACK header compression with caches
+    limits        the size limits and keepalive settings of a connection
+    server        manages the listening sockets and connections, and runs a task for each call
+    methods       serves the handlers that grpc's generated code registers
+    budget        limits the amount of work per event-loop iteration
+    held_calls    delays new calls while the server is busy
+    dropped       rate-limited logging of dropped connections
+    accepting     accepts new connections on a listening socket
+    opening       sets up an accepted connection: TLS, then HTTP/2 or HTTP/1.1
+    tls           PEM files, certificates, and error messages for failed handshakes
+    resolving     resolves host names, each in its own thread
+    trailers      names of the trailing metadata that explains a failed call
 """

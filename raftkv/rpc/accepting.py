@@ -1,7 +1,7 @@
-"""Accepts connections at a listening socket.
+"""Accepts connections on a listening socket.
 
-The server of the event loop (`loop.create_server`) is not used for two reasons. It accepts all waiting connections at
-once. And when the process has no file descriptor left, uvloop closes the listening socket for good.
+`loop.create_server` is unsuitable, because it accepts all pending connections in one event-loop iteration. Under
+uvloop, it also closes the listening socket permanently when the process runs out of file descriptors.
 """
 
 from __future__ import annotations
@@ -13,21 +13,22 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
-AT_ONCE: Final = 64
-"""How many connections are accepted in one round of the event loop. Others wait in the kernel for the next round."""
+ACCEPTS_PER_ITERATION: Final = 8
+"""The maximum number of connections to accept per event-loop iteration. The rest stay in the kernel's backlog.
+Setting up a connection and reading its first requests can take 2 ms, so a larger number would delay heartbeats."""
 PAUSE_S: Final = 0.2
-"""How long to stop accepting when the process or the system has no resources left for another connection. Without this
-pause, the event loop would try again in every round."""
+"""How long to stop accepting after running out of file descriptors or memory. Without this pause, the event loop would
+retry in every iteration."""
 _NO_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 _log = logging.getLogger("raftkv")
 
 
-class Acceptor:
+class SocketAcceptor:
     """Owns one listening socket."""
 
     def __init__(self, listening: socket.socket, backlog: int, on_accepted: Callable[[socket.socket], None]) -> None:
-        """Start to listen.
+        """Start listening.
 
         Args:
             listening: a socket that is bound but not listening yet.
@@ -37,34 +38,34 @@ class Acceptor:
         self._socket = listening
         self._on_accepted = on_accepted
         self._loop = asyncio.get_running_loop()
-        self._pause: asyncio.TimerHandle | None = None
-        self._was_full = False  # whether the latest attempt found no resources: then the warning is not repeated
+        self._resume_timer: asyncio.TimerHandle | None = None
+        self._was_out_of_resources = False  # this flag suppresses repeated warnings
         listening.listen(backlog)
         self._loop.add_reader(listening, self._accept)
 
     def close(self) -> None:
         """Stop listening. May be called twice."""
-        if self._pause is not None:
-            self._pause.cancel()
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
         if self._socket.fileno() >= 0:
             self._loop.remove_reader(self._socket)
             self._socket.close()
 
     def _accept(self) -> None:
-        for _ in range(AT_ONCE):
+        for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 accepted, _ = self._socket.accept()
             except (BlockingIOError, InterruptedError):
                 return
             except OSError as fault:
                 if fault.errno not in _NO_RESOURCES:
-                    continue  # the client has closed this connection already
+                    continue  # the client has already closed this connection
                 self._loop.remove_reader(self._socket)
-                self._pause = self._loop.call_later(PAUSE_S, self._loop.add_reader, self._socket, self._accept)
-                if not self._was_full:
-                    _log.warning("raftkv: new connections wait, for there is no room for them: %s", fault.strerror)
-                self._was_full = True
+                self._resume_timer = self._loop.call_later(PAUSE_S, self._loop.add_reader, self._socket, self._accept)
+                if not self._was_out_of_resources:
+                    _log.warning("raftkv: out of resources, so new connections must wait: %s", fault.strerror)
+                self._was_out_of_resources = True
                 return
-            self._was_full = False
+            self._was_out_of_resources = False
             accepted.setblocking(False)
             self._on_accepted(accepted)

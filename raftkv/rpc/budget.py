@@ -1,4 +1,7 @@
-"""A budget: how much work may begin in one round of the event loop. More waits for later rounds, in its order."""
+"""`Budget` limits how much work may start in one event-loop iteration.
+
+Work beyond the budget waits for a later iteration, in FIFO order. The owner of a budget chooses the unit of cost.
+"""
 
 from __future__ import annotations
 
@@ -7,41 +10,45 @@ from collections import deque
 
 
 class Budget:
-    """A budget is refilled only when it is spent, so a quiet node pays nothing for each round."""
+    """An allowance of work per event-loop iteration.
 
-    __slots__ = ("_left", "_per_round", "_waiting")
+    Work of any cost may start while the balance is positive. Later iterations pay off a negative balance.
+    Only a spent budget is refilled, so an idle server schedules no callbacks.
+    """
 
-    def __init__(self, per_round: int) -> None:
-        self._per_round = per_round
-        self._left = per_round  # while this is not above 0, `_refill` is scheduled; only then does work wait
-        self._waiting: deque[tuple[int, asyncio.Future[None]]] = deque()
+    __slots__ = ("_balance", "_per_iteration", "_waiters")
+
+    def __init__(self, per_iteration: int) -> None:
+        self._per_iteration = per_iteration
+        self._balance = per_iteration  # `_refill` is scheduled whenever the balance is zero or negative
+        self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()  # (cost, future that resumes the waiter)
 
     def take(self, cost: int) -> bool:
-        """Whether work may begin now. If so, it is counted."""
-        if self._left <= 0:
+        """Charge `cost` and return True if work may start now. Otherwise charge nothing and return False."""
+        if self._balance <= 0:
             return False
-        self._left -= cost
-        if self._left <= 0:
+        self._balance -= cost
+        if self._balance <= 0:
             asyncio.get_running_loop().call_soon(self._refill)
         return True
 
     def overdraw(self, cost: int) -> None:
-        """Count work that begins now in any case. Later rounds pay for it."""
+        """Charge `cost` even if the budget is spent."""
         if not self.take(cost):
-            self._left -= cost
+            self._balance -= cost
 
     async def wait(self, cost: int) -> None:
-        """Wait until work may begin, and count it."""
+        """Wait until work may start, and charge `cost`."""
         if not self.take(cost):
-            turn = asyncio.get_running_loop().create_future()
-            self._waiting.append((cost, turn))
-            await turn
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiters.append((cost, waiter))
+            await waiter
 
     def _refill(self) -> None:
-        debt, self._left = -self._left, self._per_round
+        debt, self._balance = -self._balance, self._per_iteration
         self.take(debt)
-        while self._waiting and self._left > 0:
-            cost, turn = self._waiting.popleft()
-            if not turn.cancelled():
-                turn.set_result(None)
+        while self._waiters and self._balance > 0:
+            cost, waiter = self._waiters.popleft()
+            if not waiter.cancelled():
+                waiter.set_result(None)
                 self.take(cost)

@@ -1,8 +1,10 @@
-"""One call: messages in both directions, and the status it ends with.
+"""`Call`: one gRPC call, with its messages in both directions and its final status.
 
-An arriving message goes to a callback at once (`Call.hand_to`) or waits for `Call.read`. `Call.send` writes as much as
-the peer's flow-control window and the socket have room for. The rest is written as soon as there is room again; until
-then the call is `blocked`.
+A received message is either passed straight to a callback (`Call.set_message_handler`) or queued for `Call.read`.
+`Call.send` writes as much as the peer's flow-control window and the socket allow. The remainder is buffered and written
+later. A call with buffered bytes is `blocked`.
+
+To *acknowledge* received bytes means to return them to the HTTP/2 flow-control window, so that the peer may send more.
 """
 
 from __future__ import annotations
@@ -19,13 +21,14 @@ from raftkv.rpc.frames import Window
 Metadata = Sequence[tuple[str, str]]
 """Names and values of headers or trailers."""
 
-PREFIX_BYTES: Final = 5  # before each message: one byte says whether it is compressed, four are its length
-_COMPRESSED_MIN: Final = 1 << 32  # a message is compressed if its prefix, read as one number, is at least this
+PREFIX_BYTES: Final = 5  # gRPC's message prefix: a one-byte compression flag and a four-byte length
+# The whole prefix is read as one number. That number is the message length, plus 2^32 if the compression flag is set.
+_COMPRESSED_MIN: Final = 1 << 32
 _BYTE_ORDER: Final = "big"
 
 
 class CallStatus(Exception):
-    """The status a call has ended with. A handler raises it to end its call.
+    """The final status of a call. A handler can raise it to finish the call with that status.
 
     Attributes:
         reason: gRPC's status message; empty if the call succeeded.
@@ -39,22 +42,26 @@ class CallStatus(Exception):
         self.trailers = trailers
 
 
+OK: Final = CallStatus(grpc.StatusCode.OK)
+
+
 def internal_error(fault: Exception) -> CallStatus:
-    """The status after an unexpected error. The peer may log the status, so it has only the type of the error."""
+    """Return the status for an unexpected error. It omits the error's text, which could end up in the peer's log."""
     return CallStatus(
-        grpc.StatusCode.UNKNOWN, f"raftkv: internal error {type(fault).__name__}; this node's log has more"
+        grpc.StatusCode.UNKNOWN, f"raftkv: internal error {type(fault).__name__}; see this node's log for details"
     )
 
 
-class Carrier(Protocol):
-    """The part of a `Connection` that its calls use."""
+class CallTransport(Protocol):
+    """The interface through which a call uses its HTTP/2 connection."""
 
     message_bytes_max: int  # the longest message that a call accepts
-    arrivals: int  # how many times data has arrived
+    arrivals: int  # the number of socket reads so far
     peer_name: str  # `host:port` of the other side
-    common_name: str  # of the other side's verified certificate; empty without one
+    common_name: str  # from the peer's verified certificate; empty if there is no such certificate
 
     def send_pending(self, call: Call) -> None: ...
+    def send_response(self, call: Call, response: bytes) -> bool: ...
     def flush(self) -> None: ...
     def send_headers(self, call: Call) -> None: ...
     def send_status(self, call: Call, ended: CallStatus) -> None: ...
@@ -66,18 +73,18 @@ class Call:
     """One call, on the client's or the server's side. Use it only on the event loop."""
 
     __slots__ = (
-        "_changed",
         "_connection",
         "_inbox",
         "_on_message",
-        "_partial",
+        "_receive_buffer",
+        "_state_changed",
         "answered",
         "bypasses_h2",
         "ended",
         "h2_unacked_bytes",
         "half_close_due",
-        "has_turn",
         "headers",
+        "is_queued",
         "on_end",
         "on_unblocked",
         "remote_closed",
@@ -88,45 +95,49 @@ class Call:
         "window",
     )
 
-    def __init__(self, connection: Carrier, stream_id: int, headers: Mapping[str, str], window_bytes: int) -> None:
+    def __init__(
+        self, connection: CallTransport, stream_id: int, headers: Mapping[str, str], window_bytes: int
+    ) -> None:
         self.headers = headers
         """The request's headers: metadata and `:path`."""
         self.on_unblocked: Callable[[], None] | None = None
-        """Called when the call is no longer blocked."""
-        self.on_end: Callable[[], None] | None = None
-        """Called when the call has ended, unless this side ended it."""
+        """Runs when the call is no longer blocked."""
+        self.on_end: Callable[[], object] | None = None
+        """Runs when the call ends, unless it ends through `close`, `respond` or `cancel`."""
         self.ended: CallStatus | None = None
         """The status, once the call has ended."""
         self.stream_id: Final = stream_id
         self.answered = False
         """Whether the response headers were sent (server) or received (client)."""
         self.remote_closed = False
-        """Whether the peer has ended its side of the stream, so that no more messages come."""
+        """Whether the peer has closed its side of the stream and will send no more messages."""
 
         # Used by the connection only.
         self.unsent = bytearray()
-        """Bytes that wait for the peer's flow-control window or for the socket."""
+        """Outgoing bytes that wait for room in the peer's flow-control window or the socket."""
         self.half_close_due = False
-        """Whether END_STREAM follows the unsent bytes."""
+        """Whether to send END_STREAM once `unsent` is empty."""
         self.trailers_due: Metadata | None = None
-        """Server: the status, as trailers that follow the unsent bytes."""
-        self.has_turn = False
-        """Whether the call waits for its turn to send; see `raftkv.rpc.sending`."""
+        """Server only: the trailers with the final status, to be sent once `unsent` is empty."""
+        self.is_queued = False
+        """Whether the call is in the connection's round-robin queue of calls with data to send."""
         self.bypasses_h2 = "content-length" not in headers
-        """Whether DATA frames may bypass h2. If the headers have a content-length, h2 must see the frames to check that
-        length."""
+        """Whether received DATA frames may skip the h2 library for speed. h2 needs the frames to check a content-length
+        header."""
         self.unacked_bytes = 0
-        """Bytes received but not yet acknowledged, so the peer's window is smaller by this much."""
+        """The number of received bytes that are not acknowledged yet."""
         self.h2_unacked_bytes = 0
-        """The part of `unacked_bytes` that has passed h2. h2 must acknowledge this part; `window` does the rest."""
+        """The part of `unacked_bytes` that went through h2, and must therefore be acknowledged through h2."""
         self.window: Final = Window(stream_id, window_bytes)
-        """Acknowledges the bytes that have bypassed h2."""
+        """The receive window. It produces the WINDOW_UPDATE frames for the bytes that have bypassed h2."""
 
         self._connection = connection
         self._inbox: deque[bytes] = deque()
-        self._on_message: Callable[[bytes], None] = self._enqueue
-        self._partial = bytearray()  # the beginning of a message that is still arriving
-        self._changed: asyncio.Event | None = None  # created by the first waiter
+        # None means that messages go to `_inbox`. Storing `self._enqueue` here instead would create a reference cycle
+        # that keeps finished calls alive.
+        self._on_message: Callable[[bytes], None] | None = None
+        self._receive_buffer = bytearray()  # the beginning of a message that is still arriving
+        self._state_changed: asyncio.Event | None = None  # created by the first waiter
 
     # Sending.
 
@@ -140,17 +151,17 @@ class Call:
             self._connection.send_pending(self)
 
     def send_last(self, message: bytes) -> None:
-        """Client: send a message, after which no more follow."""
+        """Send the last message and half-close the call. Client only."""
         self.half_close_due = True
         self.send(message)
 
     def flush(self) -> None:
-        """Write sent messages to the socket now, although the connection would wait for more to write."""
+        """Write queued frames to the socket now, even if the connection normally batches its writes."""
         self._connection.flush()
 
     @property
     def blocked(self) -> bool:
-        """Whether sent bytes wait for the peer's window or for the socket."""
+        """Whether outgoing bytes are buffered because the peer's window or the socket is full."""
         return bool(self.unsent)
 
     async def drain(self) -> None:
@@ -166,8 +177,13 @@ class Call:
 
     @property
     def arrivals(self) -> int:
-        """How many times the connection has received data. This also rises while a long message is arriving."""
+        """The number of socket reads on this call's connection, including reads that completed no message."""
         return self._connection.arrivals
+
+    @property
+    def peer_name(self) -> str:
+        """The `host:port` of the other side."""
+        return self._connection.peer_name
 
     @property
     def peer_host(self) -> str:
@@ -176,29 +192,38 @@ class Call:
 
     @property
     def common_name(self) -> str:
-        """The common name in the other side's certificate; empty unless it has presented one that was verified."""
+        """The common name in the peer's verified certificate, or "" if there is no such certificate."""
         return self._connection.common_name
 
     def accept(self) -> None:
-        """Server: send the response headers, unless they were sent. Call this before the first `send`."""
+        """Send the response headers if they have not been sent yet. A server must call this before `send`."""
         if not self.answered and self.ended is None:
             self.answered = True
             self._connection.send_headers(self)
 
     def close(self, ended: CallStatus) -> None:
-        """Server: end the call with a status, which follows the messages sent so far, unless the call has ended."""
+        """Send the final status after any buffered messages. Server only; does nothing if the call has ended."""
         if self.ended is None:
             self.on_end = None
             self._connection.send_status(self, ended)
 
+    def respond(self, response: bytes) -> None:
+        """Send a unary response and the status OK. Server only; does nothing if the call has ended."""
+        self.on_end = None
+        # `send_response` is a fast path that sends everything or nothing.
+        if self.ended is None and not self._connection.send_response(self, response):
+            self.accept()
+            self.send(response)
+            self.close(OK)
+
     def half_close(self) -> None:
-        """Client: send no more messages. END_STREAM follows the messages sent so far."""
+        """Send END_STREAM after any buffered messages. Client only."""
         if self.ended is None:
             self.half_close_due = True
             self._connection.send_pending(self)
 
     def cancel(self) -> None:
-        """End the call with RST_STREAM, unless it has ended."""
+        """Cancel the call with RST_STREAM. Does nothing if the call has already ended."""
         if self.ended is None:
             self.on_end = None
             self._connection.reset(self)
@@ -206,7 +231,7 @@ class Call:
     # Receiving.
 
     async def read(self) -> bytes | None:
-        """Wait for the next message; None if the peer sends no more.
+        """Wait for the next message and return it. Return None at the end of the stream.
 
         Raises:
             CallStatus: the call has failed.
@@ -220,10 +245,9 @@ class Call:
         return message
 
     async def feed(self, take: Callable[[bytes], bool]) -> bytes | None:
-        """Pass each message to `take` as soon as it arrives, until `take` refuses one. Returns that message, or None if
-        the peer sends no more.
+        """Pass each message to the callback `take` as it arrives, until the callback returns False.
 
-        `take` returns whether it has handled the message, and must not raise.
+        Return the message that the callback declined, or None at the end of the stream. The callback must not raise.
 
         Raises:
             CallStatus: the call has failed.
@@ -233,19 +257,19 @@ class Call:
         self._acknowledge()
 
         def on_message(message: bytes) -> None:
-            if self._inbox or not take(message):  # messages keep their order
+            if self._inbox or not take(message):  # a message must not overtake the queued messages
                 self._enqueue(message)
 
         self._on_message = on_message
         try:
             return await self.read()
         finally:
-            self._on_message = self._enqueue
+            self._on_message = None
 
-    def hand_to(self, on_message: Callable[[bytes], None]) -> None:
-        """Pass each message to `on_message` as soon as it arrives, instead of to `read`. An exception ends the call.
+    def set_message_handler(self, on_message: Callable[[bytes], None]) -> None:
+        """Pass each message to `on_message` as it arrives, instead of queueing it for `read`.
 
-        Messages that have already arrived are passed now.
+        Messages that are already queued are passed immediately. If the callback raises, the call fails.
         """
         self._on_message = on_message
         while self._inbox:
@@ -269,56 +293,57 @@ class Call:
         await self._wait()
 
     async def _wait(self) -> None:
-        if self._changed is None:
-            self._changed = asyncio.Event()
-        self._changed.clear()
-        await self._changed.wait()
+        if self._state_changed is None:
+            self._state_changed = asyncio.Event()
+        self._state_changed.clear()
+        await self._state_changed.wait()
 
     # Called by the connection.
 
     def wake(self) -> None:
         """Wake the waiting tasks, because the state of the call has changed."""
-        if self._changed is not None:
-            self._changed.set()
+        if self._state_changed is not None:
+            self._state_changed.set()
 
     def received(self, data: bytes, window_bytes: int) -> None:
-        """Handle the data of a DATA frame that used `window_bytes` of the flow-control window, which includes padding.
+        """Handle the payload of a DATA frame. `window_bytes` is its flow-controlled size, which includes padding.
 
         Raises:
             CallStatus: the message is compressed or too large.
-            Exception: the callback for messages has raised it.
+            Exception: any exception from the message callback.
         """
         self.unacked_bytes += window_bytes
         size = len(data)
         if (
-            not self._partial
+            not self._receive_buffer
             and size >= PREFIX_BYTES
             and int.from_bytes(data[:PREFIX_BYTES], _BYTE_ORDER) == size - PREFIX_BYTES
         ):
             if size - PREFIX_BYTES > self._connection.message_bytes_max:
                 raise self._too_large(size - PREFIX_BYTES)
-            self._on_message(data[PREFIX_BYTES:])  # exactly one message, the usual case
+            (self._on_message or self._enqueue)(data[PREFIX_BYTES:])  # exactly one message, the usual case
         else:
-            self._partial += data
-            self._take_messages()
+            self._receive_buffer += data
+            self._deliver_complete_messages()
         self._acknowledge()
 
-    def _take_messages(self) -> None:
-        partial = self._partial
+    def _deliver_complete_messages(self) -> None:
+        buffer = self._receive_buffer
         offset = 0
-        while len(partial) - offset >= PREFIX_BYTES:
-            length = int.from_bytes(partial[offset : offset + PREFIX_BYTES], _BYTE_ORDER)
+        while len(buffer) - offset >= PREFIX_BYTES:
+            length = int.from_bytes(buffer[offset : offset + PREFIX_BYTES], _BYTE_ORDER)
             if length >= _COMPRESSED_MIN:
                 raise CallStatus(
-                    grpc.StatusCode.INTERNAL, "raftkv: a message is compressed, and the call did not say how"
+                    grpc.StatusCode.INTERNAL,
+                    "raftkv: received a compressed message, but the call specified no encoding",
                 )
             if length > self._connection.message_bytes_max:
                 raise self._too_large(length)
-            if len(partial) - offset < PREFIX_BYTES + length:
+            if len(buffer) - offset < PREFIX_BYTES + length:
                 break
-            self._on_message(bytes(partial[offset + PREFIX_BYTES : offset + PREFIX_BYTES + length]))
+            (self._on_message or self._enqueue)(bytes(buffer[offset + PREFIX_BYTES : offset + PREFIX_BYTES + length]))
             offset += PREFIX_BYTES + length
-        del partial[:offset]
+        del buffer[:offset]
 
     def _too_large(self, size: int) -> CallStatus:
         text = f"grpc: received message larger than max ({size} vs. {self._connection.message_bytes_max})"
@@ -329,6 +354,6 @@ class Call:
         self.wake()
 
     def _acknowledge(self) -> None:
-        """Acknowledge all received bytes, so that the peer may send more, unless messages still wait to be read."""
+        """Acknowledge the received bytes, unless there are still unread messages in the inbox."""
         if self.unacked_bytes and not self._inbox:
             self._connection.acknowledge(self)

@@ -1,14 +1,18 @@
-"""A client's channel to one server: it stays connected, and makes calls.
+"""`Channel`: a gRPC client channel to one server, which reconnects automatically.
 
-    IDLE --first use--> CONNECTING --the server has answered--> READY
-                          ^     |                                 |
-                          |     +--failed--> TRANSIENT_FAILURE    |  the connection broke, or the server ends it
-                          +-----------after a pause----+----------+
+    state                event                                             next state
+    IDLE                 the channel is first used                         CONNECTING
+    CONNECTING           the server answers                                READY
+    CONNECTING           the attempt fails                                 TRANSIENT_FAILURE
+    TRANSIENT_FAILURE    the backoff delay ends                            CONNECTING
+    READY                the connection breaks, or the server closes it    CONNECTING
 
-The channel has the part of `grpc.aio.Channel` that the SDK uses, with the same names, states and errors, so the SDK can
-work with either. Unlike grpc.aio, it needs no threads. So programs may fork, and event loops may end at any time.
+The channel implements the subset of `grpc.aio.Channel` that the client SDK uses, so the SDK works with either class.
+Unlike grpc.aio, this channel needs no threads. A program can therefore fork or close its event loop at any time.
 
-While the channel connects, calls wait. When an attempt to connect has failed, waiting calls fail with it.
+Calls wait while the channel is connecting. If the connection attempt fails, the waiting calls fail too.
+
+`UnaryCall` and `StreamCall` each wrap a `Call`, which is one HTTP/2 stream. A `CallStatus` is a call's final status.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ import grpc.aio
 
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection
-from raftkv.rpc.dialing import Secured, connect
+from raftkv.rpc.dialing import ClientTls, connect
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.trailers import EXECUTED_TRAILER
 
@@ -34,12 +38,12 @@ RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
 CONNECT_TIMEOUT_S: Final = 5.0  # for one attempt to connect
-PAUSE_S: Final = 0.1  # after the first failed attempt; each further pause is longer
+PAUSE_S: Final = 0.1  # the initial reconnect backoff; multiplied by PAUSE_GROWTH after each failed attempt
 PAUSE_MAX_S: Final = 0.8
 PAUSE_GROWTH: Final = 1.6
 REFUSALS_MAX: Final = 5
-"""How many times a call is begun again after the server has refused it without looking at it."""
-REFUSAL_PAUSE_S: Final = 0.01
+"""How many times to retry a call that the server refused without processing it."""
+REFUSAL_PAUSE_S: Final = 0.01  # the delay before each such retry
 
 IDLE: Final = grpc.ChannelConnectivity.IDLE
 CONNECTING: Final = grpc.ChannelConnectivity.CONNECTING
@@ -55,12 +59,12 @@ class Channel:
         connect_error: why the last attempt to connect failed; empty if it succeeded.
     """
 
-    def __init__(self, address: str, limits: Limits, secured: Secured | None = None) -> None:
+    def __init__(self, address: str, limits: Limits, secured: ClientTls | None = None) -> None:
         """
         Args:
             address: `host:port`.
-            limits: how much the server may send to this side, and how soon a silent server is dropped.
-            secured: None for connections without TLS.
+            limits: the size limits and keepalive settings of the connection.
+            secured: the TLS settings, or None for plaintext.
         """
         self.connect_error = ""
         self._address: Final = address
@@ -68,21 +72,21 @@ class Channel:
         self._secured: Final = secured
         self._state = IDLE
         self._connection: Connection | None = None  # not None in the state READY
-        self._retired: weakref.WeakSet[Connection] = weakref.WeakSet()  # earlier ones, which may still be open
-        self._waiting: deque[_Pending] = deque()  # calls that begin when the channel is ready and has room
+        self._old_connections: weakref.WeakSet[Connection] = weakref.WeakSet()  # their calls may still be running
+        self._waiting_calls: deque[_WaitingCall] = deque()  # waiting for a connection or a free stream
         self._state_waiters: list[asyncio.Future[None]] = []
         self._task: asyncio.Task[None] | None = None  # keeps the channel connected
 
-    # As in grpc.aio.
+    # The interface of `grpc.aio.Channel`.
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
-        """The state now. With `try_to_connect`, an idle channel starts to connect."""
+        """Return the current state. With `try_to_connect`, an idle channel starts connecting."""
         if try_to_connect and self._state is IDLE:
             self._start()
         return self._state
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
-        """Wait until the state is another one."""
+        """Wait until the state differs from `last_observed_state`."""
         while self._state is last_observed_state:
             changed = asyncio.get_running_loop().create_future()
             self._state_waiters.append(changed)
@@ -91,7 +95,7 @@ class Channel:
     def unary_unary(
         self, path: str, request_serializer: Callable[[Any], bytes], response_deserializer: Callable[[bytes], ResponseT]
     ) -> Callable[..., UnaryCall[ResponseT]]:
-        """The function that begins calls of this method."""
+        """Return a function that starts a unary call to the method at `path`."""
 
         def begin(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> UnaryCall[ResponseT]:
             return UnaryCall(self, path, request_serializer(request), response_deserializer, timeout, metadata)
@@ -101,7 +105,7 @@ class Channel:
     def unary_stream(
         self, path: str, request_serializer: Callable[[Any], bytes], response_deserializer: Callable[[bytes], ResponseT]
     ) -> Callable[..., StreamCall[Any, ResponseT]]:
-        """The function that begins calls of this method."""
+        """Return a function that starts a server-streaming call to the method at `path`."""
 
         def begin(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[Any, ResponseT]:
             call = StreamCall(self, path, request_serializer, response_deserializer, timeout, metadata)
@@ -116,7 +120,7 @@ class Channel:
         request_serializer: Callable[[RequestT], bytes],
         response_deserializer: Callable[[bytes], ResponseT],
     ) -> Callable[..., StreamCall[RequestT, ResponseT]]:
-        """The function that begins calls of this method."""
+        """Return a function that starts a bidirectional streaming call to the method at `path`."""
 
         def begin(*, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[RequestT, ResponseT]:
             return StreamCall(self, path, request_serializer, response_deserializer, timeout, metadata)
@@ -124,13 +128,13 @@ class Channel:
         return begin
 
     async def close(self, grace: float | None = None) -> None:
-        """Disconnect. Calls get `grace` seconds to end; then they are cancelled."""
+        """Disconnect. Calls in flight get `grace` seconds to finish before they are cancelled."""
         connection, task = self._connection, self._task
         if connection is not None and grace:
             connection.go_away()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(grace):
-                    await connection.retired.wait()
+                    await connection.retired.wait()  # until the connection closes after its last call
         self._connection = None
         self._set_state(SHUTDOWN)
         if connection is not None:
@@ -139,27 +143,28 @@ class Channel:
             task.cancel()
             await asyncio.wait([task])
 
-    # For the calls.
+    # Used by `UnaryCall` and `StreamCall`.
 
-    def begin(self, call: _Pending) -> None:
-        """Begin a call as soon as the channel is ready and the server accepts another one."""
+    def begin(self, call: _WaitingCall) -> None:
+        """Start a call as soon as the channel is ready and the server's limit on concurrent calls allows it."""
         connection = self._connection
-        if connection is not None and connection.has_room and not self._waiting:
+        if connection is not None and connection.has_room and not self._waiting_calls:
             call.begin(connection)
         elif self._state is TRANSIENT_FAILURE or self._state is SHUTDOWN:
             call.fail(self._unavailable())
         else:
             self._start()
-            self._waiting.append(call)
+            self._waiting_calls.append(call)
+            self._start_waiting_calls()  # if this call is a retry, its first attempt has freed a stream
 
-    def begin_again(self, call: _Pending) -> None:
-        """Begin a call again that the server has not begun to process."""
+    def schedule_retry(self, call: _WaitingCall) -> None:
+        """Retry a call that the server refused, after a short delay."""
         asyncio.get_running_loop().call_later(REFUSAL_PAUSE_S, self.begin, call)
 
     def on_call_ended(self) -> None:
-        """A call has ended, so there may be room for a waiting one."""
-        if self._waiting:
-            self._begin_waiting()
+        """Give the freed stream to a waiting call."""
+        if self._waiting_calls:
+            self._start_waiting_calls()
 
     # The connection.
 
@@ -175,38 +180,38 @@ class Channel:
                 self._set_state(CONNECTING)
                 try:
                     connection = await connect(self._address, CONNECT_TIMEOUT_S, self._limits, self._secured)
-                except (OSError, ValueError) as error:  # ValueError: ssl accepts no such host name
-                    self.connect_error = _reason(error)
+                except (OSError, ValueError) as error:  # ssl raises ValueError for an invalid host name
+                    self.connect_error = _connect_error_text(error)
                     self._set_state(TRANSIENT_FAILURE)
-                    while self._waiting:
-                        self._waiting.popleft().fail(self._unavailable())
+                    while self._waiting_calls:
+                        self._waiting_calls.popleft().fail(self._unavailable())
                     await asyncio.sleep(pause_s * random.uniform(0.8, 1.2))
                     pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
                     continue
                 pause_s, self.connect_error = PAUSE_S, ""
                 self._connection = connection
                 self._set_state(READY)
-                self._begin_waiting()
+                self._start_waiting_calls()
                 try:
-                    await connection.retired.wait()
+                    await connection.retired.wait()  # until the connection can start no new calls
                 except asyncio.CancelledError:
-                    connection.abort("the client's event loop has ended")
+                    connection.abort("the client's event loop has shut down")
                     raise
                 self._connection = None
-                connection.go_away()  # closes it after its last call
-                self._retired.add(connection)
+                connection.go_away()  # closes the connection after its last call has finished
+                self._old_connections.add(connection)
         finally:
-            for connection in list(self._retired):
+            for connection in list(self._old_connections):
                 connection.abort("the channel was closed")
             self._connection = None
-            if self._state is not SHUTDOWN:  # the event loop ends
+            if self._state is not SHUTDOWN:  # the event loop is shutting down
                 self._set_state(SHUTDOWN)
-            while self._waiting:
-                self._waiting.popleft().fail(CallStatus(grpc.StatusCode.CANCELLED, "the channel was closed"))
+            while self._waiting_calls:
+                self._waiting_calls.popleft().fail(CallStatus(grpc.StatusCode.CANCELLED, "the channel was closed"))
 
-    def _begin_waiting(self) -> None:
-        while self._waiting and self._connection is not None and self._connection.has_room:
-            self._waiting.popleft().begin(self._connection)
+    def _start_waiting_calls(self) -> None:
+        while self._waiting_calls and self._connection is not None and self._connection.has_room:
+            self._waiting_calls.popleft().begin(self._connection)
 
     def _unavailable(self) -> CallStatus:
         if self._state is SHUTDOWN:
@@ -222,7 +227,7 @@ class Channel:
                     waiter.set_result(None)
 
 
-class _Pending(Protocol):
+class _WaitingCall(Protocol):
     """A call that waits until its channel is ready."""
 
     def begin(self, connection: Connection) -> None: ...
@@ -238,7 +243,16 @@ class UnaryCall(Generic[ResponseT]):
     """
 
     __slots__ = (
-        "_answer", "_call", "_channel", "_future", "_metadata", "_parse", "_path", "_refusals", "_request", "_timer",
+        "_call",
+        "_channel",
+        "_future",
+        "_metadata",
+        "_parse",
+        "_path",
+        "_refusal_count",
+        "_request",
+        "_response",
+        "_timer",
     )  # fmt: skip
 
     def __init__(
@@ -259,8 +273,8 @@ class UnaryCall(Generic[ResponseT]):
         self._future: Final[asyncio.Future[ResponseT]] = loop.create_future()
         self._timer = None if timeout_s is None else loop.call_later(timeout_s, self._on_timeout)
         self._call: Call | None = None
-        self._answer: bytes | None = None
-        self._refusals = 0
+        self._response: bytes | None = None
+        self._refusal_count = 0
         channel.begin(self)
 
     def __await__(self) -> Generator[Any, None, ResponseT]:
@@ -271,64 +285,64 @@ class UnaryCall(Generic[ResponseT]):
             raise
 
     def cancel(self) -> None:
-        """End the call, unless it has ended."""
+        """Cancel the call if it is still in flight."""
         if not self._future.cancel() and not self._future.cancelled():
-            self._future.exception()  # asyncio would log an exception that nobody has looked at
-        self._end()
+            self._future.exception()  # otherwise asyncio logs "exception was never retrieved"
+        self._clean_up()
 
-    # For the channel.
+    # Called by the channel.
 
     def begin(self, connection: Connection) -> None:
-        """Send the request, unless nobody waits for the answer."""
+        """Send the request, unless the call was cancelled or has timed out in the meantime."""
         if self._future.done():
             return
         call = self._call = connection.open(self._path, self._metadata)
-        if call.ended is not None:
+        if call.ended is not None:  # `ended` is the final status
             self._on_end()
             return
         call.on_end = self._on_end
-        call.hand_to(self._on_answer)
-        call.send_last(self._request)
+        call.set_message_handler(self._on_response)
+        call.send_last(self._request)  # also half-closes the call
 
     def fail(self, status: CallStatus) -> None:
-        """End the call with this status."""
+        """Fail the call with this status."""
         if not self._future.done():
             self._future.set_exception(error_of(status))
-        self._end()
+        self._clean_up()
 
-    def _on_answer(self, message: bytes) -> None:
-        self._answer = message
+    def _on_response(self, message: bytes) -> None:
+        self._response = message
 
     def _on_end(self) -> None:
         assert self._call is not None
         status = self._call.ended
         assert status is not None
         if status.code is not grpc.StatusCode.OK:
-            if _was_not_begun(status) and self._refusals < REFUSALS_MAX:
-                self._refusals += 1
+            if _was_refused_unprocessed(status) and self._refusal_count < REFUSALS_MAX:
+                self._refusal_count += 1
                 self._call = None
-                self._channel.begin_again(self)
+                self._channel.schedule_retry(self)
                 return
             self.fail(status)
-        elif self._answer is None:
-            self.fail(CallStatus(grpc.StatusCode.INTERNAL, "the server sent no answer"))
+        elif self._response is None:
+            self.fail(CallStatus(grpc.StatusCode.INTERNAL, "the server sent no response"))
         else:
             if not self._future.done():
                 try:
-                    self._future.set_result(self._parse(self._answer))
+                    self._future.set_result(self._parse(self._response))
                 except Exception as fault:  # noqa: BLE001 - protobuf's DecodeError, for instance
-                    self.fail(CallStatus(grpc.StatusCode.INTERNAL, f"the answer cannot be read: {fault}"))
-            self._end()
+                    self.fail(CallStatus(grpc.StatusCode.INTERNAL, f"cannot decode the response: {fault}"))
+            self._clean_up()
 
     def _on_timeout(self) -> None:
         self.fail(CallStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
 
-    def _end(self) -> None:
+    def _clean_up(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
         if self._call is not None:
-            self._call.cancel()  # does nothing if it has ended
+            self._call.cancel()  # does nothing if the call has already ended
             self._call = None
             self._channel.on_call_ended()
 
@@ -357,16 +371,16 @@ class StreamCall(Generic[RequestT, ResponseT]):
         self._parse: Final = parse
         self._metadata: Final = _with_timeout(metadata, timeout_s)
         self._timer = None if timeout_s is None else loop.call_later(timeout_s, self._on_timeout)
-        self._first: bytes | None = None  # the only request, if there is only one
+        self._only_request: bytes | None = None  # a server-streaming call's request, kept until the call starts
         self._call: Call | None = None  # None while the channel is not ready
-        self._begun: Final[asyncio.Future[None]] = loop.create_future()  # done when the call was begun or has ended
-        self._status: CallStatus | None = None  # how the call has ended
+        self._started: Final[asyncio.Future[None]] = loop.create_future()  # resolved when the call starts or fails
+        self._status: CallStatus | None = None  # the final status; None while the call is in flight
         self._is_cancelled = False
         self._callbacks: list[Callable[[StreamCall[RequestT, ResponseT]], object]] = []
         if channel.get_state() is READY:
             channel.begin(self)
         else:
-            loop.call_soon(channel.begin, self)  # so that `begin_with` comes first
+            loop.call_soon(channel.begin, self)  # deferred, so that the caller can call `begin_with` first
 
     def begin_with(self, request: RequestT) -> None:
         """Send the only request of this call."""
@@ -374,27 +388,27 @@ class StreamCall(Generic[RequestT, ResponseT]):
         if self._call is not None:
             self._call.send_last(message)
         else:
-            self._first = message
+            self._only_request = message
 
     async def read(self) -> Any:
-        """The next response, or `grpc.aio.EOF` when the server has ended the call."""
-        call = await self._wait_begun()
+        """Return the next response, or `grpc.aio.EOF` at the end of the stream."""
+        call = await self._wait_started()
         try:
             message = await call.read()
         except CallStatus as status:
-            raise self._error(status) from None
+            raise self._exception_for(status) from None
         if message is None:
             self._finish(CallStatus(grpc.StatusCode.OK))
             return grpc.aio.EOF
         return self._parse(message)
 
     async def write(self, request: RequestT) -> None:
-        """Send a request; waits while flow control holds it back.
+        """Send a request, and wait while flow control blocks it.
 
         Raises:
-            asyncio.InvalidStateError: the call had ended before.
+            asyncio.InvalidStateError: the call has already ended.
         """
-        call = await self._wait_begun()
+        call = await self._wait_started()
         if self._status is not None or call.ended is not None:
             if self._is_cancelled:
                 raise asyncio.CancelledError
@@ -404,11 +418,11 @@ class StreamCall(Generic[RequestT, ResponseT]):
             try:
                 await call.drain()
             except CallStatus as status:
-                raise self._error(status) from None
+                raise self._exception_for(status) from None
 
     async def done_writing(self) -> None:
         """Tell the server that no more requests follow."""
-        (await self._wait_begun()).half_close()
+        (await self._wait_started()).half_close()
 
     def __aiter__(self) -> StreamCall[RequestT, ResponseT]:
         return self
@@ -417,47 +431,47 @@ class StreamCall(Generic[RequestT, ResponseT]):
         response = await self.read()
         if response is grpc.aio.EOF:
             raise StopAsyncIteration
-        found: ResponseT = response
-        return found
+        typed_response: ResponseT = response
+        return typed_response
 
     def cancel(self) -> None:
-        """End the call, unless it has ended."""
+        """Cancel the call if it is still in flight."""
         if self._status is None:
             self._is_cancelled = True
-            self._finish(CallStatus(grpc.StatusCode.CANCELLED, "it was cancelled here"))
+            self._finish(CallStatus(grpc.StatusCode.CANCELLED, "the call was cancelled locally"))
 
     def cancelled(self) -> bool:
-        """Whether `cancel` has ended the call."""
+        """Return whether the call was cancelled with `cancel`."""
         return self._is_cancelled
 
     def done(self) -> bool:
-        """Whether the call has ended."""
+        """Return whether the call has ended."""
         return self._status is not None
 
     def add_done_callback(self, callback: Callable[[StreamCall[RequestT, ResponseT]], object]) -> None:
-        """Call `callback` with this call when it has ended."""
+        """Arrange for `callback(self)` to run when the call ends."""
         if self._status is None:
             self._callbacks.append(callback)
         else:
             asyncio.get_running_loop().call_soon(callback, self)
 
-    # For the channel.
+    # Called by the channel.
 
     def begin(self, connection: Connection) -> None:
-        """Begin the call, unless it has ended."""
+        """Start the call, unless it was cancelled or has timed out in the meantime."""
         if self._status is not None:
             return
         call = self._call = connection.open(self._path, self._metadata)
         call.on_end = self._on_end
         if call.ended is not None:
             self.fail(call.ended)
-        elif self._first is not None:
-            call.send_last(self._first)
-        if not self._begun.done():
-            self._begun.set_result(None)
+        elif self._only_request is not None:
+            call.send_last(self._only_request)
+        if not self._started.done():
+            self._started.set_result(None)
 
     def fail(self, status: CallStatus) -> None:
-        """End the call with this status."""
+        """Fail the call with this status."""
         if self._status is None:
             self._finish(status)
 
@@ -465,22 +479,22 @@ class StreamCall(Generic[RequestT, ResponseT]):
         assert self._call is not None
         status = self._call.ended
         assert status is not None
-        self._finish(status, keep_call=True)  # messages may be left to read
+        self._finish(status, keep_call=True)  # there may still be unread messages
 
     def _on_timeout(self) -> None:
         self.fail(CallStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
 
-    async def _wait_begun(self) -> Call:
+    async def _wait_started(self) -> Call:
         if self._call is None:
             if self._status is None:
-                await asyncio.shield(self._begun)
+                await asyncio.shield(self._started)
             if self._call is None:
                 assert self._status is not None
-                raise self._error(self._status)
+                raise self._exception_for(self._status)
         return self._call
 
-    def _error(self, status: CallStatus) -> BaseException:
-        """The exception for a call that ended with `status`, unless this side has ended it differently."""
+    def _exception_for(self, status: CallStatus) -> BaseException:
+        """Return the exception to raise for `status`. An earlier local cancellation or timeout takes precedence."""
         if self._is_cancelled:
             return asyncio.CancelledError()
         return error_of(self._status or status)
@@ -494,8 +508,8 @@ class StreamCall(Generic[RequestT, ResponseT]):
             self._timer = None
         if self._call is not None and not keep_call:
             self._call.cancel()
-        if not self._begun.done():
-            self._begun.set_result(None)
+        if not self._started.done():
+            self._started.set_result(None)
         callbacks, self._callbacks = self._callbacks, []
         for callback in callbacks:
             callback(self)
@@ -503,31 +517,34 @@ class StreamCall(Generic[RequestT, ResponseT]):
 
 
 def error_of(status: CallStatus) -> grpc.aio.AioRpcError:
-    """The error of grpc.aio for a call that has ended with this status."""
+    """Convert a call's final status to the equivalent grpc.aio error."""
     trailers = grpc.aio.Metadata(*status.trailers)
     return grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), trailers, details=status.reason)
 
 
-def _was_not_begun(status: CallStatus) -> bool:
-    """Whether the server has not begun to process the call. A node's own errors have more trailers."""
+def _was_refused_unprocessed(status: CallStatus) -> bool:
+    """Return whether the call was refused at the HTTP/2 level, before the server processed it.
+
+    `Connection` gives such a call only the "not executed" trailer. A request handler never sends that trailer alone.
+    """
     return status.code is grpc.StatusCode.UNAVAILABLE and tuple(status.trailers) == ((EXECUTED_TRAILER, "no"),)
 
 
 def _with_timeout(metadata: Metadata, timeout_s: float | None) -> Metadata:
-    """The metadata with the header `grpc-timeout`, whose number may have eight digits.
+    """Return the metadata with a `grpc-timeout` header added. gRPC allows at most eight digits in that header.
 
-    Only its first two digits are not zero, so it is up to a tenth too long. Both sides remember headers, and equal ones
-    cost less. The client itself ends the call in time.
+    The timeout is rounded up to two significant digits, so 4321 ms becomes 4400 ms. Rounded values repeat more often,
+    so more calls hit the HPACK header caches. The client still enforces the exact timeout itself.
     """
     if timeout_s is None:
         return metadata
     milliseconds = max(1, int(timeout_s * 1000))
-    unit = 10 ** max(0, len(str(milliseconds)) - 2)
-    milliseconds = -(-milliseconds // unit) * unit
+    step_ms = 10 ** max(0, len(str(milliseconds)) - 2)
+    milliseconds = -(-milliseconds // step_ms) * step_ms  # round up
     value = f"{milliseconds}m" if milliseconds < 10**8 else f"{min(milliseconds // 1000, 10**8 - 1)}S"
     return (*metadata, ("grpc-timeout", value))
 
 
-def _reason(error: OSError | ValueError) -> str:
-    """Why an attempt to connect failed, without the numbers of the system."""
+def _connect_error_text(error: OSError | ValueError) -> str:
+    """Describe a failed connection attempt, without the errno number."""
     return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -1,10 +1,20 @@
-"""One HTTP/2 connection and the calls on it: an asyncio protocol around h2's state machine.
+"""`Connection`: an asyncio protocol that carries gRPC calls over one HTTP/2 connection, using the h2 library.
 
-Here, h2 does not check whether headers are well-formed, because that would take half the time of a small call. So code
-that reads a header must expect that the header is missing or invalid.
+h2's header validation is disabled, because it would take half the time of a small call. Code that reads a header must
+therefore cope with a missing or invalid value. Also for speed, the most common frames bypass h2: DATA frames without
+flags, pings, and the frames of a successful unary call on the server.
 
-An error in one call ends only that call. After an error that concerns the whole connection, the peer gets a GOAWAY that
-says what was wrong, and the connection is closed.
+A stream error fails only the affected call. After a connection error, we send a GOAWAY with the reason and close the
+connection.
+
+Each gRPC call has one HTTP/2 stream and one `Call` object, whose attributes include:
+
+    answered         whether the response headers have been sent (on a server) or received (on a client)
+    remote_closed    whether the peer has closed its side of the stream
+    unsent           outgoing bytes that wait for room in the peer's flow-control window or in the socket
+    half_close_due   whether to send END_STREAM once `unsent` is empty
+    trailers_due     the trailers to send once `unsent` is empty
+    ended            the final status, or None while the call is running
 """
 
 from __future__ import annotations
@@ -26,14 +36,26 @@ from h2.exceptions import FlowControlError, ProtocolError, StreamClosedError, St
 from h2.settings import SettingCodes
 from hyperframe.frame import GoAwayFrame
 
-from raftkv.rpc.call import Call, CallStatus, Metadata, internal_error
-from raftkv.rpc.frames import PREFACE_BYTES, FrameReader, Window
+from raftkv.rpc.call import OK, Call, CallStatus, Metadata, internal_error
+from raftkv.rpc.frames import (
+    ACK,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    HEADERS,
+    PING,
+    PREFACE_BYTES,
+    FrameReader,
+    Window,
+    frame_header,
+)
 from raftkv.rpc.headers import (
+    RESPONSE_HEADERS,
     HeadersTooLong,
     headers_of,
-    in_one_line,
     is_grpc,
     percent_encoded,
+    replace_unprintable,
     status_of_http,
     status_of_reset,
 )
@@ -49,29 +71,28 @@ from raftkv.rpc.trailers import EXECUTED_TRAILER
 LOG: Final = logging.getLogger("raftkv")
 
 WRITE_BUFFER_BYTES: Final = 1 << 16
-"""With more than this in the transport's write buffer, messages wait in their calls."""
-ANSWERS_WAITING_MAX: Final = 64
-"""With more answers than this waiting for the socket, no further requests are read
-(`Limits.stops_reading_when_blocked`)."""
+"""The transport's high-water mark. Above it, outgoing messages stay buffered in their `Call` objects."""
+BLOCKED_RESPONSES_MAX: Final = 64
+"""With `Limits.stops_reading_when_blocked`, reading stops when more than this many responses wait for the socket."""
 CONTROL_BYTES_MAX: Final = 1 << 20
-"""With more than this in the write buffer, no further requests are read either."""
+"""With `Limits.stops_reading_when_blocked`, reading also stops when the transport's write buffer exceeds this size."""
 UNREAD_BYTES_MAX: Final = 16 << 20
-"""With more than this in the write buffer, the connection is dropped, because the peer does not read. The buffer can
-grow this far because only messages wait in their calls; ping answers and statuses are written at once."""
-CLOSING_S: Final = 1.0
-"""How long the peer has to read why the connection is closed."""
+"""Drop the connection when the write buffer exceeds this size, because the peer is not reading. The buffer can grow
+beyond the high-water mark because ping acknowledgements and statuses are always written immediately."""
+CLOSE_TIMEOUT_S: Final = 1.0
+"""After a connection error, how long the peer has to read our GOAWAY before we abort the connection."""
 INITIAL_WINDOW_BYTES: Final = 65_535  # fixed by HTTP/2
 
 STREAM_ID_MAX: Final = (1 << 31) - 100_000
-"""From this stream id on, calls should begin on a new connection: HTTP/2 has no ids above 2^31."""
-_CLOSED: Final = (StreamClosedError, StreamIDTooLowError)  # h2's errors for a stream that is closed
-_CODES: Final = {str(code.value[0]): code for code in grpc.StatusCode}
-_RESPONSE_HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
+"""Above this stream id, new calls should use a new connection, because HTTP/2 stream ids run out at 2^31."""
+_STREAM_CLOSED_ERRORS: Final = (StreamClosedError, StreamIDTooLowError)
+_STATUS_CODE_BY_TEXT: Final = {str(code.value[0]): code for code in grpc.StatusCode}
+_PING_PAYLOAD: Final = b"raftkv??"  # any eight bytes
 
 
 @dataclass(slots=True)
 class Traffic:
-    """How many bytes have passed one connection, or several that share this object."""
+    """Byte counters for a connection. Several connections may share one instance."""
 
     sent: int = 0
     received: int = 0
@@ -87,64 +108,67 @@ class Connection(asyncio.Protocol):
         on_call: Callable[[Call], None] | None = None,
         on_lost: Callable[[Connection], None] = lambda _: None,
     ) -> None:
-        """Create the protocol object of a connection that is not made yet.
+        """Create the protocol object. asyncio attaches the transport later.
 
         Args:
-            on_call: called with each call that the peer begins. If it is None, this end is the client.
+            limits: size limits and keepalive settings. The default is for connections between the nodes of a cluster.
+            on_call: called with each incoming call on a server. Pass None to create a client connection.
             on_lost: called when the connection is closed.
         """
-        # `Carrier` says what these four are.
         self.message_bytes_max = limits.message_bytes_max
-        self.arrivals = 0
-        self.peer_name = ""
-        self.common_name = ""
+        self.arrivals = 0  # how many times `data_received` has been called
+        self.peer_name = ""  # the peer's `host:port`
+        self.common_name = ""  # the name in the peer's verified certificate, if any
 
+        self.before_read: Callable[[], None] | None = None
+        """Runs before each chunk of received data is handled."""
         self.traffic = Traffic()
         self.on_round_trip: Callable[[float], None] | None = None
-        """Called with the seconds that the answer to a ping has taken."""
+        """Called with the round-trip time of each ping, in seconds."""
         self._pinged_at = 0.0
         self.authority = "raftkv"
-        """The `:authority` header of calls that begin here."""
+        """The `:authority` header of outgoing calls."""
         self.scheme = "http"
-        """The `:scheme` header of calls that begin here."""
+        """The `:scheme` header of outgoing calls."""
         self.settled = asyncio.Event()
         """Set when the peer's settings have arrived, or the connection is closed."""
         self._limits = limits
-        self._on_call = on_call
+        self._on_call = on_call  # None means that this end is the client
         self._on_lost = on_lost
         self.fault = ""
-        """Why the connection broke or was dropped; empty if it was closed in order."""
+        """Why the connection failed or was dropped; empty after a clean shutdown."""
         self.retired = asyncio.Event()
-        """Set when no further calls can begin here. The calls under way may go on."""
-        self._h2 = Http2(limits, is_client=on_call is None)
-        self._sender = Sender(self._h2, self.flush, self._on_sent)
-        self._calls: dict[int, Call] = {}
-        self._calls_max = 1 << 31  # how many calls the peer accepts at a time
-        self._refusal: CallStatus | None = None  # the status of new calls after the peer has sent a GOAWAY
+        """Set when the connection can no longer start new calls. Calls in flight may continue."""
+        self._h2 = Http2(limits, is_client=on_call is None)  # a subclass of h2's `H2Connection`
+        self._sender = Sender(self._h2, self.flush, self._on_sent)  # interleaves the calls' outgoing messages
+        self._calls: dict[int, Call] = {}  # the calls in flight, by stream id
+        self._peer_calls_max = 1 << 31  # the peer's limit on concurrent calls
+        self._goaway_status: CallStatus | None = None  # new calls get this status after the peer's GOAWAY
         self._reader = FrameReader(self._calls, limits.frame_bytes, PREFACE_BYTES if on_call is not None else 0)
-        self._window = Window(0, limits.window_bytes)
-        self._unacked_bytes = 0  # bytes received in all calls and not yet acknowledged
-        self._answers_waiting = 0  # calls that have `trailers_due`
+        self._reader.shortcut = self._handle_without_h2
+        self._window = Window(0, limits.window_bytes)  # the connection-level receive window (stream 0)
+        self._unacked_bytes = 0  # bytes received in all calls and not yet returned to the receive window
+        self._blocked_response_count = 0  # finished calls whose messages and trailers are not fully sent yet
         self._is_reading = True  # whether the transport reads from the socket
-        self._last_stream_id = 0  # the stream of the last call that the peer began
-        self._going_away = False  # whether new calls are refused, and the end of the last one closes the connection
+        self._last_stream_id = 0  # the stream id of the latest accepted incoming call
+        self._going_away = False  # if true, refuse new calls and close once all calls have finished
         self._eof_sent = False  # whether this end has closed its side of the TCP connection
-        self._lost: CallStatus | None = None  # why the connection was closed; None while it is open
+        self._close_status: CallStatus | None = None  # why the connection was closed; None while it is open
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
-        self._flush_due = False
-        self._pings = Pings(limits, self._ping, self._drop)
-        self._closing: asyncio.TimerHandle | None = None  # drops the connection `CLOSING_S` after a GOAWAY
+        self._is_flush_pending = False
+        self._pings = Pings(limits, self._ping, self._drop)  # keepalive
+        self._abort_timer: asyncio.TimerHandle | None = None  # this timer enforces `CLOSE_TIMEOUT_S`
 
     # Called by asyncio.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         limits = self._limits
-        self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is no subclass
+        self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         if hasattr(transport, "max_size"):
-            # asyncio's own loop allocates 256 KiB for each read. From 128 KiB on, malloc makes system calls for that,
-            # which cost three times as much as reading a small message.
+            # By default, asyncio allocates a 256 KiB buffer for each read. From 128 KiB on, malloc needs system calls,
+            # which cost three times as much as reading a small message. So stay below 128 KiB.
             transport.max_size = 120 << 10
         self.peer_name = address_text(transport.get_extra_info("peername"))
         self.common_name = common_name_of(transport)
@@ -155,89 +179,100 @@ class Connection(asyncio.Protocol):
         self._pings.start()
 
     def data_received(self, data: bytes) -> None:
-        self._pings.heard = True
+        if self.before_read is not None:
+            self.before_read()
+        self._pings.heard = True  # the peer is alive, so no keepalive ping is needed
         self.arrivals += 1
         self.traffic.received += len(data)
         self._receive(self._reader.split(data), data)
 
     def _receive(self, parts: Iterable[tuple[Call | None, bytes]], data: bytes) -> None:
-        # `_request_flush` writes nothing while a flush is due. So all that is sent while this method runs leaves in one
-        # write.
-        flushes_at_once, self._flush_due = not self._flush_due, True
+        """Handle `data`, which a `FrameReader` has split into `parts`.
+
+        Each part is either (call, the payload of a DATA frame) or (None, raw frames for h2).
+        """
+        # `_request_flush` does nothing while a flush is pending. So all replies to these frames go out in one write.
+        should_flush, self._is_flush_pending = not self._is_flush_pending, True
         try:
             for call, part in parts:
-                if self._lost is not None:
+                if self._close_status is not None:
                     return
                 if call is not None:
                     self._on_call_data(call, part, len(part))
                 else:
                     for event in self._h2.receive_data(part):
-                        if self._lost is None:
+                        if self._close_status is None:
                             self._on_event(event)
         except ProtocolError as fault:
-            self._flush_due = False
+            self._is_flush_pending = False
+            # An HTTP/2 client's first bytes are the connection preface, which starts with "PRI".
             if self.arrivals == 1 and self._on_call is not None and not data.startswith(b"PRI"):
                 is_tls = data.startswith(HANDSHAKE_BYTE)
-                reason = "it speaks TLS, and this port does not" if is_tls else "it does not speak HTTP/2"
+                reason = "it speaks TLS, but this port does not" if is_tls else "it does not speak HTTP/2"
             else:
-                reason = f"the other side broke the rules of HTTP/2: {fault}"
-            self._close_because(fault.error_code, reason)
+                reason = f"the peer violated the HTTP/2 protocol: {fault}"
+            self._close_with_error(fault.error_code, reason)
             return
-        if flushes_at_once:
+        if should_flush:
             self.flush()
 
     def pause_writing(self) -> None:
         self._sender.is_paused = True
 
     def resume_writing(self) -> None:
-        self._pings.heard = True  # the peer reads
+        self._pings.heard = True  # the peer is reading, so it is alive
         self._sender.is_paused = False
         self._sender.run()
         self.flush()
-        self._read_or_wait()
+        self._pause_or_resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if exc is not None and self._calls and self._lost is None:
+        if exc is not None and self._calls and self._close_status is None:
             self.fault = self.fault or str(exc)
         self._end_all_calls(
             failure_text(exc) if isinstance(exc, ssl.SSLError) else str(exc or "the connection was closed")
         )
         self._transport = None
-        if self._closing is not None:
-            self._closing.cancel()
+        if self._abort_timer is not None:
+            self._abort_timer.cancel()
         self._on_lost(self)
 
-    # For the owner of the connection.
+    # Used by the channel or server that owns the connection.
 
     @property
     def is_paused(self) -> bool:
-        """Whether the socket takes no more, or the connection is not open."""
+        """Whether sending is paused because the write buffer is full or the connection is not open."""
         return self._sender.is_paused
 
     @property
     def has_room(self) -> bool:
-        """Whether the peer accepts another call now."""
-        return len(self._calls) < self._calls_max
+        """Whether the peer's limit on concurrent calls allows another call."""
+        return len(self._calls) < self._peer_calls_max
 
     def limit_new_calls(self, budgets: CallBudgets) -> None:
-        """Begin the peer's calls only as `budgets` allow."""
-        self._reader.held = HeldCalls(budgets, lambda frames: self._receive([(None, frames)], frames))
+        """Limit how many incoming calls start per event-loop iteration. The frames of excess calls are held back.
 
-    async def wait_settled(self) -> None:
-        """Wait for the peer's first answer, its settings.
+        `budgets` holds the limits, and is shared by all connections of a server.
+        """
+        released = FrameReader(self._calls, self._limits.frame_bytes, 0)  # reads the frames that were held back
+        released.shortcut = self._handle_without_h2
+        self._reader.held = HeldCalls(budgets, lambda frames: self._receive(released.split(frames), frames))
+
+    async def wait_for_settings(self) -> None:
+        """Wait for the peer's initial SETTINGS frame.
 
         Raises:
             ConnectionError: the connection was closed.
         """
         await self.settled.wait()
-        if self._lost is not None:
-            raise ConnectionError(self._lost.reason)
+        if self._close_status is not None:
+            raise ConnectionError(self._close_status.reason)
 
     def open(self, path: str, metadata: Metadata) -> Call:
-        """Begin a call of the method `path`. If the peer accepts no call now, the returned call has already ended."""
-        refusal = self._lost or self._refusal
+        """Start a call to the method at `path`. If no call can be started, return a call that has already failed."""
+        refusal = self._close_status or self._goaway_status
         if refusal is None and not self.has_room:
-            refusal = _not_begun(f"the other side accepts only {self._calls_max} calls at a time")
+            refusal = _unprocessed_status(f"the peer accepts only {self._peer_calls_max} calls at a time")
         if refusal is not None:
             call = Call(self, 0, {}, 0)
             call.ended = refusal
@@ -260,11 +295,11 @@ class Connection(asyncio.Protocol):
         return call
 
     def go_away(self) -> None:
-        """Refuse new calls from the peer. Calls under way go on, and the connection is closed after the last one."""
+        """Send a GOAWAY and refuse new calls. Close the connection once the calls in flight have finished."""
         if not self._going_away and self._transport is not None:
             self._going_away = True
             self._send_goaway(ErrorCodes.NO_ERROR, b"")
-            self._close_when_done()
+            self._close_if_no_calls()
 
     def abort(self, reason: str) -> None:
         """Drop the connection at once."""
@@ -272,28 +307,38 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self._transport.abort()
 
-    # For calls.
+    # Used by `Call`.
 
-    # h2 processes all frames that it gets in one call before it returns the first event. So it may already have closed
-    # a stream whose end we have not been told about. This is why errors for closed streams are suppressed below.
+    # The methods below suppress closed-stream errors, because h2's state can be ahead of ours. h2 processes a whole
+    # chunk of frames before it returns any events. While we handle the first event, h2 may already have closed the
+    # stream because of a later frame in the chunk.
 
     def send_pending(self, call: Call) -> None:
-        """Send the unsent bytes of the call, as far as the peer's window and the socket have room."""
+        """Send as many of the call's buffered bytes as the peer's window and the socket allow."""
         if call.unsent:
             self._sender.send(call)
         if call.half_close_due:
             self._half_close(call)
         self._request_flush()
 
+    def send_response(self, call: Call, response: bytes) -> bool:
+        """Try to send a unary response and the status OK in one step. Return False if nothing was sent."""
+        if not self._sender.send_response(call.stream_id, response):
+            return False
+        call.answered = True
+        self._end_call(call, OK)
+        self._request_flush()
+        return True
+
     def _half_close(self, call: Call) -> None:
         if call.half_close_due and not call.unsent:
             call.half_close_due = False
-            with contextlib.suppress(*_CLOSED):
+            with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
                 self._h2.end_stream(call.stream_id)
 
     def flush(self) -> None:
-        """Write everything sent so far to the socket."""
-        self._flush_due = False
+        """Write all queued frames to the socket."""
+        self._is_flush_pending = False
         data = self._sender.take()
         transport = self._transport
         if transport is None or self._eof_sent or transport.is_closing():
@@ -303,44 +348,45 @@ class Connection(asyncio.Protocol):
             transport.write(data)
         if self._sender.is_paused:
             if transport.get_write_buffer_size() > UNREAD_BYTES_MAX:
-                self._drop("the other side does not read what it is sent")
+                self._drop("the peer is not reading from the connection")
             else:
-                self._read_or_wait()
+                self._pause_or_resume_reading()
 
     def send_headers(self, call: Call) -> None:
         """Send the response headers."""
-        with contextlib.suppress(*_CLOSED):
-            self._h2.send_headers(call.stream_id, _RESPONSE_HEADERS)
+        with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
+            self._h2.send_headers(call.stream_id, RESPONSE_HEADERS)
         self._request_flush()
 
     def send_status(self, call: Call, ended: CallStatus) -> None:
-        """End the call with a status. If messages are unsent, the status follows them."""
+        """Finish the call with the status `ended`, which is sent after any buffered messages."""
         trailers = [
             ("grpc-status", str(ended.code.value[0])),
             ("grpc-message", percent_encoded(ended.reason)),
-            *[(name, in_one_line(value)) for name, value in ended.trailers],
+            *[(name, replace_unprintable(value)) for name, value in ended.trailers],
         ]
         if call.unsent:
             call.trailers_due = trailers
-            self._answers_waiting += 1
-            self._note_end(call, ended)
+            self._blocked_response_count += 1
+            self._mark_ended(call, ended)
         else:
             self._send_trailers(call, trailers)
             self._end_call(call, ended)
         self._request_flush()
 
     def _send_trailers(self, call: Call, trailers: Metadata) -> None:
-        head = () if call.answered else _RESPONSE_HEADERS
-        self._end_stream(call.stream_id, [*head, *trailers], call.remote_closed)
+        initial_headers = () if call.answered else RESPONSE_HEADERS
+        self._end_stream(call.stream_id, [*initial_headers, *trailers], call.remote_closed)
 
     def _end_stream(self, stream_id: int, headers: Metadata, remote_closed: bool) -> None:
-        with contextlib.suppress(*_CLOSED):
+        with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
             self._h2.send_headers(stream_id, headers, end_stream=True)
             if not remote_closed:
-                self._h2.reset_stream(stream_id, ErrorCodes.NO_ERROR)  # the client need not send the rest
+                self._h2.reset_stream(stream_id, ErrorCodes.NO_ERROR)  # tell the client to stop sending
 
     def acknowledge(self, call: Call) -> None:
-        """Let the peer send as many more bytes as the call has received since the last acknowledgement."""
+        """Return the call's unacknowledged bytes to the flow-control windows, so that the peer may send more."""
+        # Bytes that arrived through h2 must also be acknowledged through h2.
         size, h2_size = call.unacked_bytes - call.h2_unacked_bytes, call.h2_unacked_bytes
         self._unacked_bytes -= call.unacked_bytes
         call.unacked_bytes = call.h2_unacked_bytes = 0
@@ -355,12 +401,14 @@ class Connection(asyncio.Protocol):
             self._request_flush()
 
     def reset(self, call: Call) -> None:
-        """Cancel the call, here and at the peer."""
-        self._break_off(call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.CANCELLED, "it was broken off here"))
+        """Cancel the call locally and send RST_STREAM to the peer."""
+        self._reset_call(
+            call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.CANCELLED, "the call was cancelled locally")
+        )
 
-    def _break_off(self, call: Call, code: ErrorCodes, ended: CallStatus) -> None:
+    def _reset_call(self, call: Call, code: ErrorCodes, status: CallStatus) -> None:
         self._reset_stream(call.stream_id, code)
-        self._end_call(call, ended)
+        self._end_call(call, status)
         self._request_flush()
 
     def _reset_stream(self, stream_id: int, code: ErrorCodes) -> None:
@@ -369,19 +417,19 @@ class Connection(asyncio.Protocol):
             self._h2.reset_stream(stream_id, code)
 
     def _request_flush(self) -> None:
-        """Flush now or, if the connection batches writes, at the next round of the event loop."""
-        if self._flush_due:
+        """Flush now, or in the next event-loop iteration if the connection batches writes."""
+        if self._is_flush_pending:
             return
         if self._limits.batches_writes:
-            self._flush_due = True
+            self._is_flush_pending = True
             self._loop.call_soon(self.flush)
         else:
             self.flush()
 
     def _on_sent(self, call: Call) -> None:
-        """A call that had to wait for room has sent all its messages."""
+        """Finish or wake a blocked call after its buffer has drained."""
         if call.trailers_due is not None:
-            assert call.ended is not None, "the status is known"
+            assert call.ended is not None, "a call with pending trailers must have a final status"
             self._send_trailers(call, call.trailers_due)
             self._end_call(call, call.ended)
             return
@@ -392,16 +440,17 @@ class Connection(asyncio.Protocol):
 
     def _ping(self) -> None:
         self._pinged_at = time.monotonic()
-        self._h2.ping(b"raftkv??")
+        self._h2.ping(_PING_PAYLOAD)
         self.flush()
 
-    def _read_or_wait(self) -> None:
-        """Stop reading requests while too many answers wait for the socket, and go on when it has room."""
+    def _pause_or_resume_reading(self) -> None:
+        """Pause reading while too many responses are blocked by a full socket, and resume when the socket drains."""
         transport = self._transport
         if not self._limits.stops_reading_when_blocked or transport is None or transport.is_closing():
             return
         is_full = self._sender.is_paused and (
-            self._answers_waiting > ANSWERS_WAITING_MAX or transport.get_write_buffer_size() > CONTROL_BYTES_MAX
+            self._blocked_response_count > BLOCKED_RESPONSES_MAX
+            or transport.get_write_buffer_size() > CONTROL_BYTES_MAX
         )
         if is_full and self._is_reading:
             self._is_reading = False
@@ -410,7 +459,44 @@ class Connection(asyncio.Protocol):
             self._is_reading = True
             transport.resume_reading()
 
-    # What arrives.
+    # Incoming frames and h2 events.
+
+    def _handle_without_h2(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> bool:
+        """Handle a PING, or a request's HEADERS or final DATA frame. Return False to leave the frame to h2."""
+        if self._close_status is not None:
+            return False
+        if frame_type == HEADERS:
+            if flags != END_HEADERS or self._on_call is None or self._refuses_calls():
+                return False
+            # A *light stream* is a cheap stand-in for h2's stream object.
+            headers = self._h2.open_light_stream(stream_id, payload)
+            if headers is None:
+                return False
+            self._last_stream_id = stream_id
+            self._on_call(self._register_call(stream_id, headers))
+        elif frame_type == DATA:
+            if flags != END_STREAM or not self._h2.end_light_request(stream_id):
+                return False
+            call = self._calls[stream_id]
+            call.remote_closed = True
+            self._on_call_data(call, payload, len(payload))
+            call.wake()
+        elif stream_id or len(payload) != len(_PING_PAYLOAD):
+            return False  # a malformed ping
+        elif flags & ACK:
+            if self.on_round_trip is not None:
+                self.on_round_trip(time.monotonic() - self._pinged_at)
+        else:
+            self._sender.write(self._h2.data_to_send() + frame_header(len(payload), PING, ACK, 0) + payload)
+            self._count_ping()
+        return True
+
+    def _count_ping(self) -> None:
+        if self._pings.is_flood(self._sender.parts_sent):  # `parts_sent` counts our DATA frames
+            self._close_with_error(ErrorCodes.ENHANCE_YOUR_CALM, "the peer sent too many pings", b"too_many_pings")
+
+    def _refuses_calls(self) -> bool:
+        return self._going_away or len(self._calls) >= self._limits.calls_max
 
     def _on_event(self, event: events.Event) -> None:
         if isinstance(event, events.DataReceived):
@@ -430,18 +516,14 @@ class Connection(asyncio.Protocol):
         elif isinstance(event, events.ResponseReceived | events.TrailersReceived):
             self._on_response(event)
         elif isinstance(event, events.RemoteSettingsChanged):
-            self._calls_max = self._h2.remote_settings.max_concurrent_streams
+            self._peer_calls_max = self._h2.remote_settings.max_concurrent_streams
             self.settled.set()
             if SettingCodes.INITIAL_WINDOW_SIZE in event.changed_settings:
                 for call in list(self._calls.values()):
                     self._sender.resume(call)
             self._request_flush()
         elif isinstance(event, events.PingReceived):
-            if self._pings.is_flood(self._sender.parts_sent):
-                self._close_because(ErrorCodes.ENHANCE_YOUR_CALM, "the other side pings too often", b"too_many_pings")
-        elif isinstance(event, events.PingAckReceived):
-            if self.on_round_trip is not None:
-                self.on_round_trip(time.monotonic() - self._pinged_at)
+            self._count_ping()
         elif isinstance(event, events.ConnectionTerminated):
             self._on_goaway(event)
 
@@ -454,90 +536,91 @@ class Connection(asyncio.Protocol):
         self._on_call_data(call, event.data, event.flow_controlled_length)
 
     def _on_call_data(self, call: Call, data: bytes, window_bytes: int) -> None:
+        """Pass received data to its call. `window_bytes` is the size that counts for flow control, with any padding."""
         self._unacked_bytes += window_bytes
         if self._unacked_bytes > self._limits.window_bytes:
-            raise FlowControlError("more was sent than there is room for")
-        if call.ended is not None:  # its last answers are still being sent
+            raise FlowControlError("received data exceeds the connection's flow-control window")
+        if call.ended is not None:  # the call has finished, but its last responses are still being sent
             call.unacked_bytes += window_bytes
             self.acknowledge(call)
             return
         if call.unacked_bytes + window_bytes > self._limits.call_window_bytes:
             call.unacked_bytes += window_bytes
-            text = "more was sent than the call has room for"
-            self._break_off(call, ErrorCodes.FLOW_CONTROL_ERROR, CallStatus(grpc.StatusCode.INTERNAL, text))
+            text = "received data exceeds the call's flow-control window"
+            self._reset_call(call, ErrorCodes.FLOW_CONTROL_ERROR, CallStatus(grpc.StatusCode.INTERNAL, text))
             return
         try:
             call.received(data, window_bytes)
-        except CallStatus as ended:
-            self._end_failed(call, ended)
+        except CallStatus as status:
+            self._fail_call(call, status)
         except Exception as fault:
             LOG.exception("raftkv: a call with %s failed", self.peer_name)
-            self._end_failed(call, internal_error(fault))
+            self._fail_call(call, internal_error(fault))
 
-    def _end_failed(self, call: Call, ended: CallStatus) -> None:
-        """End a call whose messages cannot be accepted."""
+    def _fail_call(self, call: Call, status: CallStatus) -> None:
+        """Fail a call because one of its incoming messages could not be handled."""
         if self._on_call is not None:
-            call.close(ended)
+            call.close(status)
         else:
-            self._break_off(call, ErrorCodes.CANCEL, ended)
+            self._reset_call(call, ErrorCodes.CANCEL, status)
 
     def _on_request(self, event: events.RequestReceived) -> None:
         stream_id = event.stream_id
         if self._on_call is None:
-            raise ProtocolError("a server cannot begin a call")
-        if self._going_away or len(self._calls) >= self._limits.calls_max:
+            raise ProtocolError("a server cannot start a call")
+        if self._refuses_calls():
             self._reset_stream(stream_id, ErrorCodes.REFUSED_STREAM)  # the client may retry elsewhere
             return
         self._last_stream_id = stream_id
         try:
             headers = headers_of(event.headers)
         except HeadersTooLong as fault:
-            self._begin(stream_id, {}).close(CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(fault)))
+            self._register_call(stream_id, {}).close(CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(fault)))
             return
         if not is_grpc(headers.get("content-type", "")):
             self._end_stream(stream_id, [(":status", "415")], event.stream_ended is not None)
             return
-        self._on_call(self._begin(stream_id, headers))
+        self._on_call(self._register_call(stream_id, headers))
 
-    def _begin(self, stream_id: int, headers: Mapping[str, str]) -> Call:
+    def _register_call(self, stream_id: int, headers: Mapping[str, str]) -> Call:
         call = self._calls[stream_id] = Call(self, stream_id, headers, self._limits.call_window_bytes)
         return call
 
     def _on_response(self, event: events.ResponseReceived | events.TrailersReceived) -> None:
         call = self._calls.get(event.stream_id)
-        if call is None or self._on_call is not None:  # trailers of a request say nothing in gRPC
+        if call is None or self._on_call is not None:  # gRPC does not use request trailers
             return
         try:
             headers = headers_of(event.headers)
         except HeadersTooLong as fault:
-            self._break_off(call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(fault)))
+            self._reset_call(call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(fault)))
             return
-        status = headers.get(":status", "")
+        http_status = headers.get(":status", "")
         content_type = headers.get("content-type", "")
         if "grpc-status" in headers:
-            code = _CODES.get(headers["grpc-status"], grpc.StatusCode.UNKNOWN)
-            ended = CallStatus(code, unquote(headers.get("grpc-message", "")), tuple(headers.items()))
+            code = _STATUS_CODE_BY_TEXT.get(headers["grpc-status"], grpc.StatusCode.UNKNOWN)
+            status = CallStatus(code, unquote(headers.get("grpc-message", "")), tuple(headers.items()))
         elif isinstance(event, events.TrailersReceived):
-            return  # without a status; `_on_stream_ended` follows
-        elif status != "200":
-            ended = CallStatus(status_of_http(status), f"HTTP status {status}")
+            return  # the trailers lack a status, so `_on_stream_ended` will fail the call
+        elif http_status != "200":
+            status = CallStatus(status_of_http(http_status), f"HTTP status {http_status}")
         elif not is_grpc(content_type):
-            ended = CallStatus(grpc.StatusCode.UNKNOWN, f"this is no answer of gRPC: content-type {content_type!r}")
+            status = CallStatus(grpc.StatusCode.UNKNOWN, f"not a gRPC response: content-type {content_type!r}")
         else:
             call.answered = True
-            call.bypasses_h2 = "content-length" not in headers
+            call.bypasses_h2 = "content-length" not in headers  # the bypass applies to DATA frames
             call.wake()
             return
         call.remote_closed = True
-        self._break_off(call, ErrorCodes.NO_ERROR, ended)  # resets the stream only if one side has not ended it
+        self._reset_call(call, ErrorCodes.NO_ERROR, status)  # a closed stream gets no RST_STREAM
 
     def _on_stream_ended(self, stream_id: int) -> None:
         call = self._calls.get(stream_id)
         if call is not None:
             call.remote_closed = True
             if self._on_call is None:
-                text = "the other side ended the call without a status"
-                self._break_off(call, ErrorCodes.NO_ERROR, CallStatus(grpc.StatusCode.INTERNAL, text))
+                text = "the peer ended the call without a status"
+                self._reset_call(call, ErrorCodes.NO_ERROR, CallStatus(grpc.StatusCode.INTERNAL, text))
             call.wake()
 
     def _on_reset(self, event: events.StreamReset) -> None:
@@ -545,85 +628,92 @@ class Connection(asyncio.Protocol):
         if call is None:
             return
         if not event.remote_reset:
-            ended = CallStatus(grpc.StatusCode.INTERNAL, "the other side broke the rules of HTTP/2 in this call")
+            status = CallStatus(grpc.StatusCode.INTERNAL, "the peer violated the HTTP/2 protocol in this call")
         elif self._on_call is None and event.error_code == ErrorCodes.REFUSED_STREAM:
-            ended = _not_begun("the other side accepts no more calls at the moment")
+            status = _unprocessed_status("the peer is not accepting new calls at the moment")
         else:
             code = grpc.StatusCode.CANCELLED if self._on_call is not None else status_of_reset(event.error_code)
-            ended = CallStatus(code, "it was broken off by the other side")
-        self._end_call(call, ended)
+            status = CallStatus(code, "the call was reset by the peer")
+        self._end_call(call, status)
 
     def _on_goaway(self, event: events.ConnectionTerminated) -> None:
-        """The peer accepts no further calls. Only those after the last one that it names have not begun there."""
-        why = (event.additional_data or b"").decode("utf-8", "backslashreplace")
-        if self._on_call is not None:  # a server begins no calls, so nothing ends
+        """Handle the peer's GOAWAY.
+
+        The peer has not processed the calls whose stream id is above `last_stream_id`. Fail those calls as retryable.
+        """
+        debug_text = (event.additional_data or b"").decode("utf-8", "backslashreplace")
+        if self._on_call is not None:  # we are the server, so there are no outgoing calls to fail
             if event.error_code:
-                self.fault = f"the other side reports error {event.error_code} of HTTP/2" + (f": {why}" if why else "")
+                self.fault = f"the peer reported HTTP/2 error {event.error_code}" + (
+                    f": {debug_text}" if debug_text else ""
+                )
             return
-        self._refusal = _not_begun("the other side closes the connection" + (f": {why}" if why else ""))
+        self._goaway_status = _unprocessed_status(
+            "the peer is closing the connection" + (f": {debug_text}" if debug_text else "")
+        )
         self._going_away = True
         self.retired.set()
         for call in list(self._calls.values()):
             if call.stream_id > (event.last_stream_id or 0):
-                self._end_call(call, self._refusal)
-        self._close_when_done()
+                self._end_call(call, self._goaway_status)
+        self._close_if_no_calls()
 
-    # How calls and the connection end.
+    # Closing calls and the connection.
 
-    def _end_call(self, call: Call, ended: CallStatus) -> None:
-        """Forget a call whose stream is closed. If the call has not ended yet, it ends with this status."""
+    def _end_call(self, call: Call, status: CallStatus) -> None:
+        """Remove a call whose stream is closed. If the call has no final status yet, it gets `status`."""
         if self._calls.pop(call.stream_id, None) is not None:
             call.unsent.clear()
             if call.trailers_due is not None:
                 call.trailers_due = None
-                self._answers_waiting -= 1
+                self._blocked_response_count -= 1
             if call.ended is None:
-                self._note_end(call, ended)
+                self._mark_ended(call, status)
             if self._going_away:
-                self._close_when_done()
+                self._close_if_no_calls()
 
-    def _note_end(self, call: Call, ended: CallStatus) -> None:
-        """Note that the call has ended, and tell its user."""
-        call.ended = ended
-        if call.unacked_bytes and self._lost is None:
+    def _mark_ended(self, call: Call, status: CallStatus) -> None:
+        """Set the call's final status, wake its waiting tasks and run its `on_end` callback."""
+        call.ended = status
+        if call.unacked_bytes and self._close_status is None:
             self.acknowledge(call)
         call.wake()
         if call.on_end is not None:
             call.on_end()
 
-    def _close_when_done(self) -> None:
+    def _close_if_no_calls(self) -> None:
         if not self._calls and self._transport is not None and not self._eof_sent:
             self.flush()
             self._eof_sent = True
-            # Only close our side, so that the peer closes the connection. If we closed it with unread data in the
-            # socket, the kernel would send a reset, and the peer would lose what we sent last.
-            if not self._transport.can_write_eof():  # TLS cannot close one side
+            # Only shut down our sending side, and let the peer close the connection. If we closed the socket while it
+            # had unread data, the kernel would send a TCP reset. The peer could then lose our last frames.
+            if not self._transport.can_write_eof():  # TLS transports do not support half-close
                 self._transport.close()
                 return
             try:
                 self._transport.write_eof()
-            except (OSError, RuntimeError):  # the peer has closed already; asyncio has not told us yet
+            except (OSError, RuntimeError):  # the peer has already closed, but asyncio has not reported it yet
                 self._transport.abort()
 
-    def _close_because(self, code: ErrorCodes, reason: str, debug_data: bytes = b"") -> None:
-        """Close the connection after an error of the peer. The GOAWAY tells it the reason, or has `debug_data`."""
-        if self._lost is None:
+    def _close_with_error(self, code: ErrorCodes, reason: str, debug_data: bytes = b"") -> None:
+        """Close the connection after a protocol error. The GOAWAY carries `debug_data` if given, else `reason`."""
+        if self._close_status is None:
             self.fault = reason
             self._send_goaway(code, debug_data or reason.encode())
             self._end_all_calls(reason)
             if self._transport is not None:
                 self._transport.close()
-                self._closing = self._loop.call_later(CLOSING_S, self._transport.abort)
+                self._abort_timer = self._loop.call_later(CLOSE_TIMEOUT_S, self._transport.abort)
 
-    def _send_goaway(self, code: ErrorCodes, why: bytes) -> None:
-        self.flush()  # a peer that closes the connection at a GOAWAY ignores what comes after it
-        # The frame does not pass h2, because h2 would refuse to send anything after it.
-        frame = GoAwayFrame(0, last_stream_id=self._last_stream_id, error_code=code, additional_data=why)
+    def _send_goaway(self, code: ErrorCodes, debug_data: bytes) -> None:
+        self.flush()  # send queued frames first, because some peers stop reading at a GOAWAY
+        # Bypass h2, which would refuse to send any more frames after a GOAWAY.
+        frame = GoAwayFrame(0, last_stream_id=self._last_stream_id, error_code=code, additional_data=debug_data)
         self._sender.write(frame.serialize())
         self.flush()
 
     def _drop(self, reason: str) -> None:
-        """Drop the connection because the peer does not answer or does not read."""
+        """Abort the connection because the peer has stopped responding or reading."""
         self.fault = self.fault or reason
         self.abort(reason)
 
@@ -632,20 +722,20 @@ class Connection(asyncio.Protocol):
         self._pings.stop()
         if self._reader.held is not None:
             self._reader.held.close()
-        self._lost = self._lost or CallStatus(grpc.StatusCode.UNAVAILABLE, reason)
+        self._close_status = self._close_status or CallStatus(grpc.StatusCode.UNAVAILABLE, reason)
         self.settled.set()
         self.retired.set()
         for call in list(self._calls.values()):
-            self._end_call(call, self._lost)
+            self._end_call(call, self._close_status)
 
 
-def _not_begun(reason: str) -> CallStatus:
-    """The status of a call that the peer has not begun to process, so that it may be retried."""
+def _unprocessed_status(reason: str) -> CallStatus:
+    """Return the status for a call that the peer never processed. Such a call is safe to retry."""
     return CallStatus(grpc.StatusCode.UNAVAILABLE, reason, ((EXECUTED_TRAILER, "no"),))
 
 
 def address_text(address: object) -> str:
-    """A socket address as `host:port`."""
+    """Format a socket address as `host:port`."""
     if isinstance(address, tuple) and len(address) >= 2:
         host, port = address[:2]
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -653,7 +743,7 @@ def address_text(address: object) -> str:
 
 
 Dial = Callable[[str, float], Awaitable[Connection]]
-"""Connects to `host:port` within some seconds: `dial`, or a function that does the same with TLS."""
+"""A function like `dial`, which takes a `host:port` and a timeout in seconds and returns a connection."""
 
 
 async def dial(
@@ -663,30 +753,30 @@ async def dial(
 
     Args:
         address: `host:port`.
-        limits: how much the node may send to this side.
+        limits: the size limits and keepalive settings of the connection.
         tls: None for plain text.
     Raises:
-        OSError: the node cannot be reached. TimeoutError, which is an OSError: not within `timeout_s`.
+        OSError: the node cannot be reached. This is a TimeoutError if `timeout_s` has expired.
     """
     host, _, port = address.rpartition(":")
     loop = asyncio.get_running_loop()
-    end = loop.time() + timeout_s
+    deadline = loop.time() + timeout_s
     server_name = host.strip("[]") if tls else None
-    timeout_text = f"the name was not found within {timeout_s:g} s"
+    timeout_text = f"the host name was not resolved within {timeout_s:g} s"
     try:
         async with asyncio.timeout(timeout_s):
             hosts = await addresses_of(host)
             timeout_text = f"timed out after {timeout_s:g} s"
             while True:
-                # Each IP address gets a share of the time, so that one that does not answer leaves time for the others.
-                share_s = (end - loop.time()) / len(hosts)
+                # Divide the remaining time among the IP addresses, so that an unresponsive address cannot use it all.
+                attempt_timeout_s = (deadline - loop.time()) / len(hosts)
                 ip = hosts.pop(0)
                 try:
-                    async with asyncio.timeout(share_s):
+                    async with asyncio.timeout(attempt_timeout_s):
                         _, connection = await loop.create_connection(
                             lambda: Connection(limits), ip, int(port), ssl=tls, server_hostname=server_name
                         )
-                except OSError as fault:  # also a timeout
+                except OSError as fault:  # includes TimeoutError
                     if not hosts or isinstance(fault, ssl.SSLError):
                         raise
                 else:

@@ -1,7 +1,8 @@
-"""The log lines about connections of clients that broke or were dropped, each with the address and the reason.
+"""Logs failed or dropped client connections, with rate limiting.
 
-A client with a wrong port or a scanner may come back all the time. So each host and reason are logged once in
-`PERIOD_S`, and at most `LINES_MAX` of them. The next line says how many connections were left out.
+A misconfigured client or a port scanner may reconnect constantly. Each (host, reason) pair is therefore logged only
+once every `PERIOD_S` seconds. Each period has at most `LINES_MAX` lines in total. A line also reports how many lines
+were suppressed just before it.
 """
 
 from __future__ import annotations
@@ -17,30 +18,30 @@ _log = logging.getLogger("raftkv")
 
 
 class DroppedLog:
-    """Writes the lines of one server."""
+    """The log of one server's dropped connections."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        """`now` returns the time in seconds, by any clock."""
+        """Create the log. `now` is a clock that returns seconds."""
         self._now = now
-        self._began = -PERIOD_S  # when the period began
-        self._logged: set[tuple[str, str]] = set()  # the host and the reason of each line in this period
-        self._left_out = 0  # since the last line
+        self._period_started_at = -PERIOD_S
+        self._logged: set[tuple[str, str]] = set()  # the (host, reason) pairs of this period
+        self._suppressed_count = 0  # since the last line
 
     def add(self, address: str, reason: str) -> None:
-        """A connection was dropped.
+        """Log a dropped connection, unless the rate limit suppresses the line.
 
         Args:
             address: `host:port` of the client.
         """
         now = self._now()
-        if now - self._began >= PERIOD_S:
-            self._began = now
+        if now - self._period_started_at >= PERIOD_S:
+            self._period_started_at = now
             self._logged.clear()
-        line = (address.rpartition(":")[0], reason)
-        if line in self._logged or len(self._logged) >= LINES_MAX:
-            self._left_out += 1
+        host_and_reason = (address.rpartition(":")[0], reason)
+        if host_and_reason in self._logged or len(self._logged) >= LINES_MAX:
+            self._suppressed_count += 1
             return
-        self._logged.add(line)
-        more = f" ({self._left_out} more since the last such line)" if self._left_out else ""
-        self._left_out = 0
-        _log.warning("raftkv: the connection of %s was dropped: %s%s", address, reason, more)
+        self._logged.add(host_and_reason)
+        suffix = f" ({self._suppressed_count} similar messages suppressed)" if self._suppressed_count else ""
+        self._suppressed_count = 0
+        _log.warning("raftkv: the connection from %s was dropped: %s%s", address, reason, suffix)

@@ -1,20 +1,22 @@
-"""Ordinary DATA frames, which are handled without h2, and the flow control for them.
+"""Splits received bytes into HTTP/2 frames, so that the most common frames can bypass the h2 library.
 
-    bytes ──► FrameReader ──► (call, data)    an ordinary DATA frame of a call under way
-                         └──► (None, bytes)   whole frames of any other kind, for h2, in the order in which they came
+    bytes ──► FrameReader ──► yields (call, data)    the payload of a call's DATA frame without flags
+                         ├──► calls `shortcut`       HEADERS, PING, and DATA frames with flags
+                         └──► yields (None, bytes)   all remaining frames, in their original order, for h2
 
-h2 calls some forty functions for each DATA frame. When a leader served one write at a time, these calls were a quarter
-of its work. But h2 learns only one thing from an ordinary DATA frame: how much of the flow-control window it uses. For
-received frames, `Window` counts that instead of h2; for sent frames, `Connection` updates the count in h2. h2 still
-gets every special DATA frame: the last one of a stream, a padded one, and one whose stream is unknown, is closed, or
-has announced its length.
+A *plain* DATA frame is one without flags. h2 makes about forty function calls per DATA frame. With one write in flight
+at a time, that overhead was a quarter of the Raft leader's work. A plain DATA frame needs only flow-control
+accounting, which the `Window` class provides.
+
+h2 still gets every frame that the `shortcut` callback declines. It also gets padded DATA frames, and the DATA frames of
+three kinds of streams: unknown streams, closed streams, and streams with a content-length header.
 
 See RFC 9113, 4.1, 6.1 and 6.9.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
@@ -24,135 +26,155 @@ if TYPE_CHECKING:
     from raftkv.rpc.call import Call
     from raftkv.rpc.held_calls import HeldCalls
 
-PREFACE_BYTES: Final = 24  # a client sends these before its first frame
+PREFACE_BYTES: Final = 24  # the length of the connection preface, which a client sends before its first frame
 
-_DATA: Final = 0
-_HEADERS: Final = 1
+# Frame types.
+DATA: Final = 0
+HEADERS: Final = 1
 _PUSH_PROMISE: Final = 5
+PING: Final = 6
 _WINDOW_UPDATE: Final = 8
 _CONTINUATION: Final = 9
 END_STREAM: Final = 1
-"""The flag of a side's last frame in a stream, unless CONTINUATION frames follow."""
+"""The flag with which a sender closes its side of a stream."""
 END_HEADERS: Final = 4
 """The flag of the last frame of a block of headers."""
-_HEADER: Final = Struct(">HBBBL")  # length (24 bits: the upper 16, the lower 8), frame type, flags, stream id
+ACK: Final = 1
+"""The flag that marks a PING frame as a response."""
+_HEADER: Final = Struct(">HBBBL")  # upper 16 bits of the length, lower 8 bits, frame type, flags, stream id
 _HEADER_BYTES: Final = _HEADER.size
 _WINDOW_UPDATE_FRAME: Final = Struct(">HBBBLL")  # a header, and the increment of the window
 _INCREMENT_BYTES: Final = 4  # the length of a WINDOW_UPDATE frame without its header
 
 
 def frame_header(size: int, kind: int, flags: int, stream_id: int) -> bytes:
-    """The header of a frame of any kind with `size` bytes."""
+    """Return the header for a frame of type `kind` with a payload of `size` bytes."""
     return _HEADER.pack(size >> 8, size & 0xFF, kind, flags, stream_id)
 
 
 def data_header(stream_id: int, size: int) -> bytes:
-    """The header of a DATA frame with `size` bytes."""
-    return _HEADER.pack(size >> 8, size & 0xFF, _DATA, 0, stream_id)
+    """Return the header for a DATA frame with a payload of `size` bytes."""
+    return _HEADER.pack(size >> 8, size & 0xFF, DATA, 0, stream_id)
 
 
 class FrameReader:
-    """Splits what arrives on one connection into frames."""
+    """Splits the incoming bytes of one connection into frames."""
 
-    def __init__(self, calls: Mapping[int, Call], frame_bytes_max: int, before_frames: int) -> None:
-        """Begin at the first byte of a connection.
+    def __init__(self, calls: Mapping[int, Call], frame_bytes_max: int, preface_bytes: int) -> None:
+        """Create a reader that starts at the first byte of a connection.
 
         Args:
-            calls: the connection's calls under way, by stream id. The connection changes this mapping as calls begin
-                and end.
+            calls: the calls in flight, by stream id. The connection keeps this mapping up to date.
             frame_bytes_max: the longest frame that this side accepts, without its header.
-            before_frames: how many bytes come before the first frame.
+            preface_bytes: the length of the connection preface that precedes the first frame.
         """
         self.held: HeldCalls | None = None
-        """Takes the frames of new calls that have to wait; None if none ever has to."""
+        """An optional buffer that holds new calls while the server is too busy to start them."""
+        self.shortcut: Callable[[int, int, int, bytes], bool] | None = None
+        """An optional fast path for HEADERS frames, PING frames, and DATA frames with flags. It is called with (type,
+        flags, stream id, payload), and returns True if it has handled the frame. Otherwise the frame goes to h2."""
         self._newest_stream_id = 0
         self._calls = calls
         self._frame_bytes_max = frame_bytes_max
-        self._before_frames = before_frames
-        self._rest = bytearray()  # the beginning of a frame that is still arriving
-        self._in_headers = False  # whether CONTINUATION frames must follow; h2 reports any others
-        self._wanted = _HEADER_BYTES  # how long `_rest` must be before it is worth looking at
+        self._preface_bytes_left = preface_bytes
+        self._partial_frame = bytearray()  # the beginning of a frame that is still arriving
+        self._in_headers = False  # inside a header block, h2 must reject all frames except CONTINUATION
+        self._needed_bytes = _HEADER_BYTES  # parsing resumes when `_partial_frame` reaches this length
 
     def split(self, data: bytes) -> Iterator[tuple[Call | None, bytes]]:
-        """Yield the frames that are complete now that `data` has arrived, as the module's diagram shows.
+        """Yield (call, payload) for each complete plain DATA frame, and (None, frames) for frames that h2 must handle.
 
-        Handle each result before you take the next one, because it may begin or end a call.
+        The caller must handle each item before requesting the next, because an item may start or finish a call.
 
         Raises:
             FrameTooLargeError: a frame is longer than this side accepts.
         """
-        if self._rest:
-            self._rest += data
-            if len(self._rest) < self._wanted:
+        if self._partial_frame:
+            self._partial_frame += data
+            if len(self._partial_frame) < self._needed_bytes:
                 return
-            data = bytes(self._rest)
-            self._rest.clear()
-        begin = offset = 0  # data[begin:offset] are frames for h2 that were not yielded yet
-        end, held = len(data), self.held
-        if self._before_frames:
-            offset = min(self._before_frames, end)
-            self._before_frames -= offset
+            data = bytes(self._partial_frame)
+            self._partial_frame.clear()
+        h2_start = offset = 0  # data[h2_start:offset] holds frames for h2 that have not been yielded yet
+        end, held_calls = len(data), self.held
+        if self._preface_bytes_left:
+            offset = min(self._preface_bytes_left, end)
+            self._preface_bytes_left -= offset
         while True:
             if end - offset < _HEADER_BYTES:
-                self._wanted = _HEADER_BYTES
+                self._needed_bytes = _HEADER_BYTES
                 break
-            high, low, kind, flags, stream_id = _HEADER.unpack_from(data, offset)
-            size = high << 8 | low
-            stop = offset + _HEADER_BYTES + size
+            size_high, size_low, frame_type, flags, stream_id = _HEADER.unpack_from(data, offset)
+            size = size_high << 8 | size_low
+            frame_end = offset + _HEADER_BYTES + size
             if size > self._frame_bytes_max:
-                if begin < offset:
-                    yield None, data[begin:offset]
-                raise FrameTooLargeError(f"a frame has {size} bytes, and {self._frame_bytes_max} are the most")
-            if stop > end:
-                self._wanted = _HEADER_BYTES + size
+                if h2_start < offset:
+                    yield None, data[h2_start:offset]
+                raise FrameTooLargeError(f"a frame is {size} bytes long; the limit is {self._frame_bytes_max}")
+            if frame_end > end:
+                self._needed_bytes = _HEADER_BYTES + size
                 break
-            if held is not None and (kind == _HEADERS or held.frames) and not self._in_headers:
-                is_new = kind == _HEADERS and flags & END_HEADERS and stream_id > self._newest_stream_id
-                if kind == _HEADERS:
+            if held_calls is not None and (frame_type == HEADERS or held_calls.frames) and not self._in_headers:
+                is_new_call = frame_type == HEADERS and flags & END_HEADERS and stream_id > self._newest_stream_id
+                if frame_type == HEADERS:
                     self._newest_stream_id = max(stream_id, self._newest_stream_id)
-                if held.must_wait() if is_new else kind != _HEADERS and stream_id in held.frames:
-                    if frames := data[begin:offset] + held.hold(stream_id, data[offset:stop]):
+                # Hold a new call if the server is busy. Also hold that call's later frames.
+                if held_calls.must_wait() if is_new_call else frame_type != HEADERS and stream_id in held_calls.frames:
+                    # If too much is buffered, `hold` returns the frames of the oldest calls, which must start now.
+                    if frames := data[h2_start:offset] + held_calls.hold(stream_id, data[offset:frame_end]):
                         yield None, frames
-                    begin = offset = stop
+                    h2_start = offset = frame_end
                     continue
-                if kind == _HEADERS and held.frames:
-                    yield None, data[begin:offset] + held.release(len(held.frames))
-                    begin = offset
-            if kind != _DATA:
-                if kind in (_HEADERS, _PUSH_PROMISE, _CONTINUATION):
+                # HPACK must decode header blocks in order, so release all held calls before this frame.
+                if frame_type == HEADERS and held_calls.frames:
+                    yield None, data[h2_start:offset] + held_calls.release(len(held_calls.frames))
+                    h2_start = offset
+            if (
+                (flags if frame_type == DATA else frame_type in (HEADERS, PING))
+                and self.shortcut
+                and not self._in_headers
+            ):
+                if h2_start < offset:
+                    yield None, data[h2_start:offset]
+                    h2_start = offset
+                if self.shortcut(frame_type, flags, stream_id, data[offset + _HEADER_BYTES : frame_end]):
+                    h2_start = offset = frame_end
+                    continue
+            if frame_type != DATA:
+                if frame_type in (HEADERS, _PUSH_PROMISE, _CONTINUATION):
                     self._in_headers = not flags & END_HEADERS
             elif not flags and not self._in_headers:
-                if begin < offset:
-                    yield None, data[begin:offset]
-                    begin = offset
+                if h2_start < offset:
+                    yield None, data[h2_start:offset]
+                    h2_start = offset
                 call = self._calls.get(stream_id)
+                # `bypasses_h2` is False if the stream has a content-length header.
                 if call is not None and call.bypasses_h2 and not call.remote_closed:
-                    yield call, data[offset + _HEADER_BYTES : stop]
-                    begin = stop
-            offset = stop
-        if begin < offset:
-            yield None, data[begin:offset]
+                    yield call, data[offset + _HEADER_BYTES : frame_end]
+                    h2_start = frame_end
+            offset = frame_end
+        if h2_start < offset:
+            yield None, data[h2_start:offset]
         if offset < end:
-            self._rest += data[offset:]
+            self._partial_frame += data[offset:]
 
 
 class Window:
     """The receiving flow-control window of a call or of a connection (stream 0), for frames that bypass h2."""
 
-    __slots__ = ("_released", "_released_max", "_stream_id")
+    __slots__ = ("_released_bytes", "_stream_id", "_update_threshold")
 
     def __init__(self, stream_id: int, size: int) -> None:
         self._stream_id = stream_id
-        self._released = 0  # bytes that the next WINDOW_UPDATE acknowledges
-        # A WINDOW_UPDATE is due at a quarter of the window. h2 sends its own for the bytes that passed h2, when these
-        # are half of the window. So at most three quarters of the window wait for an update, and the peer can always
-        # send more.
-        self._released_max = size // 4
+        self._released_bytes = 0  # bytes that the next WINDOW_UPDATE acknowledges
+        # This class leaves at most a quarter of the window unacknowledged. h2 counts its own frames separately, and
+        # leaves at most half. The peer can always use the remaining quarter, so it never stalls.
+        self._update_threshold = size // 4
 
     def release(self, size: int) -> bytes:
-        """Acknowledge `size` bytes. Returns a WINDOW_UPDATE frame if one is due, else nothing."""
-        self._released += size
-        if self._released < self._released_max:
+        """Acknowledge `size` bytes. Return a WINDOW_UPDATE frame if the threshold is reached, else empty bytes."""
+        self._released_bytes += size
+        if self._released_bytes < self._update_threshold:
             return b""
-        released, self._released = self._released, 0
-        return _WINDOW_UPDATE_FRAME.pack(0, _INCREMENT_BYTES, _WINDOW_UPDATE, 0, self._stream_id, released)
+        increment, self._released_bytes = self._released_bytes, 0
+        return _WINDOW_UPDATE_FRAME.pack(0, _INCREMENT_BYTES, _WINDOW_UPDATE, 0, self._stream_id, increment)

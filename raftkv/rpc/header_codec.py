@@ -1,27 +1,39 @@
-"""HPACK for headers that are nearly always the same, as those of gRPC are (RFC 7541).
+"""Header compression (HPACK, RFC 7541) with caches, because the headers of gRPC calls are nearly always the same.
 
-The library hpack looks at every header of every call, which is a large part of what a small call costs. Here, the
-encoder writes each header without reference to earlier ones. So the bytes of a header are always the same, and are made
-once. The decoder remembers whole blocks of headers, until the table that they may refer to changes.
+The hpack library processes every header of every call, which is a large part of the cost of a small call. This module
+avoids most of that work:
+
+- The encoder never uses the dynamic table. A header therefore always encodes to the same bytes, which can be cached.
+- The decoder caches whole header blocks. A block may refer to the dynamic table, so the decoder clears its caches
+  whenever that table changes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 import hpack
-from hpack.hpack import encode_integer
+from hpack.exceptions import HPACKDecodingError
+from hpack.hpack import decode_integer, encode_integer
 from hpack.table import HeaderTable
 
-KNOWN_MAX: Final = 512
-"""How many headers, and how many blocks of a connection, are remembered."""
-KNOWN_BYTES_MAX: Final = 512
-"""Longer ones are not remembered."""
-_INDEXED: Final = 0x80  # the first byte of a header that stands in the static table
-_NEW_SIZE: Final = 0x20  # the first three bits of a new size of the table
-_EMPTY_TABLE: Final = bytes([_NEW_SIZE])  # tells the peer that the encoder's table of earlier headers has no entries
-_encoded: dict[tuple[str, str], bytes] = {}  # by name and value; for all connections
+CACHE_ENTRIES_MAX: Final = 512
+"""The maximum number of entries in each cache."""
+CACHE_ENTRY_BYTES_MAX: Final = 512
+"""The maximum size of a header or block that is cached."""
+SHORT_BLOCK_BYTES: Final = 200
+"""Blocks up to this size skip the check against the 1 MiB limit on decoded headers. In the worst case, each byte refers
+to a table entry of 4 KiB. So 200 bytes decode to at most 800 KiB."""
+
+# The leading bits of a field's first byte give its type (RFC 7541, section 6).
+_INDEXED: Final = 0x80  # a reference to a table entry
+_ADD_TO_TABLE: Final = 0x40  # a literal header that is added to the dynamic table
+_TABLE_SIZE: Final = 0x20  # a new size of the dynamic table
+_EMPTY_TABLE: Final = bytes([_TABLE_SIZE])  # a table size of 0
+
+HeaderList = list[tuple[bytes, bytes]]
+_encoded: dict[tuple[str, str], bytes] = {}  # (name, value) -> its bytes; shared by all connections
 
 
 class HeaderEncoder:
@@ -29,31 +41,39 @@ class HeaderEncoder:
 
     def __init__(self) -> None:
         self.header_table_size = 0
-        """h2 sets this to what the peer allows. The encoder needs no table."""
-        self._prefix = _EMPTY_TABLE
+        """h2 stores the peer's table size limit here. This encoder uses no table, so it ignores the limit."""
+        self.prefix = _EMPTY_TABLE
+        """The first block starts with this prefix, which sets the size of the dynamic table to 0."""
 
     def encode(self, headers: Iterable[tuple[str, str]]) -> bytes:
-        """The bytes of one block of headers."""
-        prefix, self._prefix = self._prefix, b""
-        return prefix + b"".join([_encoded.get(header) or _encode(*header) for header in headers])
+        """Return the next header block of the connection."""
+        prefix, self.prefix = self.prefix, b""
+        return prefix + encode_block(headers)
 
 
-def _encode(name: str, value: str) -> bytes:
+def encode_block(headers: Iterable[tuple[str, str]]) -> bytes:
+    """Return a header block that is valid on any connection."""
+    return b"".join([_encoded.get(header) or _encode_header(*header) for header in headers])
+
+
+def _encode_header(name: str, value: str) -> bytes:
     raw_name, raw_value = name.encode(), value.encode()
-    indexes = HeaderTable.STATIC_TABLE_MAPPING.get(raw_name)
-    if indexes is not None and raw_value in indexes[1]:
-        encoded = encode_integer(indexes[1][raw_value], 7)
+    name_index, index_by_value = HeaderTable.STATIC_TABLE_MAPPING.get(raw_name, (0, {}))
+    if raw_value in index_by_value:
+        encoded = encode_integer(index_by_value[raw_value], prefix_bits=7)
         encoded[0] |= _INDEXED
     else:
-        encoded = bytearray(b"\0") + _text(raw_name) if indexes is None else encode_integer(indexes[0], 4)
-        encoded += _text(raw_value)
-    if len(_encoded) < KNOWN_MAX and len(encoded) <= KNOWN_BYTES_MAX and name != "grpc-timeout":
+        encoded = encode_integer(name_index, prefix_bits=4)
+        if not name_index:
+            encoded += _encode_string(raw_name)
+        encoded += _encode_string(raw_value)
+    if len(_encoded) < CACHE_ENTRIES_MAX and len(encoded) <= CACHE_ENTRY_BYTES_MAX and name != "grpc-timeout":
         _encoded[(name, value)] = bytes(encoded)
     return bytes(encoded)
 
 
-def _text(text: bytes) -> bytearray:
-    return encode_integer(len(text), 7) + text
+def _encode_string(text: bytes) -> bytearray:
+    return encode_integer(len(text), prefix_bits=7) + text
 
 
 class HeaderDecoder(hpack.Decoder):
@@ -61,22 +81,60 @@ class HeaderDecoder(hpack.Decoder):
 
     def __init__(self) -> None:
         super().__init__()
-        self._known: dict[bytes, list[hpack.HeaderTuple]] = {}  # blocks that were decoded with the present table
+        self._decoded_blocks: dict[bytes, HeaderList] = {}  # block -> its headers, valid for the current dynamic table
+        self.texts: dict[bytes, Mapping[str, str]] = {}
+        """Maps an encoded block to its headers as strings. Filled by `cache_text`."""
+        self.replay: HeaderList | None = None
+        """If set, the next `decode` returns these headers instead of decoding its argument. A caller sets this before
+        passing an already decoded block to h2, because decoding a block twice would corrupt the dynamic table."""
 
-    def decode(self, data: bytes, raw: bool = False) -> list[hpack.HeaderTuple]:
-        """The headers of one block, as in the base class."""
+    def cache_text(self, block: bytes, headers: Mapping[str, str]) -> None:
+        """Add the block that was just decoded to `texts`, if it may be cached."""
+        if block in self._decoded_blocks:
+            self.texts[block] = headers
+
+    def decode(self, data: bytes, raw: bool = False) -> HeaderList:  # type: ignore[override]
+        """Return the headers of one block, like the base class: as bytes if `raw` is set, and otherwise as strings."""
         if not raw:
             return list(super().decode(data, raw))
-        known = self._known.get(data)
-        if known is not None:
-            return known.copy()
-        table = self.header_table
-        entries = table.dynamic_entries
-        latest, count, size = entries[0] if entries else None, len(entries), table.maxsize
-        headers = list(super().decode(data, raw))
-        sets_size = data[:1] and data[0] & 0xE0 == _NEW_SIZE
-        if sets_size or table.maxsize != size or len(entries) != count or (entries and entries[0] is not latest):
-            self._known.clear()
-        elif len(self._known) < KNOWN_MAX and len(data) <= KNOWN_BYTES_MAX:
-            self._known[bytes(data)] = headers.copy()
+        if self.replay is not None:
+            headers, self.replay = self.replay, None
+            return headers
+        cached = self._decoded_blocks.get(data)
+        if cached is not None:
+            return cached.copy()
+        entries = self.header_table.dynamic_entries
+        newest_entry, entry_count = entries[0] if entries else None, len(entries)
+        sets_table_size = data[:1] and data[0] & (_INDEXED | _ADD_TO_TABLE | _TABLE_SIZE) == _TABLE_SIZE
+        is_short = not sets_table_size and len(data) <= SHORT_BLOCK_BYTES
+        headers = self._decode_short(data) if is_short else list(super().decode(data, raw))
+        # If this block has changed the dynamic table, the cached blocks may now decode differently.
+        if sets_table_size or len(entries) != entry_count or (entries and entries[0] is not newest_entry):
+            self._decoded_blocks.clear()
+            self.texts.clear()
+        elif len(self._decoded_blocks) < CACHE_ENTRIES_MAX and len(data) <= CACHE_ENTRY_BYTES_MAX:
+            self._decoded_blocks[bytes(data)] = headers.copy()
+        return headers
+
+    def _decode_short(self, block: bytes) -> HeaderList:
+        """Decode a short block without the library's overhead for table references.
+
+        This speeds up calls with a deadline. Their `grpc-timeout` header varies, so their blocks often miss the cache.
+        All the other headers in those blocks are table references.
+        """
+        headers: HeaderList = []
+        table_entry, offset = self.header_table.get_by_index, 0
+        while offset < len(block):
+            first_byte = block[offset]
+            if first_byte == 0xFF:  # a reference whose index continues in further bytes
+                index, size = decode_integer(block[offset:], prefix_bits=7)
+                header = table_entry(index)
+            elif first_byte & _INDEXED:
+                header, size = table_entry(first_byte - _INDEXED), 1
+            elif first_byte & _ADD_TO_TABLE or not first_byte & _TABLE_SIZE:
+                header, size = self._decode_literal(block[offset:], should_index=bool(first_byte & _ADD_TO_TABLE))
+            else:
+                raise HPACKDecodingError("a new table size must come before the first header")
+            headers.append(header)
+            offset += size
         return headers

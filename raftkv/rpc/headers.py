@@ -1,4 +1,4 @@
-"""Headers and status codes of gRPC over HTTP/2, as gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md say."""
+"""Converts gRPC headers and status codes, following gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from urllib.parse import quote
 import grpc
 from h2.errors import ErrorCodes
 
-from raftkv.rpc.http2 import HEADERS_BYTES_MAX
-
+RESPONSE_HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
+HEADERS_BYTES_MAX: Final = 1 << 16
+"""The maximum size of one call's headers. The peer learns it from SETTINGS_MAX_HEADER_LIST_SIZE."""
 MESSAGE_BYTES_MAX: Final = 4096
-"""A longer error text is cut off. Many clients accept only 8 KiB of headers, and would show another error instead."""
-_NOT_ENCODED: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
-_ENTRY_BYTES: Final = 32  # what each header counts beside its text, by RFC 9113, 6.5.2
+"""The length at which `grpc-message` is truncated. Many clients reject headers above 8 KiB, which would hide the real
+error."""
+_UNESCAPED_CHARACTERS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
+_ENTRY_BYTES: Final = 32  # the overhead that each header adds to the total size (RFC 9113, 6.5.2)
 _STATUS_OF_HTTP: Final = {
     "400": grpc.StatusCode.INTERNAL,
     "401": grpc.StatusCode.UNAUTHENTICATED,
@@ -39,10 +41,10 @@ class HeadersTooLong(Exception):
 
 
 def headers_of(pairs: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
-    """The headers as text. Bytes that are not UTF-8 become backslash escapes.
+    """Decode headers to strings. Invalid UTF-8 is replaced with backslash escapes.
 
     Raises:
-        HeadersTooLong: they are longer than `HEADERS_BYTES_MAX`.
+        HeadersTooLong: the headers exceed `HEADERS_BYTES_MAX`.
     """
     headers: dict[str, str] = {}
     size = 0
@@ -50,30 +52,30 @@ def headers_of(pairs: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
         size += len(name) + len(value) + _ENTRY_BYTES
         headers[name.decode("utf-8", "backslashreplace")] = value.decode("utf-8", "backslashreplace")
     if size > HEADERS_BYTES_MAX:
-        raise HeadersTooLong(f"the headers have {size} bytes, and {HEADERS_BYTES_MAX} are the most")
+        raise HeadersTooLong(f"the headers are {size} bytes long; the limit is {HEADERS_BYTES_MAX}")
     return headers
 
 
 def is_grpc(content_type: str) -> bool:
-    """Whether a content-type announces messages of gRPC, and not those of gRPC-Web."""
+    """Return whether the content type is gRPC. gRPC-Web does not count."""
     return content_type == "application/grpc" or content_type.startswith(("application/grpc+", "application/grpc;"))
 
 
 def percent_encoded(text: str) -> str:
-    """The value of a grpc-message header. Only what has to be is encoded, because some clients do not decode it."""
-    return quote(text, safe=_NOT_ENCODED)[:MESSAGE_BYTES_MAX]
+    """Encode a grpc-message value. Escape as few characters as possible, because some clients do not unescape them."""
+    return quote(text, safe=_UNESCAPED_CHARACTERS)[:MESSAGE_BYTES_MAX]
 
 
-def in_one_line(text: str) -> str:
-    """The value of any other header. Many HTTP/2 stacks refuse an answer whose headers have control characters."""
+def replace_unprintable(text: str) -> str:
+    """Replace unprintable characters with spaces. Many HTTP/2 stacks reject unprintable header values."""
     return text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)
 
 
 def status_of_http(status: str) -> grpc.StatusCode:
-    """The status of a call whose response has an HTTP status but no status of gRPC, as from a proxy."""
+    """Return the gRPC status for a response that has only an HTTP status, such as an error from a proxy."""
     return _STATUS_OF_HTTP.get(status, grpc.StatusCode.UNKNOWN)
 
 
 def status_of_reset(code: int) -> grpc.StatusCode:
-    """The status of a call that the server has ended with this error code of HTTP/2."""
+    """Return the gRPC status for a call that the server has reset with this HTTP/2 error code."""
     return _STATUS_OF_RESET.get(code, grpc.StatusCode.INTERNAL)  # type: ignore[call-overload, no-any-return]

@@ -1,72 +1,102 @@
-"""Holds back the frames of new calls while a server's budget for them is spent.
+"""Limits how many new gRPC calls a server starts per event-loop iteration, by holding back their HTTP/2 frames.
 
-Beginning a call costs most of what serving it does. A server that began ten thousand at once, if only to refuse them,
-would stand still for seconds. Holding a frame back costs next to nothing. Pings and the messages of calls under way,
-such as keepalives, overtake the held frames. The connections of a server take turns.
+Most of a call's cost lies in starting it. A server that started ten thousand calls at once would stall for
+seconds, even if it rejected them all. Holding back a frame costs almost nothing. Pings are not held, and neither are
+messages of running calls, such as lease keepalives. Connections are served round-robin.
 
-Blocks of headers must reach h2 in their order, because each may change the table of their compression. So calls begin
-in their order, and all held ones begin before any unusual block.
+Header blocks must reach the h2 library in their original order, because each block may change the HPACK table. So calls
+start in order. Some header blocks, such as request trailers, cannot be held. The connection releases all its held calls
+before it processes such a block.
+
+A `Budget` counts the calls that may still start in this iteration. If it is overdrawn, later iterations repay the debt.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.rpc.budget import Budget
+from raftkv.rpc.trailers import LIMIT_TRAILER
 
-CALLS_PER_ROUND: Final = 32
-RESERVE_PER_ROUND: Final = 16
-CALLS_PER_TURN: Final = 8
+CALLS_PER_ITERATION: Final = 160
+"""How many calls may start per iteration. The value must exceed what a node can serve in one iteration, so that
+excess calls reach the node's in-flight limit and are rejected."""
+RESERVE_PER_ITERATION: Final = 16
+"""How many additional calls may start on connections that have no held calls."""
+CALLS_PER_BATCH: Final = 8
+"""How many held calls one connection starts before the next connection is served."""
 BYTES_MAX: Final = 1 << 20
-"""A connection holds this much. Beyond it, its oldest calls begin without a budget."""
+"""If a connection holds more bytes than this, its oldest calls start regardless of the budget."""
+
+# Clients that ignore the retry delay could make an overloaded server spend most of its time on rejections. Each
+# rejection therefore takes a token from a bucket. While the bucket is empty, a rejection costs the budget
+# `REJECTION_PENALTY` calls. The server then holds new calls longer, which is cheaper than rejecting them.
+REJECTIONS_PER_S: Final = 400  # the bucket's refill rate
+REJECTIONS_BURST: Final = 12_000  # the bucket's capacity
+REJECTION_PENALTY: Final = 32
 
 
 class CallBudgets:
-    """How many calls may begin on all connections of a server together."""
+    """The budgets for new calls, shared by all connections of a server."""
 
     def __init__(self) -> None:
-        self.shared = Budget(CALLS_PER_ROUND)
-        self.reserve = Budget(RESERVE_PER_ROUND)
-        """For connections that hold no call, so that a client with few calls does not queue behind those with many."""
+        self.shared = Budget(CALLS_PER_ITERATION)
+        self.reserve = Budget(RESERVE_PER_ITERATION)
+        """Only for connections without held calls, so that a quiet client does not queue behind busy clients."""
+        self._rejections_paid_at = 0.0  # the monotonic time at which the bucket is full again
+
+    def count_rejection(self, trailers: Iterable[tuple[str, str]]) -> None:
+        """Count a call that was rejected because of overload (an in-flight limit)."""
+        if not dict(trailers).get(LIMIT_TRAILER, "").startswith("inflight"):
+            return
+        now = time.monotonic()
+        if self._rejections_paid_at - now < REJECTIONS_BURST / REJECTIONS_PER_S:
+            self._rejections_paid_at = max(self._rejections_paid_at, now) + 1 / REJECTIONS_PER_S
+        else:
+            self.shared.overdraw(REJECTION_PENALTY)
 
 
 class HeldCalls:
     """The held calls of one connection."""
 
-    def __init__(self, budgets: CallBudgets, begin: Callable[[bytes], None]) -> None:
+    def __init__(self, budgets: CallBudgets, start_calls: Callable[[bytes], None]) -> None:
         """
         Args:
-            begin: gets the frames of calls whose turn has come.
+            start_calls: called with the frames of held calls when the budget allows these calls to start.
         """
         self._budgets = budgets
-        self._begin = begin
+        self._start_calls = start_calls
         self.frames: OrderedDict[int, bytearray] = OrderedDict()
-        """By stream id; the oldest call first."""
-        self._bytes = 0
+        """The held frames by stream id, oldest call first."""
+        self._held_bytes = 0
         self._task: asyncio.Task[None] | None = None
 
     def must_wait(self) -> bool:
-        """Whether a new call must be held. If not, it is counted."""
+        """Return whether a new call must be held. If the call may start now, charge it to a budget."""
         return bool(self.frames) or not (self._budgets.shared.take(1) or self._budgets.reserve.take(1))
 
     def hold(self, stream_id: int, frame: bytes) -> bytes:
-        """Hold a frame. Returns the frames for which there is no room now; they must be handled at once."""
-        self.frames.setdefault(stream_id, bytearray()).extend(frame)
-        self._bytes += len(frame)
-        if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._take_turns())
-        excess = []
-        while self._bytes > BYTES_MAX:
-            excess.append(self.release(1))
-        return b"".join(excess)
+        """Hold a frame, then release the oldest calls until at most `BYTES_MAX` bytes are held.
 
-    def release(self, calls: int) -> bytes:
-        """The frames of the oldest calls, which are no longer held."""
-        frames = b"".join([self.frames.popitem(last=False)[1] for _ in range(min(calls, len(self.frames)))])
-        self._bytes -= len(frames)
+        Return the released frames, which the caller must process immediately.
+        """
+        self.frames.setdefault(stream_id, bytearray()).extend(frame)
+        self._held_bytes += len(frame)
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._start_held_calls())
+        excess_frames = []
+        while self._held_bytes > BYTES_MAX:
+            excess_frames.append(self.release(1))
+        return b"".join(excess_frames)
+
+    def release(self, call_count: int) -> bytes:
+        """Remove the oldest `call_count` calls, and return their frames."""
+        frames = b"".join([self.frames.popitem(last=False)[1] for _ in range(min(call_count, len(self.frames)))])
+        self._held_bytes -= len(frames)
         return frames
 
     def close(self) -> None:
@@ -75,7 +105,7 @@ class HeldCalls:
         if self._task is not None:
             self._task.cancel()
 
-    async def _take_turns(self) -> None:
-        while calls := min(len(self.frames), CALLS_PER_TURN):
-            await self._budgets.shared.wait(calls)
-            self._begin(self.release(calls))
+    async def _start_held_calls(self) -> None:
+        while call_count := min(len(self.frames), CALLS_PER_BATCH):
+            await self._budgets.shared.wait(call_count)
+            self._start_calls(self.release(call_count))

@@ -1,25 +1,27 @@
-"""The state of an HTTP/2 connection: h2's state machine with four changes.
+"""`Http2`: the protocol state machine that our `Connection` class drives. It differs from h2 in five ways:
 
-    open streams    h2 counts them whenever a stream begins. Here, `Connection` knows how many calls it has.
-    GOAWAY          h2 sends nothing after it has received one. Here, the calls under way go on.
-    headers         h2 looks at each header several times. Here, `header_codec` encodes and decodes them.
-    errors          h2 ends the connection after any error. Here, an error in one stream resets only that stream.
+    open streams    h2 recounts them for every new stream, to enforce a limit. Our `Connection` enforces it instead.
+    GOAWAY          h2 stops sending after it receives a GOAWAY. We let the calls in flight finish.
+    headers         h2 inspects each header several times. We use the cached codecs in `header_codec`.
+    errors          h2 closes the connection after any error. We reset only the affected stream if possible.
+    unary calls     h2 creates a state machine for each stream. We start with a cheap placeholder, `LightStream`.
 
-The changes override private methods of h2. Before a new major version of h2 is allowed, check that they still fit. See
-RFC 9113, 5.4 and 6.8.
+These changes override private methods of h2, so review them before allowing a new major version of h2. See RFC 9113,
+5.4 and 6.8.
 """
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Mapping
+from typing import Final, cast
 
 from h2.config import H2Configuration
-from h2.connection import AllowedStreamIDs, ConnectionInputs, H2Connection
+from h2.connection import AllowedStreamIDs, ConnectionInputs, ConnectionState, H2Connection, _decode_headers
 from h2.errors import ErrorCodes
 from h2.events import ConnectionTerminated, Event, StreamReset
 from h2.exceptions import DenialOfServiceError, FlowControlError, ProtocolError
 from h2.settings import SettingCodes, Settings
-from h2.stream import StreamInputs
+from h2.stream import H2Stream, StreamClosedBy, StreamInputs
 from hpack.exceptions import HPACKError
 from hyperframe.frame import (
     ContinuationFrame,
@@ -31,22 +33,25 @@ from hyperframe.frame import (
     RstStreamFrame,
 )
 
-from raftkv.rpc.call import Metadata
-from raftkv.rpc.frames import END_HEADERS, END_STREAM, frame_header
-from raftkv.rpc.header_codec import HeaderDecoder, HeaderEncoder
+from raftkv.rpc.call import PREFIX_BYTES, Metadata
+from raftkv.rpc.frames import END_HEADERS, END_STREAM, data_header, frame_header
+from raftkv.rpc.header_codec import HeaderDecoder, HeaderEncoder, encode_block
+from raftkv.rpc.headers import HEADERS_BYTES_MAX, RESPONSE_HEADERS, HeadersTooLong, headers_of, is_grpc
+from raftkv.rpc.light_stream import LightStream
 from raftkv.rpc.limits import Limits
 
-HEADERS_BYTES_MAX: Final = 1 << 16
-"""The longest headers of one call. They are counted as in SETTINGS_MAX_HEADER_LIST_SIZE, which tells the peer."""
 HEADERS_BYTES_DECODED_MAX: Final = 1 << 20
-"""Longer headers end the connection. Headers between the two limits are decoded, although their call is refused: later
-calls may send only a reference to a header that was in them (HPACK)."""
+"""Headers above this size close the whole connection. Headers that exceed only `HEADERS_BYTES_MAX` fail their own call.
+They are still decoded, because later calls may need their HPACK table entries."""
 CLOSED_STREAMS_MIN: Final = 100
-"""h2 keeps at least this many closed streams before it looks for them and forgets them."""
+"""Closed streams are removed only when the stream count exceeds this number."""
+_RESPONSE_BLOCK: Final = encode_block(RESPONSE_HEADERS)
+_SUCCESS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
+_STREAM_ID_MAX: Final = (1 << 31) - 1
 
 
 class Http2(H2Connection):
-    """The state of one HTTP/2 connection. Headers that arrive stay bytes."""
+    """The state of one HTTP/2 connection. Received headers are reported as bytes."""
 
     def __init__(self, limits: Limits, *, is_client: bool) -> None:
         super().__init__(
@@ -70,22 +75,117 @@ class Http2(H2Connection):
         self.local_settings = Settings(client=is_client, initial_values=settings)
         self.max_inbound_frame_size = limits.frame_bytes
         self.encoder: HeaderEncoder = HeaderEncoder()  # type: ignore[assignment]
-        self.decoder = HeaderDecoder()
+        self.decoder: HeaderDecoder = HeaderDecoder()
         self.decoder.max_header_list_size = HEADERS_BYTES_DECODED_MAX
-        self._streams_max = CLOSED_STREAMS_MIN  # with more streams than this, the closed ones are forgotten
+        self._cleanup_threshold = CLOSED_STREAMS_MIN  # with more streams than this, remove the closed streams
+        self._any_streams = cast("dict[int, H2Stream | LightStream]", self.streams)  # the same dict, with its true type
+
+    def open_light_stream(self, stream_id: int, block: bytes) -> Mapping[str, str] | None:
+        """Open a `LightStream` for a request's HEADERS frame, and return the decoded headers. Server only.
+
+        `block` is the frame's header block. The frame's only flag must be END_HEADERS. Return None if the frame does
+        not start an ordinary gRPC call. The caller must then pass the frame to `receive_data`.
+
+        Raises:
+            ProtocolError: the block cannot be decoded.
+        """
+        if not (stream_id % 2 and self.highest_inbound_stream_id < stream_id <= _STREAM_ID_MAX):
+            return None
+        headers = self.decoder.texts.get(block) or self._decode_request(block)  # `texts` caches decoded blocks
+        if headers is not None:
+            if self.state_machine.state is not ConnectionState.SERVER_OPEN:
+                self.state_machine.process_input(ConnectionInputs.RECV_HEADERS)
+            self._open_streams(1)  # despite its name, this h2 method removes closed streams
+            self.highest_inbound_stream_id = stream_id
+            self._any_streams[stream_id] = LightStream(self.remote_settings.initial_window_size)
+        return headers
+
+    def _decode_request(self, block: bytes) -> Mapping[str, str] | None:
+        """Decode a request's header block. Return None if h2 must handle the request."""
+        try:
+            pairs = list(_decode_headers(self.decoder, block))
+        except ProtocolError as fault:
+            fault.error_code = ErrorCodes.COMPRESSION_ERROR
+            raise
+        try:
+            headers = headers_of(pairs)
+        except HeadersTooLong:
+            headers = {}
+        if not is_grpc(headers.get("content-type", "")) or "content-length" in headers or ":status" in headers:
+            # Decoding the block again would corrupt the HPACK table, so make the decoder return `pairs` when h2 asks.
+            self.decoder.replay = pairs
+            return None
+        self.decoder.cache_text(block, headers)
+        return headers
+
+    def end_light_request(self, stream_id: int) -> bool:
+        """Record END_STREAM on a `LightStream`. Returns False if the frame must go to `receive_data` instead."""
+        stream = self._any_streams.get(stream_id)
+        if not isinstance(stream, LightStream) or stream.is_request_complete:
+            return False
+        stream.is_request_complete = True
+        return True
+
+    def close_light_stream(self, stream_id: int, response: bytes) -> bytes:
+        """Close a `LightStream`, and return the frames to send: headers, the response, and the status OK.
+
+        Return empty bytes and change nothing if the response must go through h2. That happens in these cases:
+
+        - The stream is not a `LightStream`, or the request is incomplete.
+        - The response is the connection's first, so it must include an HPACK table size update (`encoder.prefix`).
+        - The response exceeds the frame size or a flow-control window.
+        """
+        stream, size = self._any_streams.get(stream_id), PREFIX_BYTES + len(response)
+        if (
+            not isinstance(stream, LightStream)
+            or not stream.is_request_complete
+            or self.encoder.prefix
+            or size > self.max_outbound_frame_size
+            or size > self.outbound_flow_control_window
+            or size > stream.outbound_flow_control_window
+        ):
+            return b""
+        self.outbound_flow_control_window -= size
+        del self.streams[stream_id]
+        self._closed_streams[stream_id] = StreamClosedBy.SEND_END_STREAM
+        return b"".join(
+            (
+                self.data_to_send() if self._data_to_send else b"",  # frames that h2 queued earlier must go first
+                frame_header(len(_RESPONSE_BLOCK), HeadersFrame.type, END_HEADERS, stream_id),
+                _RESPONSE_BLOCK,
+                data_header(stream_id, size),
+                len(response).to_bytes(PREFIX_BYTES),  # gRPC's message prefix: compression flag 0, then the length
+                response,
+                frame_header(len(_SUCCESS_BLOCK), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id),
+                _SUCCESS_BLOCK,
+            )
+        )
+
+    def _h2_stream(self, stream_id: int) -> H2Stream | None:
+        """Return the stream with this id, if any. A `LightStream` is first replaced with a real stream."""
+        stream = self._any_streams.get(stream_id)
+        if isinstance(stream, LightStream):
+            stream = self.streams[stream_id] = stream.to_h2_stream(self, stream_id)
+        return stream
+
+    def _get_stream_by_id(self, stream_id: int | None) -> H2Stream:
+        return self._h2_stream(stream_id or 0) or super()._get_stream_by_id(stream_id)
 
     def _open_streams(self, remainder: int) -> int:
-        """h2 calls this when a stream begins, and compares the result with the most streams allowed. `Connection` does
-        that instead, so the result is always 0."""
-        if len(self.streams) > self._streams_max:
-            super()._open_streams(remainder)  # this walks over all streams, and forgets the closed ones
-            self._streams_max = 2 * len(self.streams) + CLOSED_STREAMS_MIN
+        """Remove closed streams from time to time, and return 0.
+
+        h2 calls this for each new stream, to check the limit on concurrent streams. Returning 0 disables that check,
+        because `Connection` enforces the limit. `remainder` selects odd (1) or even (0) stream ids.
+        """
+        if len(self.streams) > self._cleanup_threshold:
+            super()._open_streams(remainder)  # scans all streams and removes the closed streams
+            self._cleanup_threshold = 2 * len(self.streams) + CLOSED_STREAMS_MIN
         return 0
 
     def send_headers(self, stream_id: int, headers: Metadata, *, end_stream: bool = False) -> None:  # type: ignore[override]
-        """As in the base class, for headers that are valid."""
+        """Queue a header block like the base class does, but without validating the headers."""
         self.state_machine.process_input(ConnectionInputs.SEND_HEADERS)
-        stream = self.streams.get(stream_id)
+        stream = self._h2_stream(stream_id)
         if stream is None:
             stream = self._begin_new_stream(stream_id, AllowedStreamIDs(self.config.client_side))
         stream.state_machine.process_input(StreamInputs.SEND_HEADERS)
@@ -99,7 +199,7 @@ class Http2(H2Connection):
         self._data_to_send += frame_header(len(block), kind, flags | END_HEADERS, stream_id) + block
 
     def _terminate_connection(self, error_code: ErrorCodes) -> None:
-        """Do nothing. h2 would queue a GOAWAY after an error. `Connection` sends it, because it also finds errors."""
+        """Suppress h2's automatic GOAWAY. `Connection` sends its own."""
 
     def _receive_goaway_frame(self, frame: GoAwayFrame) -> tuple[list[Frame], list[Event]]:
         event = ConnectionTerminated()
@@ -110,10 +210,11 @@ class Http2(H2Connection):
 
     def _receive_frame(self, frame: Frame) -> list[Event]:
         stream_id = frame.stream_id
+        self._h2_stream(stream_id)  # h2 needs a real stream in place of a `LightStream`
         if isinstance(frame, RstStreamFrame) and stream_id > max(
             self.highest_inbound_stream_id, self.highest_outbound_stream_id
         ):
-            raise ProtocolError(f"stream {stream_id} was reset before it began")
+            raise ProtocolError(f"stream {stream_id} was reset before it was opened")
         try:
             return super()._receive_frame(frame)
         except ProtocolError as fault:
@@ -131,7 +232,7 @@ class Http2(H2Connection):
                 if self._stream_is_closed_by_reset(stream_id):
                     return []  # the peer sent the frame before it knew of the reset
                 raise
-            # The frame was allowed here, and the headers are decoded. So only its content is wrong.
+            # Only the content of this frame is invalid, and the HPACK state is intact. Resetting the stream is enough.
             self.reset_stream(stream_id, fault.error_code)
             if isinstance(frame, DataFrame):
                 self.acknowledge_received_data(frame.flow_controlled_length, stream_id)

@@ -1,4 +1,4 @@
-"""How much each side of a connection may send to the other, and how soon a silent peer is dropped."""
+"""`Limits`: the size limits, flow-control windows and keepalive settings of a connection."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ class Limits:
     """The limits that this side of a connection sets for its peer."""
 
     message_bytes_max: int = 64 << 20
-    """The longest message that the peer may send. A longer one ends its call."""
+    """The largest message that the peer may send. A larger message fails its call."""
     call_window_bytes: int = 16 << 20
-    """The flow-control window of one call: how many bytes the peer may send before any of them is acknowledged."""
+    """The flow-control window of one call: how many unacknowledged bytes the peer may send."""
     window_bytes: int = 16 << 20
-    """The flow-control window of the connection: the same for all its calls together."""
+    """The flow-control window of the connection, which all its calls share."""
     frame_bytes: int = 1 << 20
     """The longest frame that the peer may send."""
     calls_max: int = 16
-    """Concurrent calls on one connection. Between nodes there are two: one for messages and one for a snapshot."""
+    """The maximum number of concurrent calls. A node needs two per peer: for Raft traffic and for a snapshot."""
     keepalive_s: float = 1.0
-    """If the peer sends nothing for this long, it gets a ping."""
+    """Ping the peer after it has been silent for this long."""
     answer_s: float = 1.0
     """If nothing arrives within this time after the ping, the connection is dropped."""
-    ping_every_s_min: float = 0.0
-    """If the peer pings at shorter intervals in seconds while no data is sent to it, the connection is dropped with
-    `too_many_pings`, as by any gRPC server."""
+    ping_interval_min_s: float = 0.0
+    """The minimum interval between the peer's pings while we send no data. A peer that keeps pinging faster is
+    disconnected with `too_many_pings`."""
     batches_writes: bool = False
-    """Whether all that is sent in one round of the event loop leaves in one write. If not, each message leaves at
-    once."""
+    """Whether to combine the output of one event-loop iteration into one write, rather than write immediately."""
     stops_reading_when_blocked: bool = False
-    """Whether this side stops reading requests while many answers wait because the peer does not read them."""
+    """Whether to stop reading new requests while the peer leaves many responses unread."""
 
 
 BETWEEN_NODES: Final = Limits()
+"""The limits for connections between the nodes of a cluster."""

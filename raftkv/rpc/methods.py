@@ -1,15 +1,16 @@
 """Serves the method handlers that grpc's generated code registers.
 
-A handler gets a `Context`, which has the part of `grpc.aio.ServicerContext` that our handlers use, and more. The
-handler is cancelled when the client leaves the call or the deadline passes.
+A handler receives a `Context`, which implements a subset of `grpc.aio.ServicerContext` plus a few extra methods. The
+handler is cancelled when the client cancels the call or disconnects, or when the deadline expires.
+
+A `Context` wraps a `Call`, which represents one RPC in raftkv's own gRPC implementation. `CallStatus` is an exception
+that carries a call's final status.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
-from functools import partial
 from typing import Any, Final, NoReturn
 
 import grpc
@@ -17,31 +18,36 @@ import grpc
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.server import Handler, Server
 
-_UNITS: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+_SECONDS_PER_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 """The units of a grpc-timeout header, in seconds."""
 _DIGITS_MAX: Final = 8  # the most digits that a grpc-timeout may have, by gRPC's specification
 
 
 class ClientGone(Exception):
-    """The client has left its call. The task that serves it is about to be cancelled."""
+    """The client has cancelled the call or disconnected. The handler's task is about to be cancelled."""
 
 
 class Context:
-    """A handler's view of its call. Methods that `grpc.aio.ServicerContext` has, too, have the same names."""
+    """A handler's interface to its call. Method names match `grpc.aio.ServicerContext` where an equivalent exists."""
 
     __slots__ = ("_call", "_deadline")
 
     def __init__(self, call: Call, deadline: float | None) -> None:
         self._call = call
-        self._deadline = deadline  # by the clock of the event loop; None if the client has set none
+        self._deadline = deadline  # in event-loop time; None if the client set no deadline
 
     def invocation_metadata(self) -> Metadata:
-        """All headers of the request, including gRPC's own. Binary values are still in base64."""
+        """Return all request headers, including gRPC's own. Binary values remain base64-encoded."""
         return tuple(self._call.headers.items())
 
     def header(self, name: str) -> str | None:
-        """The value of one header of the request."""
+        """Return the value of a request header, or None if it is absent."""
         return self._call.headers.get(name)
+
+    @property
+    def peer_name(self) -> str:
+        """The `host:port` of the client, which identifies its connection."""
+        return self._call.peer_name
 
     @property
     def peer_host(self) -> str:
@@ -50,51 +56,49 @@ class Context:
 
     @property
     def common_name(self) -> str:
-        """The common name in the client's certificate; empty unless it has presented one that was verified."""
+        """The common name in the client's verified certificate, or "" if there is no such certificate."""
         return self._call.common_name
 
     def time_remaining(self) -> float | None:
-        """Seconds until the client's deadline, or None if it has set none."""
+        """Return the seconds until the client's deadline, or None if there is no deadline."""
         return None if self._deadline is None else self._deadline - asyncio.get_running_loop().time()
 
     async def read(self) -> bytes | None:
-        """Wait for the next request; None if the client sends no more.
+        """Wait for the next request and return it. Return None at the end of the stream.
 
         Raises:
-            ClientGone: the client has left the call.
+            ClientGone: the client has cancelled the call or disconnected.
         """
         try:
             return await self._call.read()
-        except CallStatus as ended:
-            raise ClientGone from ended
+        except CallStatus as status:
+            raise ClientGone from status
 
     async def feed(self, take: Callable[[bytes], bool]) -> bytes | None:
-        """Pass each request to `take` as soon as it arrives, until `take` refuses one: see `Call.feed`.
+        """Pass each request to the callback `take` as it arrives, until the callback returns False.
+
+        Return the request that the callback declined, or None at the end of the stream.
 
         Raises:
-            ClientGone: the client has left the call.
+            ClientGone: the client has cancelled the call or disconnected.
         """
         try:
             return await self._call.feed(take)
-        except CallStatus as ended:
-            raise ClientGone from ended
+        except CallStatus as status:
+            raise ClientGone from status
 
     async def wait_end(self) -> NoReturn:
-        """Wait until the client leaves the call.
-
-        Raises:
-            ClientGone: the client has left the call.
-        """
+        """Wait until the client cancels the call or disconnects, and then raise `ClientGone`."""
         await self._call.wait_end()
         raise ClientGone
 
     @property
     def blocked(self) -> bool:
-        """Whether sent responses wait for the client's flow-control window or for the socket."""
+        """Whether responses are buffered because the client's flow-control window or the socket is full."""
         return self._call.blocked
 
     def send(self, *responses: bytes) -> None:
-        """Send responses at once, in one write. If the client has left, drop them."""
+        """Send responses immediately, in one write. They are discarded if the call has ended."""
         self._call.accept()
         self._call.send(*responses)
         self._call.flush()
@@ -103,7 +107,7 @@ class Context:
         """Send responses in one write, and wait while the call is blocked.
 
         Raises:
-            ClientGone: the client has left the call.
+            ClientGone: the client has cancelled the call or disconnected.
         """
         call = self._call
         call.accept()
@@ -111,8 +115,8 @@ class Context:
         try:
             if call.blocked:
                 await call.drain()
-        except CallStatus as ended:
-            raise ClientGone from ended
+        except CallStatus as status:
+            raise ClientGone from status
         if call.ended is not None:
             raise ClientGone
 
@@ -122,7 +126,7 @@ class Context:
 
 
 class MethodServer(Server):
-    """A server with the two methods that grpc's generated code calls to register its handlers."""
+    """A server that accepts handlers from grpc's generated code."""
 
     def add_generic_rpc_handlers(self, generic_rpc_handlers: object) -> None:
         """Do nothing: generated code passes the same handlers to `add_registered_method_handlers`."""
@@ -130,76 +134,77 @@ class MethodServer(Server):
     def add_registered_method_handlers(
         self, service: str, handlers: Mapping[str, grpc.RpcMethodHandler[Any, Any]]
     ) -> None:
-        """Serve the methods of a service. Methods with a stream of requests and a single response are not supported."""
+        """Register the methods of a service. Client-streaming methods with a single response are not supported."""
         for name, handler in handlers.items():
-            self.add(f"/{service}/{name}", _converted(handler))
+            self.add(f"/{service}/{name}", _adapt_handler(handler))
 
     def serve(self, call: Call) -> None:
-        """Serve a call, unless its messages are compressed."""
+        """Serve a call, or reject it if it uses compression."""
         encoding = call.headers.get("grpc-encoding", "identity")
         if encoding == "identity":
             super().serve(call)
             return
-        text = f'raftkv: messages that are compressed by "{encoding}" are not read here'
+        text = f'raftkv: messages compressed with "{encoding}" are not supported'
         call.close(CallStatus(grpc.StatusCode.UNIMPLEMENTED, text, (("grpc-accept-encoding", "identity"),)))
 
 
-def _converted(handler: Any) -> Handler:
-    """Turn a `grpc.RpcMethodHandler`, whose attributes the type stubs do not know, into a `Handler`."""
-    parse = handler.request_deserializer or bytes  # without a converter, messages stay bytes
+def _adapt_handler(handler: Any) -> Handler:
+    """Convert a `grpc.RpcMethodHandler` to a coroutine function that serves one `Call`.
+
+    `handler` is typed as `Any` because grpc's type stubs are incomplete.
+    """
+    parse = handler.request_deserializer or bytes  # without a deserializer, messages stay bytes
     serialize = handler.response_serializer or bytes
     if handler.unary_unary is not None:
-        serve = _unary(handler.unary_unary, parse, serialize)
+        serve = _adapt_unary(handler.unary_unary, parse, serialize)
     elif handler.unary_stream is not None:
-        serve = _stream(handler.unary_stream, parse, serialize)
+        serve = _adapt_server_stream(handler.unary_stream, parse, serialize)
     else:
-        assert handler.stream_stream is not None, "a method with a stream of requests and one response"
-        serve = _bidi(handler.stream_stream, parse, serialize)
+        assert handler.stream_stream is not None, "client-streaming methods with one response are not supported"
+        serve = _adapt_bidi_stream(handler.stream_stream, parse, serialize)
 
     async def run(call: Call) -> None:
         if call.ended is not None:
             return
         task = asyncio.current_task()
-        assert task is not None, "every call has a task"
-        call.on_end = partial(_cancel, task)
-        timeout = call.headers.get("grpc-timeout")
-        if timeout is None:
-            await run_until(call, None)
-            return
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _seconds(timeout)
-        timer = loop.call_at(deadline, _time_out, call, task)
+        assert task is not None, "a handler must run inside a task"
+        call.on_end = task.cancel
+        deadline = timer = None
+        if (timeout := call.headers.get("grpc-timeout")) is not None:
+            loop = task.get_loop()
+            deadline = loop.time() + _parse_timeout(timeout)
+            timer = loop.call_at(deadline, _time_out, call, task)
         try:
-            await run_until(call, deadline)
-        finally:
-            timer.cancel()
-
-    async def run_until(call: Call, deadline: float | None) -> None:
-        with contextlib.suppress(ClientGone):
             await serve(call, Context(call, deadline))
+        except ClientGone:
+            pass
+        finally:
+            if timer is not None:
+                timer.cancel()
+            # A cancelled task stores its traceback, which includes this frame and the call. Break both cycles.
+            call.on_end = None
+            del task
 
     return run
 
 
-def _unary(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], bytes]) -> Any:
+def _adapt_unary(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], bytes]) -> Any:
     async def serve(call: Call, context: Context) -> None:
-        request = await _only_request(call)
-        response = serialize(await method(parse(request), context))
-        call.accept()
-        call.send(response)
+        request = await _read_single_request(call)
+        call.respond(serialize(await method(parse(request), context)))
 
     return serve
 
 
-def _stream(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], bytes]) -> Any:
+def _adapt_server_stream(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], bytes]) -> Any:
     async def serve(call: Call, context: Context) -> None:
-        request = await _only_request(call)
+        request = await _read_single_request(call)
         await _send_all(method(parse(request), context), context, serialize)
 
     return serve
 
 
-def _bidi(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], bytes]) -> Any:
+def _adapt_bidi_stream(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], bytes]) -> Any:
     async def requests(context: Context) -> AsyncIterator[Any]:
         while (request := await context.read()) is not None:
             yield parse(request)
@@ -215,10 +220,10 @@ def _bidi(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any],
     return serve
 
 
-async def _only_request(call: Call) -> bytes:
+async def _read_single_request(call: Call) -> bytes:
     request = await call.read()
     if request is None:
-        raise CallStatus(grpc.StatusCode.INTERNAL, "the call came without a request")
+        raise CallStatus(grpc.StatusCode.INTERNAL, "the call has no request message")
     return request
 
 
@@ -230,26 +235,22 @@ async def _send_all(responses: AsyncGenerator[Any, None], context: Context, seri
         await responses.aclose()
 
 
-def _cancel(task: asyncio.Task[Any]) -> None:
-    task.cancel()
-
-
 def _time_out(call: Call, task: asyncio.Task[Any]) -> None:
     call.on_end = None
     if call.unsent:
-        call.cancel()  # the client may not read the rest, and a status would have to wait for it
+        call.cancel()  # a status would queue behind the buffered responses, which the client may never read
     else:
         call.close(CallStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "context deadline exceeded"))
     task.cancel()
 
 
-def _seconds(text: str) -> float:
-    """Parse a grpc-timeout header.
+def _parse_timeout(text: str) -> float:
+    """Parse a grpc-timeout header, and return the timeout in seconds.
 
     Raises:
         CallStatus: the header is malformed.
     """
-    digits, unit = text[:-1], _UNITS.get(text[-1:])
+    digits, unit = text[:-1], _SECONDS_PER_UNIT.get(text[-1:])
     if unit is None or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
         raise CallStatus(grpc.StatusCode.INTERNAL, f"malformed grpc-timeout {text!r}")
     return int(digits) * unit

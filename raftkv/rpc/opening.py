@@ -1,4 +1,4 @@
-"""The beginning of an accepted connection: TLS if the port has it, then HTTP/2 or HTTP/1.1, by the first bytes."""
+"""Sets up an accepted connection: performs the TLS handshake if configured, then detects HTTP/2 or HTTP/1.1."""
 
 from __future__ import annotations
 
@@ -12,93 +12,95 @@ from typing import Any, Final
 
 from raftkv.rpc.tls import HANDSHAKE_BYTE, common_name_of, failure_text
 
-OPENING_S: Final = 30.0
-"""A client has this long for the TLS handshake and its first bytes."""
+SETUP_TIMEOUT_S: Final = 30.0
+"""The timeout for a client to complete the TLS handshake and send its first bytes."""
 READS_AFTER_ALERT_MAX: Final = 4
-"""A client that was refused may have sent this often before it has read why."""
-_HTTP2: Final = b"PRI "  # how the preface of HTTP/2 begins
+"""The limit on reads after a failed handshake. The client may keep sending until it sees our TLS alert."""
+_HTTP2_PREFIX: Final = b"PRI "  # how the preface of HTTP/2 begins
 _USE_HTTPS: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
 
 @dataclass(frozen=True, slots=True)
 class ServerTls:
-    """TLS at one port."""
+    """The TLS settings of one listening port."""
 
     context: Callable[[], ssl.SSLContext]
     """Called for each connection, so that certificates can change."""
     allows_plaintext: bool = False
     allowed_names: frozenset[str] = frozenset()
-    """If there are any, a client's certificate must have one of them as its common name."""
+    """If not empty, the common name in a client's certificate must be one of these names."""
 
 
 class OpeningFailed(Exception):
-    """The connection is not served. The text is the reason for the log; it is empty if the client just left."""
+    """The connection could not be set up. The message is empty if the client simply disconnected."""
 
 
-_failures: ContextVar[list[ssl.SSLError]] = ContextVar("failures")  # of the handshake that this task waits for
+# Collects the errors of the current task's TLS handshake.
+_handshake_errors: ContextVar[list[ssl.SSLError]] = ContextVar("failures")
 
 
 class _AlertingSSLObject(ssl.SSLObject):
-    """Lets a client learn why its handshake has failed.
+    """An SSL object that makes sure the client receives the TLS alert for a failed handshake.
 
-    After an error, asyncio and uvloop drop the connection without the alert that OpenSSL has prepared. They do send it
-    if the handshake seems to go on. The client then closes the connection.
+    When a handshake fails, asyncio and uvloop drop the connection without sending the alert that OpenSSL has prepared.
+    This class hides the failure by raising `SSLWantReadError`. The event loop then continues the handshake, and thereby
+    sends the alert. The client reads the alert and disconnects.
     """
 
-    _failed: list[ssl.SSLError] | None = None
+    _errors: list[ssl.SSLError] | None = None  # one entry per failed `do_handshake` call
 
     def do_handshake(self) -> None:
-        if self._failed is None:
-            self._failed = _failures.get([])
-        if len(self._failed) > READS_AFTER_ALERT_MAX:
-            raise self._failed[0]
+        if self._errors is None:
+            self._errors = _handshake_errors.get([])
+        if len(self._errors) > READS_AFTER_ALERT_MAX:
+            raise self._errors[0]
         try:
-            if self._failed:
-                raise self._failed[0]
+            if self._errors:
+                raise self._errors[0]
             super().do_handshake()
         except ssl.SSLWantReadError:
             raise
         except ssl.SSLError as fault:
-            self._failed.append(fault)
+            self._errors.append(fault)
             raise ssl.SSLWantReadError from None
 
 
 async def open_accepted(
     accepted: socket.socket, tls: ServerTls | None, protocol_for: Callable[[bool], asyncio.Protocol]
 ) -> None:
-    """Wait for a client's first bytes, and give the connection to a protocol. If that fails, close it.
+    """Wait for the client's first bytes, and hand the connection over to the matching asyncio protocol.
 
     Args:
-        protocol_for: makes the protocol. Its argument says whether the client speaks HTTP/2.
+        protocol_for: creates the protocol. Called as `protocol_for(is_http2)`.
     Raises:
-        OpeningFailed: the connection is closed.
+        OpeningFailed: the setup failed, and the connection has been closed.
     """
-    first = _FirstBytes(protocol_for, tls.allowed_names if tls else frozenset())
+    detector = _ProtocolDetector(protocol_for, tls.allowed_names if tls else frozenset())
     failures: list[ssl.SSLError] = []
     try:
-        async with asyncio.timeout(OPENING_S):
-            settings: dict[str, Any] = {}
+        async with asyncio.timeout(SETUP_TIMEOUT_S):
+            tls_arguments: dict[str, Any] = {}
             if tls is not None and await _begins_tls(accepted, tls):
-                settings["ssl"] = context = tls.context()
-                _failures.set(failures)
+                tls_arguments["ssl"] = context = tls.context()
+                _handshake_errors.set(failures)
                 context.sslobject_class = _AlertingSSLObject
-            await asyncio.get_running_loop().connect_accepted_socket(lambda: first, accepted, **settings)
-            await first.decided.wait()
+            await asyncio.get_running_loop().connect_accepted_socket(lambda: detector, accepted, **tls_arguments)
+            await detector.decided.wait()
     except TimeoutError:
-        first.refusal = f"it sent no request within {OPENING_S:g} s"
+        detector.refusal = f"it sent no request within {SETUP_TIMEOUT_S:g} s"
     except OSError:
-        first.refusal = ""  # the client has left, or the handshake has failed
+        detector.refusal = ""  # the client has disconnected, or the handshake has failed
     finally:
-        if first.transport is None:
+        if detector.transport is None:
             accepted.close()
-        elif not first.is_handed_over:
-            first.transport.abort()
-    if not first.is_handed_over:
-        raise OpeningFailed(failure_text(failures[0]) if failures else first.refusal)
+        elif not detector.is_handed_over:
+            detector.transport.abort()
+    if not detector.is_handed_over:
+        raise OpeningFailed(failure_text(failures[0]) if failures else detector.refusal)
 
 
 async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
-    """Whether the first byte begins a handshake. The byte stays in the socket."""
+    """Peek at the first byte, and return whether it starts a TLS handshake."""
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
     loop.add_reader(accepted.fileno(), readable.set)
     try:
@@ -109,14 +111,14 @@ async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
     if not byte:
         raise OpeningFailed
     if byte != HANDSHAKE_BYTE and not tls.allows_plaintext:
-        if not accepted.recv(1 << 16).startswith(_HTTP2):
+        if not accepted.recv(1 << 16).startswith(_HTTP2_PREFIX):
             accepted.send(_USE_HTTPS)
-        raise OpeningFailed("it does not speak TLS, and this port does")
+        raise OpeningFailed("it does not speak TLS, but this port requires TLS")
     return byte == HANDSHAKE_BYTE
 
 
-class _FirstBytes(asyncio.Protocol):
-    """Has the connection until it is known which protocol the client speaks."""
+class _ProtocolDetector(asyncio.Protocol):
+    """A temporary protocol that owns the connection until the first bytes reveal the client's HTTP version."""
 
     def __init__(self, protocol_for: Callable[[bool], asyncio.Protocol], allowed_names: frozenset[str]) -> None:
         self._protocol_for = protocol_for
@@ -125,28 +127,28 @@ class _FirstBytes(asyncio.Protocol):
         self.is_handed_over = False
         self.transport: asyncio.Transport | None = None
         self.decided = asyncio.Event()  # set when the connection is handed over, refused or lost
-        self.refusal = ""
+        self.refusal = ""  # why the connection was refused, for the log
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
         name = common_name_of(transport)
         if self._allowed_names and name not in self._allowed_names and transport.get_extra_info("ssl_object"):
-            self._refuse(f"its certificate is refused: the common name {name!r} is not allowed here")
+            self._refuse(f"its certificate was rejected: the common name {name!r} is not allowed here")
 
     def data_received(self, data: bytes) -> None:
-        assert self.transport is not None, "the connection is made"
+        assert self.transport is not None, "data arrived before connection_made"
         if self.decided.is_set():
             return
         data = self._data = self._data + data
         if data.startswith(HANDSHAKE_BYTE):
-            self._refuse("it speaks TLS, and this port does not")
-        elif len(data) >= len(_HTTP2) or not _HTTP2.startswith(data):
+            self._refuse("it speaks TLS, but this port does not")
+        elif len(data) >= len(_HTTP2_PREFIX) or not _HTTP2_PREFIX.startswith(data):
             self.decided.set()
             self.is_handed_over = True
-            successor = self._protocol_for(data.startswith(_HTTP2))
-            self.transport.set_protocol(successor)
-            successor.connection_made(self.transport)
-            successor.data_received(data)
+            protocol = self._protocol_for(data.startswith(_HTTP2_PREFIX))
+            self.transport.set_protocol(protocol)
+            protocol.connection_made(self.transport)
+            protocol.data_received(data)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.decided.set()

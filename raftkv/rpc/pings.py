@@ -1,4 +1,4 @@
-"""The pings of one connection, in both directions: notices a peer that is gone, and one that pings too often."""
+"""HTTP/2 keepalive for one connection. Detects a peer that is unresponsive or that pings too often."""
 
 from __future__ import annotations
 
@@ -10,47 +10,50 @@ from typing import Final
 from raftkv.rpc.limits import Limits
 
 GRACE_S: Final = 0.1
-"""Extra time for an overdue ping answer: if this process was stalled, the answer is still in its socket."""
+"""Extra time to wait for an overdue ping response. If our own process was stalled, the response may already be in the
+socket. The extra time lets the event loop read it."""
 STRIKES_MAX: Final = 2
-"""How many pings may come too early (`Limits.ping_every_s_min`) before the peer is dropped, as in gRPC."""
+"""How many early pings are tolerated before the peer is dropped, as in gRPC. A ping is early if it follows the previous
+ping by less than `Limits.ping_interval_min_s`."""
 
 
 class Pings:
-    """Pings a silent peer, and counts the pings that it sends."""
+    """Pings the peer when it is silent, and counts the pings that the peer sends."""
 
     def __init__(self, limits: Limits, ping: Callable[[], None], on_silent: Callable[[str], None]) -> None:
         """
         Args:
+            limits: `keepalive_s` is the interval between checks for silence. `answer_s` is the ping timeout.
             ping: sends a ping.
             on_silent: called with the reason when the peer does not answer in time.
         """
         self.heard = False
-        """Set this when the peer gives a sign of life."""
+        """Whether the peer has been active since the last `check`. The connection sets this flag."""
         self._limits = limits
-        self._ping = ping
+        self._send_ping = ping
         self._on_silent = on_silent
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
         self._awaits_answer = False
-        self._is_overdue = False  # whether the answer is late, and `GRACE_S` is running
-        self._pinged_at = -math.inf  # when the peer last sent a ping
-        self._sent_before = 0  # the argument of the last `is_flood`
-        self._strikes = 0
+        self._is_overdue = False  # True during the extra wait of `GRACE_S`
+        self._peer_pinged_at = -math.inf
+        self._sent_at_last_ping = 0  # the `sent` argument of the previous `is_flood` call
+        self._strikes = 0  # how many pings have come too early
 
     def start(self) -> None:
-        """The connection is open."""
+        """Start the keepalive timer."""
         self._timer = self._loop.call_later(self._limits.keepalive_s, self.check)
 
     def stop(self) -> None:
-        """The connection is closed. May be called twice."""
+        """Stop the keepalive timer. Safe to call more than once."""
         if self._timer is not None:
             self._timer.cancel()
 
     def check(self) -> None:
-        """Ping the peer if it was silent since the last check, and give it up if it has not answered the last ping."""
+        """Ping the peer if it has been silent since the last check. Call `on_silent` if a ping stays unanswered."""
         limits = self._limits
-        heard, self.heard = self.heard, False
-        if self._awaits_answer and not heard:
+        was_active, self.heard = self.heard, False
+        if self._awaits_answer and not was_active:
             if self._is_overdue:
                 self._on_silent(f"no answer to a ping for {limits.answer_s:g} s")
                 return
@@ -58,21 +61,22 @@ class Pings:
             self._timer = self._loop.call_later(GRACE_S, self.check)
             return
         self._is_overdue = False
-        self._awaits_answer = not heard
+        self._awaits_answer = not was_active
         if self._awaits_answer:
-            self._ping()
+            self._send_ping()
         self._timer = self._loop.call_later(limits.answer_s if self._awaits_answer else limits.keepalive_s, self.check)
 
     def is_flood(self, sent: int) -> bool:
-        """The peer has sent a ping. Returns whether it pings too often.
+        """Record a ping from the peer, and return whether the peer is pinging too often.
 
         Args:
-            sent: how often the peer was sent data so far. While it receives data, it may measure the line with pings.
+            sent: the number of DATA frames sent to the peer so far. Frequent pings are allowed while this number grows,
+                because a peer that is receiving data may use pings to estimate the bandwidth.
         """
         now = self._loop.time()
-        if sent != self._sent_before:
+        if sent != self._sent_at_last_ping:
             self._strikes = 0
-        elif now - self._pinged_at < self._limits.ping_every_s_min:
+        elif now - self._peer_pinged_at < self._limits.ping_interval_min_s:
             self._strikes += 1
-        self._pinged_at, self._sent_before = now, sent
+        self._peer_pinged_at, self._sent_at_last_ping = now, sent
         return self._strikes > STRIKES_MAX

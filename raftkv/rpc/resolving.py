@@ -1,8 +1,9 @@
-"""Looks up the addresses of host names, each in its own thread, so that a slow lookup does not delay others.
+"""Resolves host names. Each lookup runs in its own thread, so that a slow one does not delay others.
 
-asyncio looks names up in a few shared threads. A name server that does not answer blocks a thread for half a minute. So
-a few such lookups would also delay the connections to peers whose names resolve. Callers that look up the same host at
-the same time share one lookup.
+asyncio resolves names in a small shared thread pool, and an unresponsive name server blocks a thread for half a minute.
+A few such lookups would fill the pool and delay connections to all other hosts.
+
+Concurrent callers that ask for the same host share one lookup.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ import socket
 import threading
 
 _Lookups = dict[tuple[asyncio.AbstractEventLoop, str], "asyncio.Future[list[str]]"]
-_under_way: _Lookups = {}  # by event loop and host
+_lookups_in_flight: _Lookups = {}  # by (event loop, host)
 
 
 async def addresses_of(host: str) -> list[str]:
-    """The IP addresses of `host`, the preferred one first. If the caller is cancelled, the lookup continues for others.
+    """Return the IP addresses of `host` in order of preference. Cancelling a caller does not cancel the lookup.
 
     Raises:
         OSError: the name does not resolve.
@@ -28,21 +29,21 @@ async def addresses_of(host: str) -> list[str]:
         ipaddress.ip_address(host.partition("%")[0])
         return [host]
     loop = asyncio.get_running_loop()
-    lookup = _under_way.get((loop, host))
+    lookup = _lookups_in_flight.get((loop, host))
     if lookup is None:
-        lookup = _under_way[loop, host] = loop.create_future()
-        lookup.add_done_callback(_retrieve)
+        lookup = _lookups_in_flight[loop, host] = loop.create_future()
+        lookup.add_done_callback(_mark_exception_retrieved)
         try:
             threading.Thread(target=_look_up, args=(loop, host, lookup), name="raftkv-dns", daemon=True).start()
-        except RuntimeError as fault:  # the process may have no more threads
+        except RuntimeError as fault:  # the process has reached its thread limit
             lookup.cancel()
-            del _under_way[loop, host]
-            raise OSError(f"{host} cannot be looked up: {fault}") from fault
-    return list(await asyncio.shield(lookup))  # a copy, because callers that share the lookup may change their lists
+            del _lookups_in_flight[loop, host]
+            raise OSError(f"cannot resolve {host}: {fault}") from fault
+    return list(await asyncio.shield(lookup))  # each caller gets its own copy to modify
 
 
-def _retrieve(lookup: asyncio.Future[list[str]]) -> None:
-    """Mark the exception as seen, or asyncio would log it if all callers were cancelled."""
+def _mark_exception_retrieved(lookup: asyncio.Future[list[str]]) -> None:
+    """Retrieve the lookup's exception, which asyncio would otherwise log if all callers were cancelled."""
     if not lookup.cancelled():
         lookup.exception()
 
@@ -56,15 +57,16 @@ def _look_up(loop: asyncio.AbstractEventLoop, host: str, lookup: asyncio.Future[
         )
     except OSError as error:
         fault = error
-    except UnicodeError as error:  # a part of the name between dots is empty or too long
-        fault = OSError(f"{host!r} is no host name: {error}")
-    _under_way.pop((loop, host), None)  # here, because the loop may end before it runs `set_answer`
+    except UnicodeError as error:  # a DNS label is empty or too long
+        fault = OSError(f"{host!r} is not a valid host name: {error}")
+    # Remove the entry here rather than in `resolve_future`, which never runs if the loop closes first.
+    _lookups_in_flight.pop((loop, host), None)
 
-    def set_answer() -> None:
+    def resolve_future() -> None:
         if fault is not None:
             lookup.set_exception(fault)
         else:
             lookup.set_result(addresses)
 
-    with contextlib.suppress(RuntimeError):  # the loop has ended
-        loop.call_soon_threadsafe(set_answer)
+    with contextlib.suppress(RuntimeError):  # the loop is closed
+        loop.call_soon_threadsafe(resolve_future)

@@ -1,10 +1,10 @@
-"""Sends the messages of all calls of one connection, by turns.
+"""`Sender`: interleaves the outgoing messages of all calls on one connection, in round-robin order.
 
-    Call.unsent ──part of each call──► Sender ──flush──► the socket
+Each call buffers its outgoing bytes in `Call.unsent`. The sender splits them into DATA frames for the socket.
 
-A large message takes long on a slow line, and other calls must not wait for its end. So each call sends at most
-`PART_BYTES` in its turn. A message cannot overtake what is already in the write buffer of the socket, so this buffer is
-kept small.
+A large message takes a long time on a slow network, and must not block other calls. Each call therefore sends at most
+`PART_BYTES` before the next call gets a turn. The socket's write buffer is kept small, because a new message cannot
+overtake the data that is already in that buffer.
 """
 
 from __future__ import annotations
@@ -14,9 +14,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from h2.connection import H2Connection
-
 from raftkv.rpc.frames import data_header
+from raftkv.rpc.http2 import Http2
 
 if TYPE_CHECKING:
     from raftkv.rpc.call import Call
@@ -24,36 +23,37 @@ if TYPE_CHECKING:
 PART_BYTES: Final = 1 << 16
 """The longest part of a message that one call sends in its turn."""
 ROUND_BYTES: Final = 1 << 20
-"""After this many bytes, the connection continues in the next round of the event loop, so that it also reads."""
+"""The bytes to send in one *round*. Between rounds, the event loop runs, so that the connection can also read."""
 
 
 class Sender:
-    """The calls of a connection that wait to send, and the frames that wait to be written."""
+    """Holds the queue of calls with data to send, and the frames that have not been written to the socket yet."""
 
-    def __init__(self, h2: H2Connection, flush: Callable[[], None], on_sent: Callable[[Call], None]) -> None:
+    def __init__(self, h2: Http2, flush: Callable[[], None], on_sent: Callable[[Call], None]) -> None:
         """
         Args:
+            h2: the connection's HTTP/2 state, kept by the h2 library.
             flush: writes the frames to the socket.
-            on_sent: called when a call that had to wait has sent all its bytes.
+            on_sent: called when a previously blocked call has sent all its buffered bytes.
         """
         self.is_paused = True
         """Whether the write buffer of the socket is full, or the connection is not open."""
         self.parts_sent = 0
-        """How many parts of messages were sent."""
+        """The number of DATA frames sent so far."""
         self._h2 = h2
         self._flush = flush
         self._on_sent = on_sent
-        self._frames = bytearray()  # in the order in which they leave; those that h2 has queued follow
-        self._waiting: deque[Call] = deque()  # calls that have unsent bytes and room in the window of their stream
+        self._frames = bytearray()  # outgoing frames, which are written before any frames still queued in h2
+        self._queued_calls: deque[Call] = deque()  # calls with unsent bytes that are waiting for their turn
         self._is_running = False  # whether `run` is active
-        self._round_due = False  # whether `_next_round` will be called
+        self._is_round_scheduled = False  # whether `_next_round` will be called
 
     def write(self, frame: bytes) -> None:
         """Queue a frame that bypasses h2."""
         self._frames += frame
 
     def take(self) -> bytes:
-        """Take all queued frames."""
+        """Remove and return all queued frames, including h2's."""
         data = self._h2.data_to_send()
         if self._frames:
             self._frames += data
@@ -62,24 +62,40 @@ class Sender:
         return data
 
     def send(self, call: Call) -> None:
-        """Send the unsent bytes of a call. What has no room now is sent later."""
-        if call.has_turn:
+        """Send the call's buffered bytes. Bytes that flow control or the socket cannot take now are sent later."""
+        if call.is_queued:
             return
-        if self._waiting or self.is_paused or (self._send_part(call) and call.unsent):
-            call.has_turn = True
-            self._waiting.append(call)
+        # If no other call is queued and the socket is writable, send the first part right away. Queue the call if
+        # bytes remain. A call that has exhausted its stream's window waits for `resume` instead.
+        if self._queued_calls or self.is_paused or (self._send_part(call) and call.unsent):
+            call.is_queued = True
+            self._queued_calls.append(call)
             self.run()
 
+    def send_response(self, stream_id: int, response: bytes) -> bool:
+        """Try to queue a small unary response with its headers and trailers. Return False if nothing was queued."""
+        if self._queued_calls or self.is_paused or len(response) > PART_BYTES:
+            return False
+        # A *light stream* bypasses h2. `frames` is empty if the response must go through h2.
+        frames = self._h2.close_light_stream(stream_id, response)
+        if not frames:
+            return False
+        self.parts_sent += 1
+        self._frames += frames
+        if len(self._frames) > PART_BYTES:
+            self._flush()
+        return True
+
     def resume(self, call: Call) -> None:
-        """Continue with a call whose stream may have room again."""
-        if call.unsent and not call.has_turn:
-            call.has_turn = True
-            self._waiting.append(call)
+        """Queue a blocked call again, because its stream's flow-control window may have grown."""
+        if call.unsent and not call.is_queued:
+            call.is_queued = True
+            self._queued_calls.append(call)
             self.run()
 
     def run(self) -> None:
-        """Let the waiting calls send, as far as there is room."""
-        if self._is_running:  # `on_sent` has called `send`; the loop below continues with that call
+        """Send data from the queued calls until the flow-control windows are exhausted or the socket is full."""
+        if self._is_running:  # re-entered from `on_sent`; the running loop will pick up the newly queued call
             return
         self._is_running = True
         try:
@@ -88,36 +104,36 @@ class Sender:
             self._is_running = False
 
     def _run(self) -> None:
-        waiting = self._waiting
-        left = ROUND_BYTES
-        while waiting and not self.is_paused and self._h2.outbound_flow_control_window > 0:
-            if left <= 0:
-                if not self._round_due:
-                    self._round_due = True
+        queued_calls = self._queued_calls
+        remaining_bytes = ROUND_BYTES
+        while queued_calls and not self.is_paused and self._h2.outbound_flow_control_window > 0:
+            if remaining_bytes <= 0:
+                if not self._is_round_scheduled:
+                    self._is_round_scheduled = True
                     asyncio.get_running_loop().call_soon(self._next_round)
                 return
-            call = waiting.popleft()
+            call = queued_calls.popleft()
             size = len(call.unsent)
             if size and self._send_part(call) and call.unsent:
-                waiting.append(call)
-                left -= PART_BYTES
+                queued_calls.append(call)
+                remaining_bytes -= PART_BYTES
                 continue
-            call.has_turn = False
-            left -= size
+            call.is_queued = False
+            remaining_bytes -= size
             if size and not call.unsent:
                 self._on_sent(call)
 
     def _next_round(self) -> None:
-        self._round_due = False
+        self._is_round_scheduled = False
         self.run()
         self._flush()
 
     def _send_part(self, call: Call) -> bool:
-        """Send as much as one turn allows. Returns whether the stream of the call has room for more."""
+        """Send at most one DATA frame for the call. Return whether the stream's window allows more data."""
         h2 = self._h2
         stream = h2.streams.get(call.stream_id)
         if stream is None or stream.closed:
-            return False  # `Connection` will hear of it by an event
+            return False  # the connection will remove the call when it handles h2's event for the closed stream
         unsent = call.unsent
         size = min(
             len(unsent),
@@ -131,7 +147,7 @@ class Sender:
             h2.outbound_flow_control_window -= size
             stream.outbound_flow_control_window -= size
             frames = self._frames
-            frames += h2.data_to_send()  # the frames that h2 has queued before this one
+            frames += h2.data_to_send()  # frames that h2 queued earlier must go first
             frames += data_header(call.stream_id, size)
             if size == len(unsent):
                 frames += unsent

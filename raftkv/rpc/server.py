@@ -1,8 +1,8 @@
-"""A server: its sockets, its connections, and a task for each call.
+"""A gRPC server, which manages the listening sockets and connections and runs a task for each call.
 
-Each connection is an open file, and a process may have only a limited number of open files. So a connection beyond
-`connections_max` is closed after at most `EXCESS_S` seconds, and only calls of `served_when_full` are served on it. At
-most `EXCESS_MAX` such connections exist at a time; any further one is closed at once.
+The number of connections is limited, because each uses a file descriptor. A connection beyond `connections_max` is an
+*excess* connection. It may only call the methods in `served_when_full`, and is closed after at most `EXCESS_S` seconds.
+Once there are `EXCESS_MAX` excess connections, further connections are closed immediately.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from typing import Any, Final, Protocol
 import grpc
 from hyperframe.frame import DataFrame
 
-from raftkv.rpc.accepting import Acceptor
-from raftkv.rpc.call import Call, CallStatus, internal_error
+from raftkv.rpc.accepting import SocketAcceptor
+from raftkv.rpc.call import OK, Call, CallStatus, internal_error
 from raftkv.rpc.connection import LOG, Connection, Traffic, address_text
 from raftkv.rpc.dropped import DroppedLog
 from raftkv.rpc.held_calls import CallBudgets
@@ -28,52 +28,55 @@ from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
 
 Handler = Callable[[Call], Awaitable[None]]
-"""Serves one call: reads, sends and returns, or raises `CallStatus` to end the call with that status."""
+"""A coroutine function that serves one call. It returns on success, or raises `CallStatus` to fail the call."""
 
 BACKLOG: Final = 1024
-"""How many connections may wait in the kernel. When a node dies, all its clients connect to the other nodes at once."""
+"""The listen backlog. It is large because all clients of a failed node reconnect to the other nodes at once."""
 EXCESS_MAX: Final = 16
 """How many connections beyond `connections_max` may exist at a time."""
 EXCESS_S: Final = 2.0
-"""How long a connection beyond `connections_max` may stay."""
+"""How long a connection beyond `connections_max` may stay open."""
 LOG_REFUSED_EVERY_S: Final = 60.0
-KERNEL_BYTES: Final = 1 << 17
-"""How many bytes may wait in the kernel for a slow line. The default is some megabytes, and all later answers would
-have to wait for them."""
+KERNEL_UNSENT_BYTES_MAX: Final = 1 << 17
+"""The limit on unsent bytes in a socket's kernel buffer. The kernel's default of several megabytes would delay new
+responses on a slow network."""
 FREE_PORT_ATTEMPTS: Final = 10
-"""How often to look for a port that is free on all IP addresses of a host."""
-_MAY_BE_MISSING: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""The number of attempts to find a port that is free on all IP addresses of a host."""
+_ADDRESS_UNAVAILABLE_ERRNOS: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The errors of `bind` for an IP address that this machine does not have."""
 
-# h2 formats each frame that it receives for a log that is switched off, and for a DATA frame hyperframe converts the
-# whole content to hexadecimal. This line prevents the conversion. Only servers need it: many gRPC clients send a
-# request in the last frame of its stream, which h2 handles, while the responses that clients receive bypass h2. So the
-# SDK need not patch a library in its user's process.
+# h2 calls `repr` on every received frame, even when logging is disabled. For a DATA frame, that converts the whole
+# payload to hexadecimal. This patch avoids the conversion.
+#
+# Only servers need the patch, because a client's incoming DATA frames bypass h2. Keep it in this module: importing the
+# SDK must not modify a library in the user's process.
 DataFrame._body_repr = lambda self: f"data={self.body_len} bytes"  # type: ignore[method-assign]
 
 
 class ServedConnection(Protocol):
-    """What a server needs of a connection; see `Connection`."""
+    """The interface that the server needs from an HTTP/2 or HTTP/1.1 connection."""
 
     peer_name: str
-    fault: str
+    before_read: Callable[[], None] | None
+    fault: str  # why the connection failed; empty after a clean shutdown
 
     def go_away(self) -> None: ...
     def abort(self, reason: str) -> None: ...
 
 
-class _Opening:
-    """Stands for a connection whose protocol is not known yet, so that it counts and can be dropped."""
+class _PendingConnection:
+    """A placeholder for a connection that is still being set up. It counts toward the limit and can be aborted."""
 
     def __init__(self, accepted: socket.socket) -> None:
         self.peer_name = ""
         self.fault = ""
-        self.accepted: socket.socket | None = accepted  # until the task has begun; then the task closes it
+        self.before_read: Callable[[], None] | None = None
+        self.accepted: socket.socket | None = accepted  # None once `task` has taken ownership of the socket
         self.task: asyncio.Task[None]
-        self.successor: ServedConnection | None = None
+        self.successor: ServedConnection | None = None  # the real connection, once it exists
 
     def go_away(self) -> None:
-        self.abort("this node stops")
+        self.abort("this node is shutting down")
 
     def abort(self, reason: str) -> None:
         if self.successor is not None:
@@ -90,36 +93,39 @@ class Server:
     def __init__(self, handlers: Mapping[str, Handler], limits: Limits = BETWEEN_NODES) -> None:
         self._handlers = dict(handlers)
         self._limits = limits
-        self._new_calls = CallBudgets()
-        self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection that is being made
+        self._call_budgets = CallBudgets()  # limits how many calls start per event-loop iteration
+        self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection being set up
         self._connections: set[ServedConnection] = set()
-        self._all_lost = asyncio.Event()  # set when the last connection is closed
+        self._all_closed = asyncio.Event()  # set when the last connection is closed
         self._sockets: list[socket.socket] = []  # bound to this server's addresses
-        self._listening: list[Acceptor] = []
+        self._acceptors: list[SocketAcceptor] = []
         self._is_closed = False
         self.tls: ServerTls | None = None
         self.http1: Callable[[Callable[[ServedConnection], None], str], ServedConnection] | None = None
-        """Makes the asyncio protocol for a client that does not speak HTTP/2. It gets the function to call when the
-        connection is closed, and a reason if the connection is beyond the limit."""
+        """`http1(on_lost, rejection)` creates the asyncio protocol for an HTTP/1.1 client. `on_lost` is called when the
+        connection closes. `rejection` is an error message for an excess connection, or "" for a normal connection.
+        """
+        self.before_read: Callable[[], None] | None = None
+        """Runs before a connection handles received data. Urgent work can use this to go ahead of clients."""
         self.traffic = Traffic()
-        """Of all HTTP/2 connections together."""
+        """The byte counters for all HTTP/2 connections combined."""
         self.unknown_path_hint = ""
-        """The end of the error text for a path without a handler."""
+        """Text to append to the error message for a path without a handler."""
         self.connections_max = 1 << 30
-        """How many connections may stay open. For those beyond this limit, see the module's docstring."""
+        """How many connections may stay open. Any further connection is an excess connection."""
         self.served_when_full: frozenset[str] = frozenset()
         """Paths that are served even on a connection beyond the limit, such as the health check."""
         self.refused = 0
-        """How many connections beyond the limit there have been."""
+        """The total number of connections that arrived while the server was at its limit."""
         self._refusals_logged_at = -LOG_REFUSED_EVERY_S
-        self._dropped = DroppedLog(time.monotonic)
+        self._dropped_log = DroppedLog(time.monotonic)  # a rate-limited log of failed connections
 
     def add(self, path: str, handler: Handler) -> None:
         """Serve calls of `path` with `handler`."""
         self._handlers[path] = handler
 
     async def bind(self, address: str) -> int:
-        """Bind `host:port`, on every IP address of the host that this machine has.
+        """Bind `host:port`. If the host resolves to several IP addresses, bind all that belong to this machine.
 
         If the port is 0, bind a free port, which is the same on all addresses.
 
@@ -130,47 +136,50 @@ class Server:
         """
         host, _, port = address.rpartition(":")
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-        addresses = list(dict.fromkeys((each[0], each[4]) for each in found))  # /etc/hosts may have an address twice
-        attempts = 1 if int(port) else FREE_PORT_ATTEMPTS
+        address_infos = await loop.getaddrinfo(
+            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+        # Collect (family, socket address) pairs. Remove duplicates, because /etc/hosts may list an address twice.
+        addresses = list(dict.fromkeys((info[0], info[4]) for info in address_infos))
+        attempts_left = 1 if int(port) else FREE_PORT_ATTEMPTS
         while True:
-            attempts -= 1
+            attempts_left -= 1
             try:
-                bound = _bind_all(addresses)
+                sockets = _bind_all(addresses)
             except OSError as fault:
-                if fault.errno != errno.EADDRINUSE or not attempts:
+                if fault.errno != errno.EADDRINUSE or not attempts_left:
                     raise
             else:
-                self._sockets += bound
-                bound_port: int = bound[0].getsockname()[1]
+                self._sockets += sockets
+                bound_port: int = sockets[0].getsockname()[1]
                 return bound_port
 
     async def start(self) -> None:
         """Listen, and serve calls."""
-        assert self._sockets, "not bound"
-        for bound in self._sockets:
-            self._listening.append(Acceptor(bound, BACKLOG, self._on_accepted))
+        assert self._sockets, "bind() must be called before start()"
+        for sock in self._sockets:
+            self._acceptors.append(SocketAcceptor(sock, BACKLOG, self._on_accepted))
 
     def close(self) -> None:
         """Stop listening and drop all connections, which ends their calls."""
         self._is_closed = True
-        for listening in self._listening:
-            listening.close()
-        if not self._listening:
+        for acceptor in self._acceptors:
+            acceptor.close()
+        if not self._acceptors:
             self._unbind()
         for connection in list(self._connections):
-            connection.abort("this node stops")
+            connection.abort("this node is shutting down")
 
     async def stop(self, grace_s: float) -> None:
-        """Stop listening, give calls under way `grace_s` seconds to end, then drop them and wait for their tasks."""
-        for listening in self._listening:
-            listening.close()
+        """Stop listening, and give calls in flight `grace_s` seconds to finish. Then cancel and await their tasks."""
+        for acceptor in self._acceptors:
+            acceptor.close()
         for connection in list(self._connections):
             connection.go_away()
         if self._connections and grace_s:
-            self._all_lost.clear()
+            self._all_closed.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._all_lost.wait(), grace_s)
+                await asyncio.wait_for(self._all_closed.wait(), grace_s)
         self.close()
         for task in self._tasks:
             task.cancel()
@@ -178,8 +187,8 @@ class Server:
             await asyncio.wait(self._tasks)
 
     def _unbind(self) -> None:
-        for bound in self._sockets:
-            bound.close()
+        for sock in self._sockets:
+            sock.close()
         self._sockets.clear()
 
     def _on_accepted(self, accepted: socket.socket) -> None:
@@ -188,57 +197,60 @@ class Server:
         if count >= self.connections_max:
             self._count_refused(accepted)
             if count >= self.connections_max + EXCESS_MAX:
-                accepted.close()  # without a GOAWAY, so that gRPC counts a failed attempt and waits before the next
+                accepted.close()  # send no GOAWAY, so that a gRPC client sees a failed attempt and backs off
                 return
         is_excess = count >= self.connections_max
-        opening = _Opening(accepted)
-        self._connections.add(opening)
-        opening.task = self._spawn(self._open(accepted, opening, is_excess))
-        opening.task.add_done_callback(lambda _: self._lost(opening))
+        pending = _PendingConnection(accepted)
+        self._connections.add(pending)
+        pending.task = self._spawn(self._open(accepted, pending, is_excess))
+        pending.task.add_done_callback(lambda _: self._on_connection_lost(pending))
         if is_excess:
-            asyncio.get_running_loop().call_later(EXCESS_S, opening.abort, self._excess_reason)
+            asyncio.get_running_loop().call_later(EXCESS_S, pending.abort, self._excess_reason)
 
-    async def _open(self, accepted: socket.socket, opening: _Opening, is_excess: bool) -> None:
-        """Give an accepted socket to a connection, which takes the place of `opening`."""
+    async def _open(self, accepted: socket.socket, pending: _PendingConnection, is_excess: bool) -> None:
+        """Set up the connection for an accepted socket. The new connection replaces the placeholder `pending`."""
 
         def protocol_for(is_http2: bool = True) -> Any:
             connection: ServedConnection
             if is_http2 or self.http1 is None:
-                connection = self._http2(is_excess)
+                connection = self._create_http2_connection(is_excess)
             else:
-                connection = self.http1(self._lost, self._excess_reason if is_excess else "")
-            opening.successor = connection
-            self._connections.discard(opening)
+                connection = self.http1(self._on_connection_lost, self._excess_reason if is_excess else "")
+            connection.before_read = self.before_read
+            pending.successor = connection
+            self._connections.discard(pending)
             self._connections.add(connection)
             return connection
 
-        opening.accepted = None
+        pending.accepted = None
         try:
-            opening.peer_name = address_text(accepted.getpeername())
+            pending.peer_name = address_text(accepted.getpeername())
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with contextlib.suppress(OSError, AttributeError):  # not every system has this option
-                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_BYTES)
+                accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES_MAX)
             if self.tls is None and self.http1 is None:
                 await asyncio.get_running_loop().connect_accepted_socket(protocol_for, accepted)
             else:
-                await open_accepted(accepted, self.tls, protocol_for)
-        except OpeningFailed as failed:
-            opening.fault = str(failed)
+                await open_accepted(accepted, self.tls, protocol_for)  # detects the client's protocol first
+        except OpeningFailed as error:
+            pending.fault = str(error)
         except OSError:  # the client has closed the connection already
             accepted.close()
-            if opening.successor is not None:
-                self._lost(opening.successor)
+            if pending.successor is not None:
+                self._on_connection_lost(pending.successor)
         else:
             if self._is_closed:
-                opening.abort("this node stops")
+                pending.abort("this node is shutting down")
 
-    def _http2(self, is_excess: bool) -> Connection:
+    def _create_http2_connection(self, is_excess: bool) -> Connection:
         def serve_excess(call: Call) -> None:
             self._serve_excess(connection, call)
 
-        connection = Connection(self._limits, on_call=serve_excess if is_excess else self.serve, on_lost=self._lost)
+        connection = Connection(
+            self._limits, on_call=serve_excess if is_excess else self.serve, on_lost=self._on_connection_lost
+        )
         connection.traffic = self.traffic
-        connection.limit_new_calls(self._new_calls)
+        connection.limit_new_calls(self._call_budgets)
         return connection
 
     @property
@@ -248,37 +260,37 @@ class Server:
 
     @property
     def _excess_reason(self) -> str:
-        return f"raftkv: {self.connections_max} clients are connected, as many as this node may have open files for"
+        return f"raftkv: {self.connections_max} clients are connected, the most this node's open-file limit allows"
 
     def _count_refused(self, accepted: socket.socket) -> None:
         self.refused += 1
         now = asyncio.get_running_loop().time()
         if now - self._refusals_logged_at >= LOG_REFUSED_EVERY_S:
             self._refusals_logged_at = now
-            address = "a client that has left"
+            address = "a disconnected client"
             with contextlib.suppress(OSError):
                 address = address_text(accepted.getpeername())
             LOG.warning(
-                "raftkv: connections are refused (%d so far, the last from %s): there are %d",
+                "raftkv: refusing connections (%d so far, most recently from %s): the limit of %d has been reached",
                 self.refused,
                 address,
                 self.connections_max,
             )
 
     def _serve_excess(self, connection: Connection, call: Call) -> None:
-        """Serve a call on a connection beyond the limit."""
+        """Serve a call on an excess connection if its path is exempt from the limit. Otherwise reject the call."""
         if call.headers.get(":path") in self.served_when_full:
             self.serve(call)
         else:
-            call.close(CallStatus(grpc.StatusCode.UNAVAILABLE, self._excess_reason, _NOT_DONE))
+            call.close(CallStatus(grpc.StatusCode.UNAVAILABLE, self._excess_reason, _EXCESS_TRAILERS))
             connection.go_away()
 
-    def _lost(self, connection: ServedConnection) -> None:
+    def _on_connection_lost(self, connection: ServedConnection) -> None:
         self._connections.discard(connection)
         if connection.fault:
-            self._dropped.add(connection.peer_name, connection.fault)
+            self._dropped_log.add(connection.peer_name, connection.fault)
         if not self._connections:
-            self._all_lost.set()
+            self._all_closed.set()
 
     def serve(self, call: Call) -> None:
         """Run the handler of a call in a task."""
@@ -298,57 +310,64 @@ class Server:
     async def _run(self, handler: Handler, call: Call) -> None:
         try:
             await handler(call)
-            call.close(_OK)
-        except CallStatus as ended:
-            call.close(ended)
+            call.close(OK)
+        except CallStatus as status:
+            # The call stores its status, and the status's traceback refers to the call. Break this cycle, because
+            # collecting thousands of failed calls would pause the event loop long enough to cause an election.
+            status.__traceback__ = status.__context__ = status.__cause__ = None
+            call.close(status)
+            if status.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
+                # Send the status now. Under overload, the next event-loop iteration may be tens of milliseconds away.
+                call.flush()
+                self._call_budgets.count_rejection(status.trailers)  # frequent rejections slow down new calls
         except Exception as fault:  # noqa: BLE001 - ends one call, not the process
             LOG.exception("raftkv: %s failed", call.headers.get(":path"))
             call.close(internal_error(fault))
         finally:
-            call.cancel()
+            call.cancel()  # does nothing if the call has already ended
 
 
-_OK: Final = CallStatus(grpc.StatusCode.OK)
-_NOT_DONE: Final = ((ERROR_TRAILER, "TOO_MANY_CONNECTIONS"), (EXECUTED_TRAILER, "no"))
+# These trailers tell the client why its request was rejected, and that it had no effect.
+_EXCESS_TRAILERS: Final = ((ERROR_TRAILER, "TOO_MANY_CONNECTIONS"), (EXECUTED_TRAILER, "no"))
 
 
 def _bind_all(addresses: Sequence[tuple[int, tuple[Any, ...]]]) -> list[socket.socket]:
-    """Bind a socket to each address that this machine has. If the port is 0, all get the port that the first one gets.
+    """Bind a socket to each address that this machine has. If the port is 0, use the same free port for all.
 
     Args:
-        addresses: the family and the socket address of each.
+        addresses: (address family, socket address) pairs.
     Raises:
         OSError: an address cannot be bound, or the machine has none of them.
     """
-    bound: list[socket.socket] = []
-    missing: OSError | None = None  # the error for an address that this machine does not have
-    for family, (ip, port, *more) in addresses:
-        if bound:
-            port = port or bound[0].getsockname()[1]
+    sockets: list[socket.socket] = []
+    unavailable_error: OSError | None = None  # the error for an address that this machine does not have
+    for family, (ip, port, *ipv6_fields) in addresses:
+        if sockets:
+            port = port or sockets[0].getsockname()[1]
         try:
-            bound.append(_bind(family, (ip, port, *more)))
+            sockets.append(_bind(family, (ip, port, *ipv6_fields)))
         except OSError as fault:
-            if fault.errno not in _MAY_BE_MISSING:
-                for each in bound:
-                    each.close()
+            if fault.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
+                for sock in sockets:
+                    sock.close()
                 raise
-            missing = fault
-    if not bound:
-        raise missing or OSError(errno.EADDRNOTAVAIL, "no such address")
-    return bound
+            unavailable_error = fault
+    if not sockets:
+        raise unavailable_error or OSError(errno.EADDRNOTAVAIL, "no such address")
+    return sockets
 
 
 def _bind(family: int, ip_address: tuple[object, ...]) -> socket.socket:
-    bound = socket.socket(family, socket.SOCK_STREAM)
+    sock = socket.socket(family, socket.SOCK_STREAM)
     try:
-        # Bind even while the kernel still remembers connections of an earlier process at this port.
-        bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        # Allow binding while connections of a previous process on this port are still in TIME_WAIT.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             is_ipv6_only = str(ip_address[0]) != "::"  # "::" includes IPv4, as with every other gRPC server
-            bound.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(is_ipv6_only))
-        bound.bind(ip_address)
-        bound.setblocking(False)
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, int(is_ipv6_only))
+        sock.bind(ip_address)
+        sock.setblocking(False)
     except OSError:
-        bound.close()
+        sock.close()
         raise
-    return bound
+    return sock

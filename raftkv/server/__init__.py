@@ -1,1 +1,1 @@
-"""A node: carries out what a replica decides, with real time, disk and network, and serves clients over gRPC."""
+"""The node process: runs a Raft replica against a real clock, disk and network, and serves clients over gRPC."""

@@ -1,16 +1,15 @@
-"""The settings of one node, checked once at start.
+"""`NodeConfig`, the settings of one node, and the functions that parse and validate them at startup.
 
-The flags of `raftkv node`, its environment variables, the keys of its configuration file and the reference page are all
-generated from the fields of `NodeConfig`. A field's metadata may have:
+The fields of `NodeConfig` define the flags, environment variables, configuration file keys and reference page of
+`raftkv node`. A field's metadata may have:
 
     help            the text that users read
     least, most     the smallest and the largest number allowed
     choices         the allowed words
-    unit            the unit of the number; the name of a field for a time ends in it: `tick_ms`
-    duration        the default as a user would write it, such as 10m. Users write this time with its unit, as in
-                    etcd; the field itself is in seconds
-    etcd            etcd's name for the flag, which is accepted too
-    hidden          True if only programs that start a node use the flag: no help text or page mentions it
+    unit            the unit of the number. A time field's name also ends in the unit, as in `tick_ms`
+    duration        the default as a duration, such as "10m". The flag then accepts durations; the field holds seconds
+    etcd            etcd's name for the flag, which is accepted as an alias
+    hidden          True if help and docs omit the flag. Such flags are for programs that start nodes
 """
 
 from __future__ import annotations
@@ -38,11 +37,11 @@ MIB: Final = 1024 * 1024
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?)*\.?")
 _PORT = re.compile(r"[0-9]{1,5}")
-_UNEXPANDED = re.compile(r"^~|\$\{|\$[A-Z_]+(/|$)")  # what a shell would have replaced
+_UNEXPANDED_SHELL_SYNTAX = re.compile(r"^~|\$\{|\$[A-Z_]+(/|$)")  # ~, ${NAME} or $NAME
 _LOOPBACK = re.compile(r"127\.|localhost:|\[::1\]")
 
-# Pairs of settings: the first is useless without the second.
-_TLS_NEEDS: Final = (
+# Pairs of (setting, another setting that it requires).
+_TLS_DEPENDENCIES: Final = (
     ("cert_file", "key_file"),
     ("key_file", "cert_file"),
     ("trusted_ca_file", "cert_file"),
@@ -54,15 +53,15 @@ _TLS_NEEDS: Final = (
     ("peer_client_cert_auth", "peer_cert_file"),
     ("peer_cert_allowed_cn", "peer_cert_file"),
 )
-# For each setting with addresses, the setting that gives them TLS.
-_CERTIFICATE_OF: Final = {
+# Maps each address setting to the certificate setting that enables TLS for those addresses.
+_CERTIFICATE_SETTINGS: Final = {
     **dict.fromkeys(("listen_client", "advertise_client", "join"), "cert_file"),
     **dict.fromkeys(("listen_peer", "advertise_peer"), "peer_cert_file"),
 }
 
 
 def _option(default: T, help_text: str, **metadata: Any) -> T:
-    """A field with a default and metadata. For mypy, the field has the default's type."""
+    """Return a dataclass field with a default and metadata. The return type is declared as `T` to satisfy mypy."""
     result: T = field(default=default, metadata={"help": help_text, **metadata})
     return result
 
@@ -71,76 +70,96 @@ def _option(default: T, help_text: str, **metadata: Any) -> T:
 class NodeConfig:
     """The settings of one node. Every field is checked; an invalid one raises `ConfigError`."""
 
-    name: str = field(metadata={"help": "This node's name, one of --initial-cluster. Letters, digits and . _ -"})
-    data_dir: Path = field(metadata={"help": "Directory of this node's log and state; made when missing."})
-    listen_client: str = _option("127.0.0.1:2379", "host:port for clients, or several.", etcd="listen-client-urls")
-    listen_peer: str = _option("127.0.0.1:2380", "host:port for the other nodes, or several.", etcd="listen-peer-urls")
+    name: str = field(metadata={"help": "This node's name, as in --initial-cluster. Use letters, digits and . _ -"})
+    data_dir: Path = field(metadata={"help": "Directory for this node's log and state; created if missing."})
+    listen_client: str = _option(
+        "127.0.0.1:2379",
+        "Comma-separated host:port addresses on which to listen for clients.",
+        etcd="listen-client-urls",
+    )
+    listen_peer: str = _option(
+        "127.0.0.1:2380",
+        "Comma-separated host:port addresses on which to listen for other nodes.",
+        etcd="listen-peer-urls",
+    )
     advertise_client: str = _option(
         "",
-        "host:port under which clients reach this node; the default is --listen-client, with the host of "
-        "--advertise-peer if it listens on 0.0.0.0.",
+        "The host:port at which clients reach this node. Defaults to --listen-client, where 0.0.0.0 is replaced by "
+        "the host of --advertise-peer.",
         etcd="advertise-client-urls",
     )
     advertise_peer: str = _option(
         "",
-        "host:port under which the other nodes reach this one; the default is its address in --initial-cluster, "
-        "else --listen-peer.",
+        "The host:port at which other nodes reach this node. Defaults to this node's address in --initial-cluster, or "
+        "to --listen-peer if --initial-cluster is not set.",
         etcd="initial-advertise-peer-urls",
     )
     initial_cluster: Mapping[str, str] = field(
         default_factory=dict,
         metadata={
-            "help": "All members when the cluster begins: n1=host:port,n2=host:port (peer addresses). "
+            "help": "The initial members and their peer addresses: n1=host:port,n2=host:port. "
             "The default is this node alone."
         },
     )
     initial_cluster_state: Literal["new", "existing"] = _option(
         "new",
-        "new: this node begins the cluster with the others; existing: it joins a cluster that runs, to which it was "
-        "added by `raftkv member add`.",
+        "Use `new` to form a new cluster. Use `existing` to join a running cluster after `raftkv member add`.",
         choices=("new", "existing"),
     )
     initial_cluster_token: str = _option(
-        "raftkv-cluster", "Tells clusters apart that were begun with the same names and addresses."
+        "raftkv-cluster", "Distinguishes clusters that were created with the same names and addresses."
     )
     join: str = _option(
         "",
-        "host:port for clients of a member, or several: ask that cluster to take this node in. Without effect once "
-        "the data directory has been made.",
+        "Join a running cluster by contacting its members at these comma-separated client addresses (host:port). "
+        "Ignored once the node has joined.",
     )
     rejoin: bool = _option(
         False,
-        "When the disk was replaced, ask to be taken in again without waiting for `raftkv member replace`.",
+        "After a disk replacement, rejoin the cluster automatically, without `raftkv member replace`.",
     )
     listen_metrics: str = _option(
-        "", "host:port, or several, for /metrics, /health, /livez and /readyz instead of --listen-client; without TLS."
+        "",
+        "Serve /metrics, /health, /livez and /readyz on these comma-separated host:port addresses instead of on "
+        "--listen-client. These addresses do not use TLS.",
     )
     cors: str = _option(
         "", "Origins whose web pages may call this node over HTTP, such as https://app.example.com; * allows all."
     )
-    cert_file: str = _option("", "This node's certificate for clients (PEM); with it, their port speaks TLS.")
-    key_file: str = _option("", "The private key of --cert-file, not encrypted.")
-    trusted_ca_file: str = _option("", "Clients must present a certificate of one of these authorities.")
+    cert_file: str = _option(
+        "", "The certificate (PEM) that this node presents to clients. Enables TLS on the client port."
+    )
+    key_file: str = _option("", "The unencrypted private key for --cert-file.")
+    trusted_ca_file: str = _option("", "Require clients to present a certificate signed by a CA in this file.")
     client_cert_auth: bool = _option(
-        False, "The common name in a client's certificate is its user. Needs --trusted-ca-file."
+        False, "Use the common name in a client's certificate as its user name. Requires --trusted-ca-file."
     )
-    peer_cert_file: str = _option("", "This node's certificate for other nodes (PEM); with it, they speak mutual TLS.")
-    peer_key_file: str = _option("", "The private key of --peer-cert-file, not encrypted.")
-    peer_trusted_ca_file: str = _option("", "Other nodes must present a certificate of one of these authorities.")
-    peer_client_cert_auth: bool = _option(False, "As in etcd. With --peer-cert-file it is always on.")
-    peer_cert_allowed_cn: str = _option("", "Common names, of which the certificate of a calling node must have one.")
+    peer_cert_file: str = _option(
+        "", "The certificate (PEM) that this node presents to other nodes. Enables mutual TLS between nodes."
+    )
+    peer_key_file: str = _option("", "The unencrypted private key for --peer-cert-file.")
+    peer_trusted_ca_file: str = _option("", "Require other nodes to present a certificate signed by a CA in this file.")
+    peer_client_cert_auth: bool = _option(
+        False, "Accepted for compatibility with etcd. With --peer-cert-file, peer certificates are always verified."
+    )
+    peer_cert_allowed_cn: str = _option(
+        "", "Accept a connection from another node only if its certificate has one of these common names."
+    )
     allow_plaintext: bool = _option(
-        False, "While a cluster moves to TLS: serve clients and nodes without TLS too, and call such nodes."
+        False,
+        "Also accept plaintext connections, and connect in plaintext to nodes that have no TLS yet. Use this while "
+        "migrating a cluster to TLS.",
     )
-    tick_ms: int = _option(10, "How long one tick of consensus is.", unit="ms", least=1, most=1000)
+    tick_ms: int = _option(10, "The interval between ticks of the Raft clock.", unit="ms", least=1, most=1000)
     heartbeat_ms: int = _option(
-        50, "How often a leader shows that it lives.", unit="ms", least=1, most=60_000, etcd="heartbeat-interval"
+        50, "The interval between the leader's heartbeats.", unit="ms", least=1, most=60_000, etcd="heartbeat-interval"
     )
     election_ms: int = _option(
         400,
-        "A node that has just started waits for a silent leader for one to two times this. Later it knows how long its "
-        "leader is usually silent, and waits for three heartbeats to four times this. A leader that no majority "
-        "answers steps down after this time. At least five heartbeats.",
+        "The base election timeout, which must be at least five heartbeat intervals. A newly started node uses 1 to 2 "
+        "times this value. Later the node adapts its timeout to the observed gaps between the leader's messages. The "
+        "adapted timeout is at least three heartbeat intervals and at most 4 times this value. A leader steps down if "
+        "it has no contact with a majority for the base timeout.",
         unit="ms",
         least=10,
         most=600_000,
@@ -148,87 +167,132 @@ class NodeConfig:
     )
     request_timeout_s: float = _option(
         7.0,
-        "How long a request without a deadline may wait; etcd has 5 s + 2 election timeouts.",
+        "The longest time that a request waits for the cluster. For comparison, etcd uses 5 s plus two election "
+        "timeouts.",
         unit="s",
         least=0.1,
         most=3600.0,
     )
-    max_request_bytes: int = _option(1_572_864, "The largest write.", unit="bytes", least=1024, most=64 * MIB)
-    max_txn_ops: int = _option(128, "The most compares, or operations, in a transaction.", least=1, most=100_000)
+    max_request_bytes: int = _option(
+        1_572_864, "The maximum size of a write request.", unit="bytes", least=1024, most=64 * MIB
+    )
+    max_txn_ops: int = _option(
+        128,
+        "The maximum number of operations in a transaction. The same limit applies to its comparisons.",
+        least=1,
+        most=100_000,
+    )
     max_key_bytes: int = _option(
-        0, "The longest key; 0: as long as a request may be.", unit="bytes", least=0, most=64 * MIB
+        0,
+        "The maximum key length. With 0, only --max-request-bytes limits the length.",
+        unit="bytes",
+        least=0,
+        most=64 * MIB,
     )
     watch_progress_notify_interval: float = _option(
         600.0,
-        "How long a watch with progress_notify may hear nothing before it is told the revision: a time with a unit, "
-        "such as 10m or 1m30s; a number is seconds.",
+        "How often an idle watch with progress_notify is sent the current revision. Give a duration such as 10m or "
+        "1m30s, or a number of seconds.",
         duration="10m",
         least=0.1,
         most=31_536_000.0,
     )
     inflight_requests_max: int = _option(
-        10_000, "Requests under way on this node; more are refused with RESOURCE_EXHAUSTED.", least=1, most=10_000_000
+        10_000,
+        "The maximum number of in-flight requests on this node. Further requests fail with RESOURCE_EXHAUSTED.",
+        least=1,
+        most=10_000_000,
     )
     inflight_bytes_max: int = _option(
         64 * MIB,
-        "Bytes of requests under way on this node; more are refused with RESOURCE_EXHAUSTED.",
+        "The maximum total size of in-flight requests on this node. Further requests fail with RESOURCE_EXHAUSTED.",
         unit="bytes",
         least=MIB,
         most=1 << 40,
     )
     client_requests_per_s: int = _option(
-        0, "Requests a second that this node takes from each user, or address; 0: no limit.", least=0, most=1 << 30
+        0,
+        "This node's limit on requests per second from each client. A client is identified by its user, or else by "
+        "its address. 0 means no limit.",
+        least=0,
+        most=1 << 30,
     )
     client_bytes_per_s: int = _option(
-        0, "Bytes of requests and answers a second for each user, or address; 0: no limit.", least=0, most=1 << 40
+        0,
+        "Like --client-requests-per-s, but limits request and response bytes per second. 0 means no limit.",
+        least=0,
+        most=1 << 40,
     )
     auth_token: str = _option(
-        "simple", "The kind of tokens: simple, or jwt,priv-key=FILE,sign-method=RS256. The same on all nodes."
+        "simple",
+        "The type of auth token: `simple` or `jwt,priv-key=FILE,sign-method=RS256`. Must be the same on all nodes.",
     )
     auth_token_ttl: int = _option(
-        300, "How long an unused simple token is valid, or a JWT without ttl=.", unit="s", least=1, most=TOKEN_TTL_S_MAX
+        300,
+        "A simple token expires after being unused for this long. This is also the default lifetime of a JWT.",
+        unit="s",
+        least=1,
+        most=TOKEN_TTL_S_MAX,
     )
-    bcrypt_cost: int = _option(10, "The cost of new password hashes; each step doubles the time.", least=4, most=16)
+    bcrypt_cost: int = _option(
+        10, "The bcrypt cost of new password hashes. Adding 1 doubles the hashing time.", least=4, most=16
+    )
     apply_lag_max: int = _option(
         5_000,
-        "Committed entries this node may still have to apply; further behind, it counts as restoring.",
+        "The node reports itself as unhealthy (`restoring`) while more than this many committed entries are waiting "
+        "to be applied.",
         least=1,
         most=1 << 40,
     )
     snapshot_entries: int = _option(
-        10_000, "Cut the log when it has grown by this many entries.", least=1, most=1 << 40, etcd="snapshot-count"
+        10_000,
+        "Compact the Raft log when it has grown by this many entries.",
+        least=1,
+        most=1 << 40,
+        etcd="snapshot-count",
     )
     snapshot_log_bytes: int = _option(
-        64 * MIB, "Cut the log when it has grown by this many bytes.", unit="bytes", least=1024, most=1 << 40
+        64 * MIB, "Compact the Raft log when it has grown by this size.", unit="bytes", least=1024, most=1 << 40
     )
     snapshot_catchup_entries: int = _option(
-        5_000, "Entries kept behind a cut, for followers that are a little late.", least=0, most=1 << 40
+        5_000,
+        "The number of recent entries that log compaction keeps, so that lagging followers need no snapshot.",
+        least=0,
+        most=1 << 40,
     )
     quota_backend_bytes: int = _option(
         2048 * MIB,
-        "The largest state; beyond it the alarm NOSPACE refuses writes that need space.",
+        "The maximum size of the stored data. Reaching it raises the NOSPACE alarm, which blocks writes that need "
+        "space.",
         unit="bytes",
         least=MIB,
         most=1 << 50,
     )
     auto_compaction_mode: Literal["periodic", "revision"] = _option(
         "periodic",
-        "What --auto-compaction-retention counts: periodic: time; revision: revisions.",
+        "Whether --auto-compaction-retention is a duration (`periodic`) or a number of revisions (`revision`).",
         choices=("periodic", "revision"),
     )
     auto_compaction_retention: str = _option(
         "",
-        "How much history is kept: 30m, 1h30m, a bare number is hours; in mode revision, how many revisions. 0 keeps "
-        "all. Without this, old history goes when the state comes near its quota.",
+        "How much key history to keep. In periodic mode, give a duration such as 30m or 1h30m, or a number of hours. "
+        "In revision mode, give a number of revisions. 0 keeps all history. By default, old history is compacted when "
+        "the stored data approaches its quota.",
     )
     log_level: Literal["debug", "info", "warning", "error"] = _option(
-        "info", "The least severe log lines that are written.", choices=("debug", "info", "warning", "error")
+        "info", "The minimum severity of logged messages.", choices=("debug", "info", "warning", "error")
     )
     log_format: Literal["auto", "console", "json"] = _option(
-        "auto", "auto: for people on a terminal, JSON otherwise.", choices=("auto", "console", "json")
+        "auto",
+        "The log format. `auto` selects `console` on a terminal and `json` otherwise.",
+        choices=("auto", "console", "json"),
     )
     lifeline_fd: int | None = _option(
-        None, "End when this file descriptor reaches its end: the starter is gone.", hidden=True, least=0, most=1 << 20
+        None,
+        "Exit on EOF from this file descriptor, which means that the parent process has exited.",
+        hidden=True,
+        least=0,
+        most=1 << 20,
     )
 
     def __post_init__(self) -> None:
@@ -237,8 +301,8 @@ class NodeConfig:
         _check_bounds(self)
         set_field = object.__setattr__  # the dataclass is frozen
         set_field(self, "data_dir", Path(self.data_dir))
-        if _UNEXPANDED.search(str(self.data_dir)) and not self.data_dir.exists():
-            raise ConfigError("data_dir", f"{self.data_dir}: only a shell replaces ~ and $NAME; write the path in full")
+        if _UNEXPANDED_SHELL_SYNTAX.search(str(self.data_dir)) and not self.data_dir.exists():
+            raise ConfigError("data_dir", f"{self.data_dir}: only a shell expands ~ and $NAME; give the full path")
         if self.data_dir.exists() and not self.data_dir.is_dir():
             raise ConfigError("data_dir", f"{self.data_dir} is not a directory")
         _check_tls(self)
@@ -253,107 +317,114 @@ class NodeConfig:
             set_field(self, "advertise_peer", _parse_advertised("advertise_peer", self.advertise_peer))
         if self.join:
             set_field(self, "join", _check_join(self))
+        # These two calls only validate their settings.
         load_jwt_settings(self.auth_token)
         parse_retention(self.auto_compaction_mode, self.auto_compaction_retention)
-        for shared in set(self.listen_client.split(",")) & set(self.listen_peer.split(",")):
-            raise ConfigError("listen_peer", f"{shared} is listen_client too; they must be two ports")
-        for shared in set(self.listen_metrics.split(",")) & set(f"{self.listen_client},{self.listen_peer}".split(",")):
-            raise ConfigError("listen_metrics", f"{shared} is for clients or peers already; it must be another port")
+        for duplicate in set(self.listen_client.split(",")) & set(self.listen_peer.split(",")):
+            raise ConfigError("listen_peer", f"{duplicate} is also used for listen_client; the ports must differ")
+        for duplicate in set(self.listen_metrics.split(",")) & set(
+            f"{self.listen_client},{self.listen_peer}".split(",")
+        ):
+            raise ConfigError("listen_metrics", f"{duplicate} is already used for clients or peers; use another port")
         if not self.initial_cluster_token or len(self.initial_cluster_token) > 256:
             raise ConfigError("initial_cluster_token", "must have 1 to 256 characters")
         set_field(self, "initial_cluster", _check_cluster(self))
         set_field(self, "advertise_peer", self.advertise_peer or self.initial_cluster[self.name])
-        set_field(self, "advertise_client", self.advertise_client or _advertised_client(self))
+        set_field(self, "advertise_client", self.advertise_client or _default_advertise_client(self))
         if self.heartbeat_ms % self.tick_ms or self.election_ms % self.tick_ms:
-            raise ConfigError("tick_ms", f"heartbeat_ms and election_ms must be multiples of it, {self.tick_ms}")
+            raise ConfigError(
+                "tick_ms", f"heartbeat_ms and election_ms must be multiples of this value ({self.tick_ms})"
+            )
         if self.election_ms < 5 * self.heartbeat_ms:
             raise ConfigError(
-                "election_ms", f"{self.election_ms} must be at least 5 x heartbeat_ms, that is {5 * self.heartbeat_ms}"
+                "election_ms", f"{self.election_ms} must be at least 5 x heartbeat_ms ({5 * self.heartbeat_ms})"
             )
         set_field(self, "max_key_bytes", self.max_key_bytes or self.max_request_bytes)
         if self.max_key_bytes > self.max_request_bytes:
             raise ConfigError("max_key_bytes", f"{self.max_key_bytes} exceeds max_request_bytes")
         if self.inflight_bytes_max < self.max_request_bytes:
-            raise ConfigError(
-                "inflight_bytes_max", f"must hold one request of max_request_bytes, {self.max_request_bytes}"
-            )
+            raise ConfigError("inflight_bytes_max", f"must be at least max_request_bytes ({self.max_request_bytes})")
 
     @property
     def peers(self) -> dict[str, str]:
-        """The other members: name to peer address, in the order given."""
+        """The peer address of every other member of `initial_cluster`, by name."""
         return {name: address for name, address in self.initial_cluster.items() if name != self.name}
 
     @property
     def client_url(self) -> str:
-        """Where clients reach this node, for the list of members."""
+        """The client URL that this node publishes in the member list."""
         return self._url(self.advertise_client, self.cert_file)
 
     def peer_url(self, address: str = "") -> str:
-        """The URL for the peer address of a node of this cluster; by default for this node's."""
+        """Return the URL for a peer address. The default is this node's address."""
         return self._url(address or self.advertise_peer, self.peer_cert_file)
 
     def _url(self, address: str, cert_file: str) -> str:
-        # Clients dial what the list says. While a cluster moves to TLS, some of them have no certificates yet.
+        # Clients connect to the URLs in the member list. During a migration to TLS (`allow_plaintext`), some clients
+        # have no certificates yet, so the scheme stays http.
         return f"{'https' if cert_file and not self.allow_plaintext else 'http'}://{address}"
 
     def exposure(self, auth_enabled: bool) -> str:
-        """What other machines can reach without TLS or authentication; empty if nothing."""
-        found = []
-        if not _LOOPBACK.match(address := _most_public(self.listen_client)):
-            lacks = [] if self.cert_file and not self.allow_plaintext else ["TLS"]
-            if not auth_enabled and (lacks or not self.trusted_ca_file):
-                lacks.append("authentication")
-            if lacks:
-                found.append(f"clients reach {address} without {' and '.join(lacks)}")
-        address = _most_public(self.listen_peer)
+        """Describe the ports that other machines can reach without TLS or authentication. Return "" if none."""
+        exposures = []
+        if not _LOOPBACK.match(address := _most_public_address(self.listen_client)):
+            missing_protections = [] if self.cert_file and not self.allow_plaintext else ["TLS"]
+            if not auth_enabled and (missing_protections or not self.trusted_ca_file):
+                missing_protections.append("authentication")
+            if missing_protections:
+                exposures.append(f"clients reach {address} without {' and '.join(missing_protections)}")
+        address = _most_public_address(self.listen_peer)
         if not _LOOPBACK.match(address) and (self.allow_plaintext or not self.peer_cert_file):
-            found.append(f"peers reach {address} without TLS")
-        return "; ".join(found)
+            exposures.append(f"peers reach {address} without TLS")
+        return "; ".join(exposures)
 
     @property
     def member_id(self) -> int:
-        """This node's member id if it forms a new cluster. One that joins a running cluster gets its id from there."""
+        """This node's member id in a new cluster. A node that joins a running cluster is assigned an id instead."""
         return member_id(self.name, self.initial_cluster[self.name], self.initial_cluster_token)
 
     @property
     def cluster_id(self) -> int:
-        """The id of the cluster if this node forms a new one with the others."""
+        """The id of the new cluster that the members of `initial_cluster` form."""
         return cluster_id(self.initial_cluster, self.initial_cluster_token)
 
 
 def member_id(name: str, peer_address: str, token: str) -> int:
-    """The id of a member of an initial cluster: the same on each node, above 0, below 2**64."""
+    """Return the nonzero 64-bit id of an initial member. Every node computes the same id.
+
+    In this module, `token` is the setting `initial_cluster_token`.
+    """
     return _hash("member", token, name, peer_address)
 
 
 def cluster_id(initial_cluster: Mapping[str, str], token: str) -> int:
-    """The id of a cluster, computed from its first members in any order. Above 0, below 2**64."""
+    """Return the nonzero 64-bit id of a cluster. The order of the initial members does not affect it."""
     return _hash("cluster", token, *(f"{name}={address}" for name, address in sorted(initial_cluster.items())))
 
 
 def parse_addresses(field_name: str, text: str) -> str:
-    """As `parse_address`, for one address or several with commas between them.
+    """Apply `parse_address` to each address in a comma-separated list, and drop duplicates.
 
     Raises:
-        ConfigError: naming `field_name`.
+        ConfigError: an address is invalid.
     """
     return ",".join(dict.fromkeys([parse_address(field_name, part) for part in split_list(text) or [text]]))
 
 
 def parse_address(field_name: str, text: str) -> str:
-    """`host:port` from `host:port` or a URL; IPv6 hosts are in brackets.
+    """Normalize an address or a URL to `host:port`. IPv6 hosts are written in brackets.
 
     Raises:
-        ConfigError: naming `field_name`.
+        ConfigError: the address is invalid. The error refers to the setting `field_name`.
     """
-    if len(found := split_list(text)) > 1:
-        raise ConfigError(field_name, f"{text!r} has {len(found)} addresses; this takes one host:port")
+    if len(addresses := split_list(text)) > 1:
+        raise ConfigError(field_name, f"{text!r} has {len(addresses)} addresses; expected a single host:port")
     address = unquoted(text)
-    scheme, separator, rest = address.partition("://")
+    scheme, separator, after_scheme = address.partition("://")
     if separator:
         if scheme.lower() not in ("http", "https"):
-            raise ConfigError(field_name, f"{text!r}: only host:port or http://host:port is understood, or https://")
-        address = rest
+            raise ConfigError(field_name, f"{text!r} must be host:port, http://host:port or https://host:port")
+        address = after_scheme
     address = address.removesuffix("/")
     host, _, port = address.rpartition(":")
     if not host or not has_port(address):
@@ -362,35 +433,39 @@ def parse_address(field_name: str, text: str) -> str:
 
 
 def address_of(url: str) -> str:
-    """`host:port` from the URL of a member."""
+    """Return the `host:port` part of a member's URL."""
     return url.rpartition("://")[2]
 
 
 def check_https(config: NodeConfig, field_name: str, text: str, certificate: str) -> None:
-    """Refuse an https:// address unless the setting `certificate` is given, so that no user takes plain text for TLS.
+    """Reject an https:// address without a certificate. The user would wrongly assume that TLS is on.
 
+    Args:
+        field_name, text: the name and value of an address setting.
+        certificate: the name of the corresponding certificate setting, such as "cert_file".
     Raises:
-        ConfigError: naming `field_name`.
+        ConfigError: `text` contains an https:// address, and no certificate is configured.
     """
     if "https://" in text.lower() and not getattr(config, certificate):
         raise ConfigError(field_name, f"{text!r}: TLS needs {_flag(certificate)}")
 
 
 def has_port(address: str) -> bool:
-    """Whether `address` ends with a port, so that it can be dialled. One from another node may be malformed."""
+    """Return whether `address` ends with a valid port. Addresses from other nodes can lack a port."""
     port = _PORT.fullmatch(address.rpartition(":")[2])
     return port is not None and 1 <= int(port[0]) <= 65535
 
 
 def is_wildcard(address: str) -> bool:
-    """Whether `address` stands for all addresses of a machine."""
+    """Return whether `address` stands for all addresses of a machine."""
     return address.rpartition(":")[0] in ("0.0.0.0", "[::]")
 
 
 def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
-    """The first membership of a new cluster. All members are voters.
+    """Return the initial membership of a new cluster, in which all members are voters.
 
-    The *founders* must all be up until the cluster is formed. They are a bare majority: the first members by name.
+    The cluster forms only when all its *founders* are running. The founders are a minimal majority, chosen in name
+    order. In a cluster of n1, n2 and n3, they are n1 and n2.
     """
     ids = {name: member_id(name, address, token) for name, address in initial_cluster.items()}
     founders = [ids[name] for name in sorted(ids)][: quorum_size(len(ids))]
@@ -398,7 +473,7 @@ def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
 
 
 def parse_initial_cluster(text: str) -> dict[str, str]:
-    """The members from `n1=host:port,n2=host:port`, in order.
+    """Parse `n1=host:port,n2=host:port` into a dict from name to peer address, preserving the order.
 
     Raises:
         ConfigError: a part is malformed, or a name or an address appears twice.
@@ -409,29 +484,31 @@ def parse_initial_cluster(text: str) -> dict[str, str]:
         if not separator:
             raise ConfigError("initial_cluster", f"{part!r} must be NAME=host:port")
         if name in members:
-            raise ConfigError("initial_cluster", f"{name} is named twice; a member has one peer address here")
+            raise ConfigError("initial_cluster", f"{name} is listed twice; give only one peer address per member")
         members[name] = address
     return _check_members(members, "initial_cluster")
 
 
 def closest(word: str, known: Iterable[str]) -> str:
-    """`; did you mean 'x'?` for the nearest of `known`, or nothing when none is near."""
-    near = difflib.get_close_matches(word, list(known), n=1, cutoff=0.5)
-    return f"; did you mean {near[0]!r}?" if near else ""
+    """Return the hint `; did you mean 'x'?` for the closest match in `known`, or "" if nothing is similar."""
+    matches = difflib.get_close_matches(word, list(known), n=1, cutoff=0.5)
+    return f"; did you mean {matches[0]!r}?" if matches else ""
 
 
 def _check_bounds(config: NodeConfig) -> None:
-    for each in fields(config):
-        value = getattr(config, each.name)
-        rule = each.metadata
-        if "choices" in rule and value not in rule["choices"]:
-            raise ConfigError(each.name, f"{value!r} must be one of {', '.join(rule['choices'])}")
-        if "least" not in rule or value is None:
+    for setting in fields(config):
+        value = getattr(config, setting.name)
+        metadata = setting.metadata
+        if "choices" in metadata and value not in metadata["choices"]:
+            raise ConfigError(setting.name, f"{value!r} must be one of {', '.join(metadata['choices'])}")
+        if "least" not in metadata or value is None:
             continue
-        if isinstance(value, bool) or not isinstance(value, int | float if isinstance(rule["least"], float) else int):
-            raise ConfigError(each.name, f"{value!r} must be a number")
-        if not rule["least"] <= value <= rule["most"]:
-            raise ConfigError(each.name, f"{value} must be from {rule['least']} to {rule['most']}")
+        if isinstance(value, bool) or not isinstance(
+            value, int | float if isinstance(metadata["least"], float) else int
+        ):
+            raise ConfigError(setting.name, f"{value!r} must be a number")
+        if not metadata["least"] <= value <= metadata["most"]:
+            raise ConfigError(setting.name, f"{value} must be from {metadata['least']} to {metadata['most']}")
 
 
 def _flag(field_name: str) -> str:
@@ -439,16 +516,18 @@ def _flag(field_name: str) -> str:
 
 
 def _check_tls(config: NodeConfig) -> None:
-    for given, needed in _TLS_NEEDS:
-        if getattr(config, given) and not getattr(config, needed):
-            raise ConfigError(needed, f"missing: {_flag(given)} needs it")
-    for name, certificate in _CERTIFICATE_OF.items():
+    for setting, required_setting in _TLS_DEPENDENCIES:
+        if getattr(config, setting) and not getattr(config, required_setting):
+            raise ConfigError(required_setting, f"missing: {_flag(setting)} needs it")
+    for name, certificate in _CERTIFICATE_SETTINGS.items():
         text = getattr(config, name)
         check_https(config, name, text, certificate)
         if "http://" in text.lower() and getattr(config, certificate) and not config.allow_plaintext:
-            raise ConfigError(name, f"{text!r}: with {_flag(certificate)} this port speaks TLS; write https://")
+            raise ConfigError(name, f"{text!r}: with {_flag(certificate)} this port requires TLS; use https://")
     if "https://" in config.listen_metrics.lower():
-        raise ConfigError("listen_metrics", "this port has no TLS; without it, metrics are on the port for clients")
+        raise ConfigError(
+            "listen_metrics", "this port does not support TLS; omit the setting to serve metrics on the client port"
+        )
 
 
 def _parse_origin(text: str) -> str:
@@ -460,16 +539,16 @@ def _parse_origin(text: str) -> str:
 
 def _check_members(members: Mapping[str, str], field_name: str) -> dict[str, str]:
     checked: dict[str, str] = {}
-    owner: dict[str, str] = {}
+    name_by_address: dict[str, str] = {}
     if len(members) > MEMBERS_MAX:
-        raise ConfigError(field_name, f"{len(members)} members; at most {MEMBERS_MAX}")
+        raise ConfigError(field_name, f"lists {len(members)} members; at most {MEMBERS_MAX} are allowed")
     for name, text in members.items():
         if not NAME_PATTERN.fullmatch(name):
             raise ConfigError(field_name, f"the name {name!r} must be 1 to 63 letters, digits, '.', '_' or '-'")
         address = parse_address(field_name, text)
-        if address in owner:
-            raise ConfigError(field_name, f"{owner[address]} and {name} have the same peer address {address}")
-        owner[address] = name
+        if address in name_by_address:
+            raise ConfigError(field_name, f"{name_by_address[address]} and {name} have the same peer address {address}")
+        name_by_address[address] = name
         checked[name] = address
     return checked
 
@@ -477,72 +556,83 @@ def _check_members(members: Mapping[str, str], field_name: str) -> dict[str, str
 def _parse_advertised(field_name: str, text: str) -> str:
     address = parse_address(field_name, text)
     if is_wildcard(address):
-        raise ConfigError(field_name, f"{text!r} stands for all addresses; say where others reach this node")
+        raise ConfigError(
+            field_name, f"{text!r} is a wildcard address; give an address at which this node is reachable"
+        )
     return address
 
 
 def _check_join(config: NodeConfig) -> str:
     if config.initial_cluster:
-        raise ConfigError("join", "the cluster tells who its members are: leave --initial-cluster out")
+        raise ConfigError("join", "a joining node gets the member list from the cluster; omit --initial-cluster")
     return parse_addresses("join", config.join)
 
 
-def _advertised_client(config: NodeConfig) -> str:
-    """Where clients reach this node: at `listen_client`, or if that is a wildcard, at the host of `advertise_peer`."""
-    listens = _most_public(config.listen_client)
-    if not is_wildcard(listens):
-        return listens
+def _default_advertise_client(config: NodeConfig) -> str:
+    """Return the `listen_client` address, with a wildcard host replaced by the host of `advertise_peer`."""
+    listen_address = _most_public_address(config.listen_client)
+    if not is_wildcard(listen_address):
+        return listen_address
     host = config.advertise_peer.rpartition(":")[0]
-    return f"{host}:{listens.rpartition(':')[2]}"
+    return f"{host}:{listen_address.rpartition(':')[2]}"
 
 
-def _most_public(addresses: str) -> str:
-    """The address that others can most likely reach: the first that is not a loopback address."""
-    found = addresses.split(",")
-    return next((each for each in found if not _LOOPBACK.match(each)), found[0])
+def _most_public_address(addresses: str) -> str:
+    """Return the first non-loopback address in a comma-separated list, falling back to the first address."""
+    candidates = addresses.split(",")
+    return next((address for address in candidates if not _LOOPBACK.match(address)), candidates[0])
 
 
 def _check_cluster(config: NodeConfig) -> dict[str, str]:
+    """Validate and return `initial_cluster`, which defaults to this node alone."""
     members = _check_members(config.initial_cluster, "initial_cluster")
     if not members:
-        own = config.advertise_peer or _most_public(config.listen_peer)
-        if is_wildcard(own):
+        own_address = config.advertise_peer or _most_public_address(config.listen_peer)
+        if is_wildcard(own_address):
             raise ConfigError(
                 "advertise_peer",
-                f"listen_peer is {own}, that is all addresses of this machine; say with --advertise-peer host:port "
-                "where the other nodes reach this one",
+                f"listen_peer is the wildcard address {own_address}; use --advertise-peer host:port to specify "
+                "where other nodes can reach this node",
             )
-        return {config.name: own}
+        return {config.name: own_address}
     if config.name not in members:
         hint = closest(config.name, members)
-        raise ConfigError("initial_cluster", f"this node, {config.name}, is not in it: {', '.join(members)}{hint}")
-    own, listen = members[config.name], config.listen_peer
-    # A node that listens on all addresses may be reached at any address of its machine. Its port may be mapped, too.
-    listens = listen.split(",")
-    if own not in listens and not any(map(is_wildcard, listens)) and not config.advertise_peer:
+        raise ConfigError(
+            "initial_cluster", f"this node, {config.name}, is not among the members: {', '.join(members)}{hint}"
+        )
+    own_address, listen_peer = members[config.name], config.listen_peer
+    # The node should listen on its address in `initial_cluster`. A wildcard such as 0.0.0.0 also passes, because it
+    # covers every address of the machine. The wildcard's port may differ, to allow for port mapping.
+    listen_addresses = listen_peer.split(",")
+    if (
+        own_address not in listen_addresses
+        and not any(map(is_wildcard, listen_addresses))
+        and not config.advertise_peer
+    ):
         raise ConfigError(
             "initial_cluster",
-            f"it says {config.name}={own}, but listen_peer is {listen}; make them agree, or say with --advertise-peer "
-            "that the others reach this node there",
+            f"lists {config.name}={own_address}, but listen_peer is {listen_peer}; make them agree, or use "
+            "--advertise-peer to confirm that other nodes can reach this node at the listed address",
         )
     return members
 
 
 def _parse_host(field_name: str, text: str, host: str) -> str:
+    """Validate and normalize `host`. `text` is the whole address, which error messages quote."""
     if host.startswith("[") and host.endswith("]"):
         try:
             return f"[{ipaddress.IPv6Address(host[1:-1]).compressed}]"
         except ValueError:
-            raise ConfigError(field_name, f"{text!r}: {host} is no IPv6 address") from None
+            raise ConfigError(field_name, f"{text!r}: {host} is not a valid IPv6 address") from None
     if ":" in host:
         raise ConfigError(field_name, f"{text!r}: write an IPv6 address in brackets, [{host}]")
     if re.fullmatch(r"[0-9.]+", host):
         try:
             return str(ipaddress.IPv4Address(host))
         except ValueError:
-            raise ConfigError(field_name, f"{text!r}: {host} is no IPv4 address") from None
+            raise ConfigError(field_name, f"{text!r}: {host} is not a valid IPv4 address") from None
     if len(host) > 253 or not _HOST.fullmatch(host):
-        raise ConfigError(field_name, f"{text!r}: {host!r} is no host name")
+        raise ConfigError(field_name, f"{text!r}: {host!r} is not a valid host name")
     return host.lower()
 
 
@@ -550,5 +640,5 @@ def _hash(*words: str) -> int:
     digest = hashlib.sha256()
     for word in words:
         raw = word.encode()
-        digest.update(len(raw).to_bytes(4, "little") + raw)  # lengths, so that no two lists of words look the same
+        digest.update(len(raw).to_bytes(4, "little") + raw)  # the length prefix separates "ab", "c" from "a", "bc"
     return int.from_bytes(digest.digest()[:8], "little") or 1

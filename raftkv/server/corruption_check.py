@@ -1,42 +1,51 @@
-"""Finds replicas whose state differs, by comparing the rolling hashes of their states.
+"""Detects replicas whose state has diverged, by comparing rolling hashes of the applied changes.
 
-    the leader sends StateHashRequest(index that it has applied) --> each member replies once it has applied that index
-      all members that are up have replied, or time is up --> judge --> StateHashVerdict to each member that differs
+The leader runs the comparison periodically. One *round* has three steps:
 
-Why no correct replica is accused:
+    1. The leader sends a StateHashRequest with its applied index to all members that are up.
+    2. Each member sends a StateHashReply with its hash at that index, after applying the index.
+    3. After the last reply or a timeout, the leader sends a StateHashVerdict to each member that has a wrong hash.
+
+A *store* is a node's data directory, which has a unique id. The Raft membership records the store id of each voter. A
+voter is *on record* while it still uses the recorded store.
+
+A healthy replica is never reported as corrupt, for these reasons:
 
 - Only committed entries are applied, and the rolling hash is a function of the committed entries up to its index. So if
   two hashes of the same index and format differ, the states differ. Hashes of different indexes are never compared.
-- Each reply has the term and the number of its round, so a reply to an earlier round is ignored. The first round number
-  of a process is random. So a restarted leader does not use the numbers of earlier rounds again.
-- After a restart or a snapshot, a node remembers only the hash at its applied index. It adds the hash of each index
-  that it applies, and keeps the last few thousand. It does not reply for any other index.
-- A reply may be outdated because its sender has installed a snapshot since. So the verdict accuses no node by name. It
-  has the index and the correct hash, and each node compares that with the hashes that it remembers *now*. A node that
-  does not remember the index ignores the verdict.
-- A hash is correct only if a majority of all voters has it, not just of those that replied. Without such a hash, no
-  replica is accused. Learners are compared but do not count for the majority. The membership records the id of each
-  voter's data directory, its *store*. A voter that has another store now does not count for the majority either.
-- Nodes whose versions hash differently, or apply a command differently, have different formats and are not compared.
+- Each reply carries the term and the round number, so late replies to earlier rounds are ignored. A process starts at a
+  random round number, so a restarted leader does not reuse earlier numbers.
+- A node replies only if it remembers the requested hash. Nodes remember their last few thousand hashes, until they
+  restart or install a snapshot.
+- A verdict only states the correct hash for an index. The member checks the verdict against the hash that it remembers
+  *now*, if any. So a member that has installed a snapshot since its reply ignores the verdict.
+- A hash counts as correct only if a majority of all voters reports it. With 5 voters, 3 must agree, even if the other 2
+  are down. Without a majority, no verdict is sent. Every member is checked, but only voters on record count
+  toward the majority.
+- Nodes are compared only if they have the same hash format. The format changes whenever a new version hashes or applies
+  commands differently.
 
-The leader is treated as every other member: if its own state differs, it gets its own verdict, and hands leadership
-over before it stops.
+The leader is checked like any other member. A corrupt leader transfers leadership before it stops.
 
-A wrong state is not repaired in place. The node moves its directory aside, starts again with an empty store, and gets a
-snapshot. Its CORRUPT alarm tells later leaders which node it is. Its votes and acknowledgements in Raft do not count,
-because its new store is not on record. Once its hash is correct, the leader makes it a learner, and promotes it when it
-has caught up. The promotion puts the new store on record, and then the leader ends the alarm.
+A corrupt voter is repaired in four steps:
 
-The leader does not promote a learner that was added as one. The alarm of such a learner ends once its hash is correct.
-The alarm of a removed member ends in the next round.
+1. The leader raises a CORRUPT alarm for the node. The alarm outlasts leader changes.
+2. The node moves its data aside, restarts with an empty store, and receives a snapshot. The node is no longer on
+   record, so Raft ignores its votes and acknowledgements.
+3. Once the node's hash is correct, the leader demotes the node to learner, because only a promotion records its store.
+4. Once the node has caught up, the leader promotes the node and clears the alarm.
 
-A cluster that an older version formed has no record of stores at first. Until it has one, no alarm is raised, because a
-member might still run the older version, which does not know alarms for one replica only. Until then, a node whose
-state is wrong keeps its data and only stops serving. A learner does the same in any cluster.
+A member that was added as a learner is not promoted. Its alarm is cleared as soon as its hash is correct. The alarm of
+a removed member is cleared in the next round.
 
-The rolling hash covers the changes that entries make, not the records on the disk. If a record changes on the disk and
-its checksum is still valid, the check finds nothing until a later entry has a different effect because of that record.
-Until then, the node serves its wrong state, and as leader sends it in snapshots.
+A cluster created by an older raftkv version initially records no stores. Its leader raises no alarms, because an older
+member cannot limit an alarm to one replica.
+
+Corrupt learners, and corrupt nodes in such a cluster, are not repaired. They keep their data and stop serving.
+
+Limitation: the rolling hash covers the changes made by entries, not the data on disk. If a stored value is altered but
+its checksum stays valid, the damage is only detected once it affects the result of a later entry. Until then, the node
+serves the damaged data. A leader also sends that data in snapshots.
 """
 
 from __future__ import annotations
@@ -53,22 +62,22 @@ from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
 ROUND_PAUSE_S = 20.0
 """The pause between two rounds."""
 SHORT_PAUSE_S = 1.0
-"""The pause after an election, after a member has connected, and while a member has the CORRUPT alarm."""
+"""Replaces `ROUND_PAUSE_S` after an election, after a member connects, and while a member has a CORRUPT alarm."""
 REPLY_MAX_S = 5.0
 """A member that is up but does not reply within this time is left out of the round."""
 
 
 @dataclass(frozen=True, slots=True)
 class StateHashRequest:
-    """From the leader: reply with your hash at `index`."""
+    """The leader's request for a member's hash at `index`."""
 
     term: int
     """The leader's Raft term."""
     round: int
-    """The number of the comparison."""
+    """The round number."""
     index: int
     format: int = HASH_FORMAT
-    """The sender's way of hashing; a receiver with another one does not reply."""
+    """The sender's hash format. A receiver with a different format does not reply."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +92,7 @@ class StateHashReply:
 
 @dataclass(frozen=True, slots=True)
 class StateHashVerdict:
-    """A majority of the voters has this hash at this index, and the receiver had another one."""
+    """Sent to a member that reported a wrong hash. `hash` is the majority's hash at `index`."""
 
     term: int
     index: int
@@ -92,9 +101,9 @@ class StateHashVerdict:
 
 
 def is_wrong(memory: RecentHashes, verdict: StateHashVerdict) -> bool:
-    """Whether the verdict shows that the state with these remembered hashes is wrong."""
-    own = memory.at(verdict.index)  # None if the hash at that index is not remembered
-    return verdict.format == HASH_FORMAT and own is not None and own != verdict.hash
+    """Return whether `verdict` contradicts the hashes that this node remembers in `memory`."""
+    local_hash = memory.at(verdict.index)  # None if the hash at that index is not remembered
+    return verdict.format == HASH_FORMAT and local_hash is not None and local_hash != verdict.hash
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,47 +131,47 @@ class Finding:
 
 
 class Round:
-    """One comparison, at the leader."""
+    """The replies that the leader collects during one comparison."""
 
     def __init__(self, request: StateHashRequest, expected: Collection[NodeId]) -> None:
         """
         Args:
-            request: what the members were asked.
+            request: the request that was sent to the members.
             expected: the members that are up, the leader included.
         """
         self.request = request
-        self._expected = frozenset(expected)
+        self._expected_members = frozenset(expected)
         self._hashes: dict[NodeId, int] = {}
 
     def add(self, sender: NodeId, reply: StateHashReply) -> None:
-        """Take in a reply, unless it is to another request."""
+        """Record a reply, unless it belongs to a different round."""
         request = self.request
-        is_for_this = (reply.term, reply.round, reply.index) == (request.term, request.round, request.index)
-        if is_for_this and sender in self._expected:
+        matches_request = (reply.term, reply.round, reply.index) == (request.term, request.round, request.index)
+        if matches_request and sender in self._expected_members:
             self._hashes[sender] = reply.hash
 
     @property
     def is_complete(self) -> bool:
         """Whether all expected members have replied."""
-        return len(self._hashes) == len(self._expected)
+        return len(self._hashes) == len(self._expected_members)
 
     def judge(self, voters: Collection[NodeId], voters_on_record: Collection[NodeId]) -> Finding:
-        """What the replies so far show.
+        """Determine the majority hash from the replies received so far.
 
         Args:
             voters: all voters, whether they have replied or not.
-            voters_on_record: the voters whose store is the one on record; only their hashes count for the majority.
+            voters_on_record: the voters that still use their recorded store. Only these count toward the majority.
         """
-        votes: dict[int, int] = {}
+        votes: dict[int, int] = {}  # hash -> number of voters that reported it
         for node, rolling_hash in self._hashes.items():
             if node in voters and node in voters_on_record:
                 votes[rolling_hash] = votes.get(rolling_hash, 0) + 1
-        correct = next((rolling_hash for rolling_hash, count in votes.items() if 2 * count > len(voters)), None)
-        return Finding(self.request.index, correct, dict(self._hashes))
+        majority_hash = next((rolling_hash for rolling_hash, count in votes.items() if 2 * count > len(voters)), None)
+        return Finding(self.request.index, majority_hash, dict(self._hashes))
 
 
 class CorruptionCheckHost(Protocol):
-    """What `CorruptionCheck` needs of its node."""
+    """The interface through which `CorruptionCheck` accesses its node."""
 
     @property
     def node_id(self) -> NodeId: ...
@@ -175,7 +184,7 @@ class CorruptionCheckHost(Protocol):
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads a cluster that has been formed."""
+        """Whether this node is the leader and the cluster has finished bootstrapping."""
         ...
 
     def members(self) -> Collection[NodeId]: ...
@@ -183,19 +192,19 @@ class CorruptionCheckHost(Protocol):
     def voters(self) -> Collection[NodeId]: ...
 
     def joining(self) -> Collection[NodeId]:
-        """The learners that are promoted once they have caught up."""
+        """Return the learners that are promoted once they have caught up."""
         ...
 
     def voters_on_record(self) -> Collection[NodeId]:
-        """The voters whose store is the one on record in the membership."""
+        """Return the voters that still use their recorded store."""
         ...
 
     def has_store_records(self) -> bool:
-        """Whether the cluster has a record of its members' stores, and so no member of an older version."""
+        """Return whether the membership records stores. If so, all members support per-replica alarms."""
         ...
 
     def active(self) -> Collection[NodeId]:
-        """The members that are up, this node included."""
+        """Return the members that are up, this node included."""
         ...
 
     def send(self, peer: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None: ...
@@ -204,34 +213,34 @@ class CorruptionCheckHost(Protocol):
         """Propose the alarm, as the leader."""
         ...
 
-    def take_in_again(self, member: NodeId) -> None:
-        """Turn a voter whose store is not on record into a learner, which is promoted once it has caught up."""
+    def readmit(self, member: NodeId) -> None:
+        """Demote a voter to a learner because its store has changed. Promote the member after it catches up."""
         ...
 
-    def on_undecided(self, finding: Finding) -> None:
-        """Replicas differ, and it is not known which of them are correct."""
+    def on_no_majority(self, finding: Finding) -> None:
+        """Report that the replicas differ and no hash has a majority."""
         ...
 
-    def on_wrong_state(self, verdict: StateHashVerdict) -> None:
-        """The state of this node is wrong."""
+    def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
+        """Handle the discovery that this node's own state is wrong."""
         ...
 
 
 class CorruptionCheck:
-    """One node's part in the comparisons: it replies, and as the leader it starts rounds and judges them."""
+    """Runs the check on one node: replies to hash requests and, on the leader, starts and evaluates rounds."""
 
     def __init__(self, host: CorruptionCheckHost, clock: Callable[[], float], first_round: int) -> None:
         """
         Args:
             host: this node.
             clock: monotonic time in seconds.
-            first_round: a random number, so that this process uses other round numbers than earlier ones did.
+            first_round: a random number, so that round numbers are not reused after a restart.
         """
         self._host = host
         self._clock = clock
         self._round_number = first_round  # of the last round
-        self._round: Round | None = None  # under way, started by this node as the leader
-        self._reported: StateMachine | None = None  # the last state that was reported to the host as wrong
+        self._round: Round | None = None  # the round in progress; only set on the leader
+        self._last_reported_machine: StateMachine | None = None  # the last state that was reported to the host as wrong
         self._round_deadline = 0.0
         self._next_round_at = 0.0
         self._was_leading = False  # at the last call of `work`
@@ -245,33 +254,33 @@ class CorruptionCheck:
             self.applied()
 
     def applied(self) -> None:
-        """Entries were applied: reply to the pending request if its index is among them."""
+        """Reply to the pending request if its index has been reached. Call this after applying entries."""
         machine = self._host.machine
         if self.pending is not None and self.pending[1].index <= machine.applied_index:
             (sender, request), self.pending = self.pending, None
-            own = machine.hashes.at(request.index)
-            if own is not None:
-                self._host.send(sender, StateHashReply(request.term, request.round, request.index, own))
+            local_hash = machine.hashes.at(request.index)
+            if local_hash is not None:
+                self._host.send(sender, StateHashReply(request.term, request.round, request.index, local_hash))
 
     def on_reply(self, sender: NodeId, reply: StateHashReply) -> None:
-        """A member has sent its hash."""
+        """Record a member's hash in the current round."""
         if self._round is not None:
             self._round.add(sender, reply)
 
     def on_verdict(self, verdict: StateHashVerdict) -> None:
-        """Report this node's state to the host if it is wrong."""
+        """Notify the host if the verdict shows that this node's state is wrong."""
         machine = self._host.machine
-        if machine is not self._reported and is_wrong(machine.hashes, verdict):
-            self._reported = machine
+        if machine is not self._last_reported_machine and is_wrong(machine.hashes, verdict):
+            self._last_reported_machine = machine
             machine.differs = True  # from now on, this node refuses requests
-            self._host.on_wrong_state(verdict)
+            self._host.on_corrupt_state(verdict)
 
     def connected(self) -> None:
-        """A member is back, perhaps with a disk that was changed meanwhile: start the next round soon."""
+        """Schedule a round soon after a member has reconnected, because its disk may have changed meanwhile."""
         self._next_round_at = min(self._next_round_at, self._clock() + SHORT_PAUSE_S)
 
     def work(self) -> None:
-        """Start or end a round when it is time; called some times a second."""
+        """Start or conclude a round if that is due. Call this several times a second."""
         host, now = self._host, self._clock()
         if not host.leads:
             self._round, self._was_leading = None, False
@@ -284,9 +293,10 @@ class CorruptionCheck:
         elif self._round.request.term != host.term:
             self._round = None
         elif self._round.is_complete or now >= self._round_deadline:
-            ended, self._round = self._round, None
-            self._judge(ended)
-            # `differing` are the members that have the alarm; `differs` says that this node's own state is wrong.
+            finished_round, self._round = self._round, None
+            self._conclude_round(finished_round)
+            # `machine.differing` lists the members with a CORRUPT alarm. `machine.differs` is true if this node's own
+            # state is wrong.
             has_difference = host.machine.differing or host.machine.differs
             self._next_round_at = now + (SHORT_PAUSE_S if has_difference else ROUND_PAUSE_S)
 
@@ -296,38 +306,40 @@ class CorruptionCheck:
         request = StateHashRequest(host.term, self._round_number, machine.applied_index)
         self._round = Round(request, host.active())
         self._round_deadline = now + REPLY_MAX_S
-        own = StateHashReply(request.term, request.round, request.index, machine.rolling_hash)
-        self._round.add(host.node_id, own)
+        local_reply = StateHashReply(request.term, request.round, request.index, machine.rolling_hash)
+        self._round.add(host.node_id, local_reply)
         for peer in host.active():
             if peer != host.node_id:
                 host.send(peer, request)
 
-    def _judge(self, ended: Round) -> None:
+    def _conclude_round(self, finished_round: Round) -> None:
+        """Evaluate the replies, raise and clear alarms, and send the verdicts."""
         host = self._host
-        on_record = host.voters_on_record()
-        finding = ended.judge(host.voters(), on_record)
-        may_alarm = host.has_store_records()
+        voters_on_record = host.voters_on_record()
+        finding = finished_round.judge(host.voters(), voters_on_record)
+        alarms_supported = host.has_store_records()
         if finding.correct is None:
             if not finding.all_equal:
-                host.on_undecided(finding)
+                host.on_no_majority(finding)
             return
-        marked = host.machine.differing  # members that have the CORRUPT alarm of an earlier round
+        alarmed_members = host.machine.differing  # members with a CORRUPT alarm from an earlier round
         for member in finding.differing:
-            if may_alarm and member not in marked:
-                # REPLICA_DIFFERS stops only this member; an alarm CORRUPT that an operator activates stops all.
+            if alarms_supported and member not in alarmed_members:
+                # The action REPLICA_DIFFERS activates the alarm for this member only. The action ACTIVATE, which
+                # operators use, affects the whole cluster.
                 host.alarm(AlarmRequest(action=REPLICA_DIFFERS, memberID=member, alarm=CORRUPT))  # type: ignore[arg-type]
-        for member in marked:
+        for member in alarmed_members:
             if member in host.members() and finding.hashes.get(member) != finding.correct:
                 continue
-            if member in host.voters() and member not in on_record:
-                host.take_in_again(member)
+            if member in host.voters() and member not in voters_on_record:
+                host.readmit(member)
             elif member not in host.joining():
                 host.alarm(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT))
-        verdict = StateHashVerdict(ended.request.term, finding.index, finding.correct)
+        verdict = StateHashVerdict(finished_round.request.term, finding.index, finding.correct)
         for member in finding.differing:
-            if member == host.node_id and may_alarm and member not in marked:
-                # This node has just proposed its own alarm, which might be lost if it stopped leading now. So it only
-                # refuses requests from now on. It acts on the verdict after a later round, once the alarm is applied.
+            if member == host.node_id and alarms_supported and member not in alarmed_members:
+                # Stepping down now could lose the alarm that the leader has just proposed for itself. So reject
+                # requests now, and step down in a later round, once the alarm is applied.
                 host.machine.differs = True
             elif member == host.node_id:
                 self.on_verdict(verdict)

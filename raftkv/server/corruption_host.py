@@ -1,4 +1,10 @@
-"""Connects `CorruptionCheck` with the node: its Raft state, its peers and its data directory."""
+"""Adapts a node's Raft state, peers and data directory for `CorruptionCheck`, which detects diverged replicas.
+
+The check compares the hashes of the nodes' states at one log index. A `Finding` is the result of one comparison.
+
+A *store* is a data directory with a unique id. The Raft membership records the store of each voter, and a voter is *on
+record* while it still uses that store.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +28,7 @@ from raftkv.storage.set_aside import mark as mark_to_set_aside
 
 
 class NodeCorruptionHost:
-    """Implements `CorruptionCheckHost` for a real node."""
+    """Implements `CorruptionCheckHost`, the check's interface to its node, for a real (not simulated) node."""
 
     def __init__(
         self,
@@ -31,24 +37,24 @@ class NodeCorruptionHost:
         peers: Peers,
         submit_as_leader: Callable[[CommandKind, bytes], Future[Result]],
         wake: Callable[[], None],
-        on_wrong_state: Callable[[bool], None],
+        on_corrupt_state: Callable[[bool], None],
     ) -> None:
         """
         Args:
             storage: the state that is checked.
-            raft: who leads, and who votes.
+            raft: the source of the current role and membership.
             peers: sends messages to the other nodes.
-            submit_as_leader: proposes a command that is valid only while this node leads in its present term.
-            wake: has the node carry out what was proposed to `raft`.
-            on_wrong_state: called when the state was found to be wrong. The argument says whether the data directory is
-                marked, so that the next start sets it aside.
+            submit_as_leader: proposes a command that is valid only during this node's current term as leader.
+            wake: notifies the node that `raft` has a new proposal to process.
+            on_corrupt_state: called when this node's state turns out to be corrupt. The argument says whether the next
+                start will rebuild the data directory.
         """
         self._storage = storage
         self._raft = raft
         self._peers = peers
         self._submit_as_leader = submit_as_leader
         self._wake = wake
-        self._on_wrong_state = on_wrong_state
+        self._on_corrupt_state = on_corrupt_state
         self.node_id = raft.node_id
 
     @property
@@ -61,7 +67,7 @@ class NodeCorruptionHost:
 
     @property
     def leads(self) -> bool:
-        # A membership has founders until the cluster is formed.
+        """Whether this node is the leader and the cluster has finished bootstrapping."""
         return self._raft.role is Role.LEADER and not self._raft.conf.founders
 
     def members(self) -> Collection[NodeId]:
@@ -71,11 +77,11 @@ class NodeCorruptionHost:
         return self._raft.conf.voters
 
     def joining(self) -> Collection[NodeId]:
-        """The learners that are promoted once they have caught up."""
+        """Return the learners that are promoted once they have caught up."""
         return self._raft.conf.joining
 
     def voters_on_record(self) -> Collection[NodeId]:
-        """The voters that still use the data directory (*store*) that the membership records for them."""
+        """Return the voters that still use their recorded store."""
         raft = self._raft
         return [
             voter
@@ -84,71 +90,84 @@ class NodeCorruptionHost:
         ]
 
     def has_store_records(self) -> bool:
-        """Whether the membership records the voters' stores; not at first if an older version formed the cluster."""
+        """Return whether the membership records stores. Older versions created clusters without these records."""
         return bool(self._raft.store_records)
 
     def active(self) -> Collection[NodeId]:
-        """This node, and the members that it has heard from within the last election timeout."""
+        """Return this node and the peers that have been active within the last election timeout."""
         raft = self._raft
-        up = [peer for peer, each in raft.progress.items() if raft.now - each.active_tick < raft.config.election_ticks]
-        return [self.node_id, *up]
+        active_peers = [
+            peer
+            for peer, progress in raft.progress.items()
+            if raft.now - progress.active_tick < raft.config.election_ticks
+        ]
+        return [self.node_id, *active_peers]
 
     def send(self, peer: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None:
         self._peers.send(peer, message)
 
     def alarm(self, request: AlarmRequest) -> None:
         future = self._submit_as_leader(CommandKind.ALARM, request.SerializeToString())
-        # If this fails, a later round of the check tries again. `exception` is called so that asyncio logs no error.
+        # A failed proposal is retried by a later check. Retrieve the exception so that asyncio does not log it.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
 
-    def take_in_again(self, member: NodeId) -> None:
-        """Turn a voter whose store is not on record into a learner, which is promoted once it has caught up."""
-        with contextlib.suppress(RaftRefused):  # a later round tries again
+    def readmit(self, member: NodeId) -> None:
+        """Demote a voter to a learner because its store has changed. It is promoted again once it has caught up."""
+        with contextlib.suppress(RaftRefused):  # a later check retries
             self._raft.propose_conf_change(ConfChange(((ConfChangeKind.JOIN, member),)))
             structlog.get_logger().info("member_taken_in_again", peer=f"{member:x}")
             self._wake()
 
-    def on_undecided(self, finding: Finding) -> None:
+    def on_no_majority(self, finding: Finding) -> None:
+        """Log that the replicas differ and no hash has a majority."""
         structlog.get_logger().error(
             "replicas_disagree",
             index=finding.index,
-            hashes={f"{node:x}": f"{each:x}" for node, each in finding.hashes.items()},
-            detail="no state is that of a majority, so nobody can tell which is right; nothing has been changed",
+            hashes={f"{node:x}": f"{state_hash:x}" for node, state_hash in finding.hashes.items()},
+            detail="no majority of voters agrees on the state, so the correct state is unknown; nothing was changed",
             way_out="start the members that are down; if all are up, compare them with `etcdctl endpoint hashkv` and "
             "restore a backup",
         )
 
-    def on_wrong_state(self, verdict: StateHashVerdict) -> None:
+    def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
+        """Log that this node's state is corrupt and, if that is safe, mark its data directory to be rebuilt."""
         storage, raft = self._storage, self._raft
-        own = storage.machine.hashes.at(verdict.index) or 0
-        # If the membership records no stores, a voter that starts again with an empty store could vote a second time in
-        # a term. In that case this node keeps its data, and an operator must decide. A learner always keeps its data.
+        # `verdict.hash` is the majority's state hash at the log index `verdict.index`.
+        local_hash = storage.machine.hashes.at(verdict.index) or 0
+        # A repair restarts this node with an empty store, so the node forgets its vote and could vote twice in a term.
+        # Store records make the repair safe, because they let the cluster ignore votes from the new store.
+        # Without such records, this node keeps its data, and an operator must decide. A learner always keeps its data.
         can_repair = bool(raft.store_records) and raft.conf.is_voter(self.node_id)
         structlog.get_logger().error(
             "replica_differs",
             index=verdict.index,
-            own=f"{own:x}",
+            own=f"{local_hash:x}",
             right=f"{verdict.hash:x}",
-            detail="the state of this node is not that of the majority; it serves no more clients"
-            + (" until it has got the state anew" if can_repair else ""),
+            detail="this node's state differs from the majority's; the node will not serve clients"
+            + (" until it has received a fresh copy of the state" if can_repair else ""),
         )
         if can_repair:
+            # The next start moves the data aside. The node then needs these ids and members to rejoin.
             mark_to_set_aside(
                 storage.directory,
                 {
                     "term": verdict.term,
                     "index": verdict.index,
-                    "own": f"{own:x}",
+                    "own": f"{local_hash:x}",
                     "right": f"{verdict.hash:x}",
                     "cluster": f"{storage.identity.cluster_id:x}",
                     "node": f"{self.node_id:x}",
-                    "members": self._members(),
+                    "members": self._describe_members(),
                 },
             )
-        self._on_wrong_state(can_repair)
+        self._on_corrupt_state(can_repair)
 
-    def _members(self) -> dict[str, list[str]]:
-        """The name and the peer address of each member whose address is known, by its id."""
+    def _describe_members(self) -> dict[str, list[str]]:
+        """Return {hex member id: [name, peer address]} for all members whose address is known."""
         storage = self._storage
-        known = storage.peer_addresses(self._raft.conf)
-        return {f"{node:x}": [storage.name_of(node), addresses[0]] for node, addresses in known.items() if addresses}
+        addresses_by_node = storage.peer_addresses(self._raft.conf)
+        return {
+            f"{node:x}": [storage.name_of(node), addresses[0]]
+            for node, addresses in addresses_by_node.items()
+            if addresses
+        }

@@ -1,18 +1,15 @@
-"""Errors with which a node refuses a request or gives it up; `grpc_errors` turns them into gRPC statuses.
+"""The exceptions that a node raises when it rejects or abandons a request. grpc_errors.py maps them to gRPC statuses.
 
-If the *data* is the reason for a refusal (a compacted revision, an unknown lease), that is a result of the state
-machine and no exception; see `raftkv.state.results`.
+Rejections that depend on the stored data, such as a compacted revision or an unknown lease, are not defined here. The
+state machine returns those as results; see `raftkv.state.results`.
 
     RequestError
-    ├─ Unavailable        try again, at this node or another: NoLeader, LeaderChanged, RequestTimeout, OutcomeHidden,
-    │                     Stopping, TransferTimeout
-    ├─ Overloaded         try again after `retry_after_s`: TooManyRequests
+    ├─ Unavailable        try again, at this node or another
+    ├─ Overloaded         try again after `retry_after_s`
     ├─ DeadlineExceeded   the client's own deadline has passed
-    └─ RequestRefused     never succeeds as sent, or not on this node: InvalidField, RequestTooLarge, NoSpace,
-                          Corrupt, NotLeader, BadTransferee, MemberNotFound, LearnerRefused, WaiterExpired, NotElected,
-                          NobodyElected, LeaderNotGiven, NotSupported, and those about members, users and roles
+    └─ RequestRefused     retrying at this node will not help
 
-Each has an attribute `executed`, which says whether a failed write may have changed something.
+Every `RequestError` has an `executed` attribute, which indicates whether a failed write may have taken effect.
 """
 
 from __future__ import annotations
@@ -22,11 +19,11 @@ from typing import Literal
 
 
 class ConfigError(ValueError):
-    """A setting is invalid. Nothing has started.
+    """A setting is invalid, so the node cannot start.
 
     Attributes:
-        field: the field of `NodeConfig`; its flag is spelled with dashes.
-        problem: what is wrong, and what would be right.
+        field: the name of the `NodeConfig` field. The command-line flag has the same name, with dashes.
+        problem: a description of the error and of the valid values.
     """
 
     def __init__(self, field: str, problem: str) -> None:
@@ -36,15 +33,14 @@ class ConfigError(ValueError):
 
 
 Executed = Literal["no", "unknown"]
-"""Whether a write that was answered with an error was executed; sent to the client. "no" means that it changed nothing
-and never will."""
+"""Tells the client whether a failed write took effect. "no" guarantees that it has not and never will."""
 
 
 class RequestError(Exception):
-    """This node refuses the request, or has given it up.
+    """This node has rejected or abandoned the request.
 
     Attributes:
-        executed: see `Executed`.
+        executed: "unknown" if the request may have taken effect, otherwise "no".
     """
 
     def __init__(self, message: str = "", *, executed: Executed = "no") -> None:
@@ -57,7 +53,7 @@ class Unavailable(RequestError):
 
 
 class NoLeader(Unavailable):
-    """No leader is known, and the caller did not want to wait for one or waited in vain. Nothing was proposed."""
+    """No leader is known. The caller declined to wait, or the wait timed out. Nothing was proposed."""
 
 
 class LeaderChanged(Unavailable):
@@ -65,19 +61,19 @@ class LeaderChanged(Unavailable):
 
 
 class TimeoutKind(enum.Enum):
-    """What a request was waiting for when the node gave it up."""
+    """The likely cause of a `RequestTimeout`."""
 
     GENERAL = enum.auto()
-    LEADER_FAILURE = enum.auto()  # the leader that had it has failed
+    LEADER_FAILURE = enum.auto()  # the leader that was handling the request has failed
     CONNECTION_LOST = enum.auto()  # this node has lost its connection to the leader or the quorum
-    APPLY = enum.auto()  # the entry or read index is known, but this node has not applied the log up to it yet
+    APPLY = enum.auto()  # this node has not yet applied the log up to the request's entry or read index
 
 
 class RequestTimeout(Unavailable):
-    """The node's own time limit passed.
+    """The node's own request timeout has expired.
 
     Attributes:
-        kind: what the request was waiting for.
+        kind: the likely cause.
     """
 
     def __init__(self, kind: TimeoutKind = TimeoutKind.GENERAL, *, executed: Executed = "unknown") -> None:
@@ -86,7 +82,7 @@ class RequestTimeout(Unavailable):
 
 
 class OutcomeHidden(Unavailable):
-    """A snapshot has replaced the part of the log where the command would be, so its outcome cannot be known."""
+    """This node installed a snapshot instead of applying entries, so it cannot tell whether the command ran."""
 
     def __init__(self) -> None:
         super().__init__(executed="unknown")
@@ -101,7 +97,7 @@ class TransferTimeout(Unavailable):
 
 
 class Overloaded(RequestError):
-    """A limit of this node is reached: try again.
+    """This node has reached one of its limits. The client should retry later.
 
     Attributes:
         limit: the name of the limit that was reached: a field of `NodeConfig`, or a fixed limit such as
@@ -116,7 +112,7 @@ class Overloaded(RequestError):
 
 
 class TooManyRequests(Overloaded):
-    """As many requests or bytes are in progress as this node accepts. Nothing was proposed."""
+    """The limit on in-flight requests or bytes has been reached. Nothing was proposed."""
 
 
 class DeadlineExceeded(RequestError):
@@ -146,19 +142,19 @@ class RequestTooLarge(RequestRefused):
 
 
 class NoSpace(RequestRefused):
-    """The alarm NOSPACE is on: writes that need space are refused until it is disarmed."""
+    """The NOSPACE alarm is active. Writes that need space are rejected until it is disarmed."""
 
 
 class Corrupt(RequestRefused):
-    """The alarm CORRUPT is on: nodes disagree about the data."""
+    """The CORRUPT alarm is active because nodes disagree about the data."""
 
 
 class NotLeader(RequestRefused):
-    """Only the leader does this."""
+    """Only the leader can serve this request."""
 
 
 class BadTransferee(RequestRefused):
-    """Leadership cannot go to that member."""
+    """Leadership cannot be transferred to the requested member."""
 
 
 class MemberNotFound(RequestRefused):
@@ -166,27 +162,27 @@ class MemberNotFound(RequestRefused):
 
 
 class LearnerRefused(RequestRefused):
-    """A learner does not serve this."""
+    """A learner cannot serve this request."""
 
 
 class WaiterExpired(RequestRefused):
-    """The key of a request that waited for a lock is gone: its lease has ended, or the key was deleted."""
+    """A client was waiting for a lock, but its key in the lock's queue was deleted or its lease expired."""
 
 
 class NotElected(RequestRefused):
-    """The key of an elected leader or a candidate was deleted or replaced."""
+    """In an election among clients, the leader's or a candidate's key was deleted or replaced."""
 
 
 class NobodyElected(RequestRefused):
-    """The election with this name has no leader."""
+    """The requested election among clients has no leader."""
 
 
 class LeaderNotGiven(RequestRefused):
-    """The request does not say which leader is meant."""
+    """A request to the Election service lacks the required `leader` field."""
 
 
 class NotSupported(RequestRefused):
-    """raftkv does not do this, or not yet; the message says why."""
+    """raftkv does not support this request. The message gives the reason."""
 
 
 class AuthNotEnabled(RequestRefused):
@@ -214,7 +210,7 @@ class PeerUrlExists(RequestRefused):
 
 
 class TooManyLearners(RequestRefused):
-    """The cluster has as many learners as it may have."""
+    """The cluster already has the maximum number of learners."""
 
 
 class NotALearner(RequestRefused):
@@ -226,11 +222,11 @@ class LearnerNotReady(RequestRefused):
 
 
 class NoMajority(RequestRefused):
-    """After this change of the members, no majority would answer."""
+    """The membership change would leave the cluster without a reachable majority."""
 
 
 class Unhealthy(NoMajority):
-    """As `NoMajority`, and all members that do not answer now have been started before."""
+    """A `NoMajority` error in which every unavailable voter has run before."""
 
 
 class NotReplaceable(RequestRefused):

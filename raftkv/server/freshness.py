@@ -1,9 +1,11 @@
-"""How old this node's state may be, for reads with `max_staleness_us` or `min_revision`.
+"""Tracks how stale this node's state can be, for reads that set `max_staleness_us` or `min_revision`.
 
-When a linearizable read is answered, the state has every write that was acknowledged before the read *began*. So the
-time since the last such read began is an upper bound of the state's age. It needs only this node's clock, and it holds
-whatever has happened since: a partition, a new leader, a pause of the process. The arrival of a heartbeat would prove
-less: the heartbeat may have waited in a buffer, or come from a leader that was replaced.
+When a linearizable read completes, the state contains every write that was acknowledged before the read *started*. So
+if that read started 2 s ago, the state is at most 2 s out of date. This *age bound* relies only on the local clock,
+and stays valid across partitions, leader changes and process pauses.
+
+The arrival time of the last heartbeat would not be a valid bound, because the heartbeat may have been delayed in a
+buffer or sent by a deposed leader.
 """
 
 from __future__ import annotations
@@ -18,41 +20,45 @@ from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.server.pending_requests import Waiter
 
 AGE_UNKNOWN_US: Final = 2**64 - 1
-RATE_ERROR: Final = 0.01
-"""This node's clock may run slow by this share."""
-_with_suspend: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+CLOCK_DRIFT_MAX: Final = 0.01
+"""The fraction by which this node's clock may run slow."""
+_clock_including_suspend: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Freshness:
-    """Decides whether a read may be answered without the leader. It is the `Waiter` of its own reads."""
+    """Decides whether a read can be served without contacting the leader.
 
-    def __init__(self, read: Callable[[Waiter], None], clock: Callable[[], float] = _with_suspend) -> None:
+    To refresh the age bound, this object starts its own linearizable reads and acts as their future-like `Waiter`.
+    """
+
+    def __init__(self, read: Callable[[Waiter], None], clock: Callable[[], float] = _clock_including_suspend) -> None:
         """
         Args:
-            read: starts a linearizable read without a time limit; the waiter gets its result.
-            clock: seconds, including those in which the machine was suspended.
+            read: starts a linearizable read with no timeout, and delivers the result to the given waiter.
+            clock: returns monotonic seconds, including time during which the machine was suspended.
         """
-        self._read = read
+        self._start_read = read
         self._clock = clock
-        self._current_at: float | None = None  # when the last answered read began
-        self._asked_at: float | None = None  # when the read in progress began
+        self._last_refresh_started_at: float | None = None  # None until a refresh has completed
+        self._pending_refresh_started_at: float | None = None  # None unless a refresh is in flight
 
     def refresh(self) -> None:
-        """Begin a read that will lower the age, unless one is in progress."""
-        if self._asked_at is None:
-            self._asked_at = self._clock()
-            self._read(self)
+        """Start a linearizable read to renew the age bound, unless one is already in flight."""
+        if self._pending_refresh_started_at is None:
+            self._pending_refresh_started_at = self._clock()
+            self._start_read(self)
 
     def resolve(self, request: RangeRequest, revision: int) -> None:
-        """Make a request serializable if the state, which is at `revision`, is within its bounds; else linearizable.
+        """Set `request.serializable` to True if the local state is fresh enough, and to False otherwise.
 
-        Afterwards, the request's `max_staleness_us` is the age to report in the answer.
+        `revision` is the local state's revision. This method also overwrites `request.max_staleness_us` with the age to
+        report in the response.
         """
         age_us = AGE_UNKNOWN_US
-        if self._current_at is not None:
-            age_us = math.ceil((self._clock() - self._current_at) * (1 + RATE_ERROR) * 1e6)
+        if self._last_refresh_started_at is not None:
+            age_us = math.ceil((self._clock() - self._last_refresh_started_at) * (1 + CLOCK_DRIFT_MAX) * 1e6)
         allowed_us = request.max_staleness_us or AGE_UNKNOWN_US
-        if age_us > allowed_us // 2:  # early, so that a steady reader never waits for the leader
+        if age_us > allowed_us // 2:  # refresh early, so that a frequent reader never waits for the leader
             self.refresh()
         request.serializable = age_us <= allowed_us and revision >= max(request.min_revision, request.revision)
         request.max_staleness_us = age_us if request.serializable else 0
@@ -60,15 +66,15 @@ class Freshness:
     # The methods of a `Waiter`.
 
     def done(self) -> bool:
-        """The result is always wanted."""
+        """Return False, because this waiter never gives up on its read."""
         return False
 
     def set_result(self, _: object, /) -> None:
-        """The read was answered."""
-        self._current_at, self._asked_at = self._asked_at, None
+        """Record that the refresh has completed."""
+        self._last_refresh_started_at, self._pending_refresh_started_at = self._pending_refresh_started_at, None
 
     def set_exception(self, _: Exception, /) -> None:
-        """Never called: a read without a time limit does not fail."""
+        """Do nothing. This is never called, because a read with no timeout cannot fail."""
 
     def cancel(self) -> None:
-        """Never called: nothing abandons this read."""
+        """Do nothing. This is never called, because a refresh is never abandoned."""

@@ -1,10 +1,10 @@
-"""Turns errors into gRPC statuses, by one table.
+"""The tables and functions that map errors to gRPC statuses.
 
-A status has a gRPC code and etcd's exact text, because clients of etcd match texts. Its trailing metadata
-(`raftkv.rpc.trailers`) is for raftkv's own SDK, which never looks at the text.
+A status carries a gRPC code and etcd's exact message, because etcd clients recognize errors by their message. raftkv's
+own SDK ignores the message and reads the trailing metadata (`raftkv.rpc.trailers`) instead.
 
-For some errors, such as `too many requests`, an etcd server sends the code Unknown by accident. For these, the table
-has the code that etcd's clients assign to the text.
+For some errors, such as `too many requests`, an etcd server unintentionally sends the code Unknown. In those cases
+raftkv sends the code that etcd's client library associates with the message.
 """
 
 from __future__ import annotations
@@ -35,16 +35,20 @@ from raftkv.state.prefix_quotas import QUOTAS_MAX
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.validate import InvalidCode, InvalidRequest
 
+QUOTA_RETRY_AFTER_MS: Final = 1000
+"""The retry delay after a write has exceeded a quota. The node cannot predict when keys will be deleted, so this is a
+polling interval. It is long because each rejected attempt costs an entry in the Raft log."""
+
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One line of the table."""
+    """An entry in the tables below: the status to send for one kind of error."""
 
     code: StatusCode
     name: str
-    """Sent in the trailing metadata: raftkv's SDK recognizes the error by it."""
+    """The error name in the trailing metadata, by which raftkv's SDK recognizes the error."""
     text: str = ""
-    """If it is empty, the text of the error itself is sent."""
+    """The status message. If empty, the exception's own message is sent."""
 
 
 def _etcd(code: StatusCode, name: str, text: str) -> Row:
@@ -65,29 +69,31 @@ REFUSALS: Final[dict[RefusalCode, Row]] = {
     RefusalCode.NO_SPACE: _etcd(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
     RefusalCode.CORRUPT: _etcd(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
     RefusalCode.UNKNOWN_COMMAND: Row(
-        StatusCode.UNIMPLEMENTED, "UNKNOWN_COMMAND", "raftkv: this cluster does not know the command"
+        StatusCode.UNIMPLEMENTED, "UNKNOWN_COMMAND", "raftkv: this cluster does not recognize the command"
     ),
     RefusalCode.LEASE_EXISTS: _etcd(StatusCode.FAILED_PRECONDITION, "LEASE_EXISTS", "lease already exists"),
     RefusalCode.STALE_TERM: Row(
         StatusCode.FAILED_PRECONDITION, "STALE_TERM", "raftkv: proposed by a leader of an earlier term"
     ),
+    # A guard makes a write conditional on still holding a lock.
     RefusalCode.GUARD_FAILED: Row(
         StatusCode.FAILED_PRECONDITION, "LOCK_LOST", "raftkv: lock lost: its key is gone or has another owner"
     ),
+    # A session numbers a client's writes, so that a retried write is executed only once.
     RefusalCode.SESSION_EXPIRED: Row(
-        StatusCode.FAILED_PRECONDITION, "SESSION_EXPIRED", "raftkv: there is no such session, it may have expired"
+        StatusCode.FAILED_PRECONDITION, "SESSION_EXPIRED", "raftkv: session not found; it may have expired"
     ),
     RefusalCode.TOO_MANY_SESSIONS: Row(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_SESSIONS", "raftkv: too many sessions"),
     RefusalCode.STALE_SEQUENCE: Row(
-        StatusCode.INVALID_ARGUMENT, "STALE_SEQUENCE", "raftkv: the sequence number was acknowledged before"
+        StatusCode.INVALID_ARGUMENT, "STALE_SEQUENCE", "raftkv: the sequence number was already acknowledged"
     ),
     RefusalCode.SESSION_FULL: Row(
-        StatusCode.RESOURCE_EXHAUSTED, "SESSION_FULL", "raftkv: too many unacknowledged answers in the session"
+        StatusCode.RESOURCE_EXHAUSTED, "SESSION_FULL", "raftkv: too many unacknowledged responses in the session"
     ),
     RefusalCode.RESULT_NOT_KEPT: Row(
         StatusCode.FAILED_PRECONDITION,
         "RESULT_NOT_KEPT",
-        "raftkv: done before, but the answer was too large to be kept",
+        "raftkv: the request was already executed, but its response was too large to keep",
     ),
     RefusalCode.USER_NAME_EMPTY: _etcd(StatusCode.INVALID_ARGUMENT, "USER_NAME_EMPTY", "user name is empty"),
     RefusalCode.INVALID_AUTH_TOKEN: _etcd(StatusCode.UNAUTHENTICATED, "INVALID_AUTH_TOKEN", "invalid auth token"),
@@ -118,15 +124,15 @@ REFUSALS: Final[dict[RefusalCode, Row]] = {
         StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED", "raftkv: the write exceeds max_bytes of its prefix's quota"
     ),
     RefusalCode.TOO_MANY_QUOTAS: Row(
-        StatusCode.FAILED_PRECONDITION, "TOO_MANY_QUOTAS", f"raftkv: a cluster has at most {QUOTAS_MAX} quotas"
+        StatusCode.FAILED_PRECONDITION, "TOO_MANY_QUOTAS", f"raftkv: a cluster can have at most {QUOTAS_MAX} quotas"
     ),
 }
-"""Refusals by the state machine. They are the same on every node. Except for RESULT_NOT_KEPT, the request has changed
-nothing."""
+"""The status for each refusal by the state machine. Every node refuses the same commands, and a refused command changes
+nothing. RESULT_NOT_KEPT refuses a retry whose earlier attempt took effect."""
 
 INVALID: Final[dict[InvalidCode, str]] = {
     InvalidCode.EMPTY_KEY: "EMPTY_KEY",
-    # Not KEY_NOT_FOUND, which means that the data has no such key: here an operation of a transaction is empty.
+    # This code reports an empty operation in a transaction. The SDK must not mistake it for a missing key.
     InvalidCode.KEY_NOT_FOUND: "EMPTY_OPERATION",
     InvalidCode.VALUE_PROVIDED: "VALUE_PROVIDED",
     InvalidCode.LEASE_PROVIDED: "LEASE_PROVIDED",
@@ -137,16 +143,16 @@ INVALID: Final[dict[InvalidCode, str]] = {
     InvalidCode.KEY_TOO_LARGE: "KEY_TOO_LARGE",
     InvalidCode.LEASE_TTL_TOO_LARGE: "LEASE_TTL_TOO_LARGE",
     InvalidCode.TOO_MANY_GUARDS: "TOO_MANY_GUARDS",
-    InvalidCode.GUARD_TOKEN: "GUARD_TOKEN",
-    InvalidCode.GUARD_NESTED: "GUARD_NESTED",
+    InvalidCode.GUARD_TOKEN: "GUARD_TOKEN",  # a guard's fencing token is not positive
+    InvalidCode.GUARD_NESTED: "GUARD_NESTED",  # a guard is on a nested request
     InvalidCode.SESSION_TTL_NEGATIVE: "SESSION_TTL_NEGATIVE",
-    InvalidCode.SESSION_CALL: "SESSION_CALL",
+    InvalidCode.SESSION_CALL: "SESSION_CALL",  # a write in a session has an invalid field
 }
-"""The name, as in `Row`, for each request that can never succeed. The code is INVALID_ARGUMENT, and the text begins
-with the value of the `InvalidCode`."""
+"""The error name for each validation failure. The default gRPC code is INVALID_ARGUMENT. The message starts with the
+value of the `InvalidCode`."""
 
 INVALID_OUT_OF_RANGE: Final = frozenset({InvalidCode.LEASE_TTL_TOO_LARGE})
-"""The invalid requests that have the code OUT_OF_RANGE instead, as in etcd."""
+"""The validation failures that use OUT_OF_RANGE instead of INVALID_ARGUMENT, as in etcd."""
 
 _UNAVAILABLE = StatusCode.UNAVAILABLE
 TIMEOUTS: Final[dict[TimeoutKind, Row]] = {
@@ -161,6 +167,7 @@ TIMEOUTS: Final[dict[TimeoutKind, Row]] = {
 EXCEPTIONS: Final[dict[type[Exception], Row]] = {
     errors.NoLeader: _etcd(_UNAVAILABLE, "NO_LEADER", "no leader"),
     errors.LeaderChanged: _etcd(_UNAVAILABLE, "LEADER_CHANGED", "leader changed"),
+    # OutcomeHidden: the node caught up from a snapshot, so it cannot tell whether the command was executed.
     errors.OutcomeHidden: _etcd(_UNAVAILABLE, "OUTCOME_HIDDEN", "request timed out, possibly due to connection lost"),
     errors.Stopping: _etcd(_UNAVAILABLE, "STOPPING", "server stopped"),
     errors.TransferTimeout: _etcd(_UNAVAILABLE, "TRANSFER_TIMEOUT", "request timed out, leader transfer took too long"),
@@ -191,12 +198,13 @@ EXCEPTIONS: Final[dict[type[Exception], Row]] = {
         "NO_MAJORITY",
         "re-configuration failed due to not enough started members",
     ),
-    # etcd sends UNAVAILABLE, but that asks clients to try again at once, which is of no use. Clients match the text.
+    # etcd sends UNAVAILABLE here, which makes clients retry immediately and pointlessly. Changing the code is safe,
+    # because clients recognize the error by its message.
     errors.Unhealthy: _etcd(StatusCode.FAILED_PRECONDITION, "UNHEALTHY", "unhealthy cluster"),
     errors.NotReplaceable: Row(StatusCode.FAILED_PRECONDITION, "NOT_REPLACEABLE"),
-    errors.WrongVersion: Row(StatusCode.FAILED_PRECONDITION, "WRONG_VERSION"),
+    errors.WrongVersion: Row(StatusCode.FAILED_PRECONDITION, "WRONG_VERSION"),  # a member's version is too old
     errors.LearnerRefused: _etcd(StatusCode.FAILED_PRECONDITION, "LEARNER_REFUSED", "rpc not supported for learner"),
-    # etcd sends the errors of locks and elections with code Unknown; clients match the texts.
+    # etcd sends lock and election errors with the code Unknown, so clients recognize them by their messages.
     errors.WaiterExpired: Row(StatusCode.FAILED_PRECONDITION, "LEASE_EXPIRED", "mutex: session is expired"),
     errors.NotElected: Row(StatusCode.FAILED_PRECONDITION, "NOT_ELECTED", "election: not leader"),
     errors.NobodyElected: Row(StatusCode.NOT_FOUND, "NOBODY_ELECTED", "election: no leader"),
@@ -214,7 +222,7 @@ EXCEPTIONS: Final[dict[type[Exception], Row]] = {
     raft.InvalidTransferee: _etcd(StatusCode.FAILED_PRECONDITION, "BAD_TRANSFEREE", "bad leader transferee"),
     raft.Overloaded: _etcd(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REQUESTS", "too many requests"),
     raft.ConfChangePending: Row(
-        _UNAVAILABLE, "CONF_CHANGE_PENDING", "raftkv: another change of the members is under way"
+        _UNAVAILABLE, "CONF_CHANGE_PENDING", "raftkv: another membership change is in progress"
     ),
     raft.TransferInProgress: _etcd(_UNAVAILABLE, "LEADER_CHANGED", "leader changed"),
 }
@@ -224,13 +232,13 @@ INTERNAL: Final = Row(StatusCode.INTERNAL, "INTERNAL")
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class ErrorStatus:
     """A gRPC status, ready to be sent."""
 
     code: StatusCode
     name: str
     text: str
-    executed: Executed = "no"
+    executed: Executed = "no"  # "unknown" if the failed request may have taken effect
     details: tuple[tuple[str, str], ...] = ()
     """Further trailers, which depend on the kind of error."""
 
@@ -240,12 +248,12 @@ class Answer:
         return ((ERROR_TRAILER, self.name), (EXECUTED_TRAILER, self.executed), *self.details)
 
     @classmethod
-    def relayed(cls, code: StatusCode, text: str, trailers: Sequence[tuple[str, str]]) -> Answer:
-        """The status that another node has answered with. Without its trailers, the outcome is not known."""
-        given = dict(trailers)
-        executed: Executed = "no" if given.get(EXECUTED_TRAILER) == "no" else "unknown"
-        details = tuple([(key, value) for key, value in given.items() if key in _RELAYED_TRAILERS])
-        return cls(code, given.get(ERROR_TRAILER, "TIMEOUT"), text, executed, details)
+    def relayed(cls, code: StatusCode, text: str, trailers: Sequence[tuple[str, str]]) -> ErrorStatus:
+        """Rebuild a status received from another node. `executed` is "unknown" unless the trailers say "no"."""
+        trailer_values = dict(trailers)
+        executed: Executed = "no" if trailer_values.get(EXECUTED_TRAILER) == "no" else "unknown"
+        details = tuple([(key, value) for key, value in trailer_values.items() if key in _RELAYED_TRAILERS])
+        return cls(code, trailer_values.get(ERROR_TRAILER, "TIMEOUT"), text, executed, details)
 
 
 _RELAYED_TRAILERS: Final = (FIELD_TRAILER, LIMIT_TRAILER, REASON_TRAILER, RETRY_AFTER_TRAILER)
@@ -254,54 +262,56 @@ _RELAYED_TRAILERS: Final = (FIELD_TRAILER, LIMIT_TRAILER, REASON_TRAILER, RETRY_
 class Relayed(Exception):
     """The leader's error for a request that was forwarded to it; the client gets it unchanged."""
 
-    def __init__(self, answer: Answer) -> None:
+    def __init__(self, answer: ErrorStatus) -> None:
         super().__init__(answer.text)
         self.answer = answer
 
 
-def answer_to(fault: Exception, *, method: str, mutates: bool, request_bytes: int | None = None) -> Answer:
-    """The status for an error. Never raises. An unexpected error is logged, and the client gets only its id.
+def status_for_error(fault: Exception, *, method: str, mutates: bool, request_bytes: int | None = None) -> ErrorStatus:
+    """Return the status for an exception. This function never raises.
+
+    An unexpected exception is logged under an error id, and the client receives only that id.
 
     Args:
         fault: the error.
         method: the RPC's name, for the log.
-        mutates: whether the request could have changed anything; a failed read always gets "no" for `executed`.
+        mutates: whether the request is a write. For a read, `executed` is always "no".
         request_bytes: the size of the request, for the log.
     """
-    answer = _expected(fault, method)
+    answer = _status_for_known_error(fault, method)
     if answer is None:
         error_id = log_error(fault, method, request_bytes)
-        text = f"raftkv: internal error {error_id}; this node's log has more"
-        answer = Answer(INTERNAL.code, INTERNAL.name, text, "unknown")
+        text = f"raftkv: internal error {error_id}; see this node's log for details"
+        answer = ErrorStatus(INTERNAL.code, INTERNAL.name, text, "unknown")
     if not mutates and answer.executed != "no":
-        answer = Answer(answer.code, answer.name, answer.text, "no", answer.details)
+        answer = ErrorStatus(answer.code, answer.name, answer.text, "no", answer.details)
     return answer
 
 
-def _expected(fault: Exception, method: str) -> Answer | None:
-    """The status for an error that has its place in the table; None for any other."""
+def _status_for_known_error(fault: Exception, method: str) -> ErrorStatus | None:
+    """Return the status for `fault`, or None if the tables do not cover it."""
     if isinstance(fault, Relayed):
         return fault.answer
-    if isinstance(fault, Refused):
-        return _refusal(fault.refusal)
+    if isinstance(fault, Refused):  # rejected by the state machine
+        return _status_for_refusal(fault.refusal)
     if isinstance(fault, InvalidRequest):
         details = [(FIELD_TRAILER, fault.field)]
         if fault.limit is not None:
             details.append((LIMIT_TRAILER, str(fault.limit)))
         code = StatusCode.OUT_OF_RANGE if fault.code in INVALID_OUT_OF_RANGE else StatusCode.INVALID_ARGUMENT
-        return Answer(code, INVALID[fault.code], fault.text, details=tuple(details))
+        return ErrorStatus(code, INVALID[fault.code], fault.text, details=tuple(details))
     if isinstance(fault, DecodeError):
-        return Answer(MALFORMED.code, MALFORMED.name, f"raftkv: the bytes are no request of {method}")
+        return ErrorStatus(MALFORMED.code, MALFORMED.name, f"raftkv: the message is not a valid {method} request")
     row = EXCEPTIONS.get(type(fault))
     if isinstance(fault, errors.RequestTimeout):
         row = TIMEOUTS[fault.kind]
     if row is None:
         return None
     executed = fault.executed if isinstance(fault, errors.RequestError) else "no"
-    return Answer(row.code, row.name, row.text or f"raftkv: {fault}", executed, _details(fault))
+    return ErrorStatus(row.code, row.name, row.text or f"raftkv: {fault}", executed, _detail_trailers(fault))
 
 
-def _details(fault: Exception) -> tuple[tuple[str, str], ...]:
+def _detail_trailers(fault: Exception) -> tuple[tuple[str, str], ...]:
     if isinstance(fault, errors.Overloaded):
         return ((LIMIT_TRAILER, fault.limit), (RETRY_AFTER_TRAILER, str(max(1, math.ceil(fault.retry_after_s * 1000)))))
     if isinstance(fault, raft.Overloaded):
@@ -313,16 +323,18 @@ def _details(fault: Exception) -> tuple[tuple[str, str], ...]:
     return ()
 
 
-def _refusal(refusal: Refusal) -> Answer:
+def _status_for_refusal(refusal: Refusal) -> ErrorStatus:
     row = REFUSALS[refusal.code]
     details: tuple[tuple[str, str], ...] = ()
     if refusal.code is RefusalCode.COMPACTED:
         details = ((COMPACT_REVISION_TRAILER, str(max(refusal.compact_revision, 0))),)
-    # With RESULT_NOT_KEPT, the command was executed, and only its answer was not kept. `Executed` has no "yes".
+    elif refusal.code in (RefusalCode.KEYS_QUOTA, RefusalCode.BYTES_QUOTA):
+        details = ((RETRY_AFTER_TRAILER, str(QUOTA_RETRY_AFTER_MS)),)
+    # RESULT_NOT_KEPT means that the command was executed, but `Executed` has no value "yes".
     executed: Executed = "unknown" if refusal.code is RefusalCode.RESULT_NOT_KEPT else "no"
-    return Answer(row.code, row.name, row.text, executed, details)
+    return ErrorStatus(row.code, row.name, row.text, executed, details)
 
 
-async def abort(context: Context, answer: Answer) -> None:
-    """End the call with this status; does not return."""
+async def abort(context: Context, answer: ErrorStatus) -> None:
+    """Abort the call with the given status. This function always raises."""
     await context.abort(answer.code, answer.text, answer.trailers)

@@ -1,7 +1,9 @@
-"""Reads the setting `auth_token`, which is written as in etcd, and the keys that it names.
+"""Parses the `auth_token` setting and loads its key files.
 
-simple
-jwt,priv-key=FILE,sign-method=RS256[,pub-key=FILE][,ttl=10m]
+As in etcd, the setting has one of two forms:
+
+    simple
+    jwt,priv-key=FILE,sign-method=RS256[,pub-key=FILE][,ttl=10m]
 """
 
 from __future__ import annotations
@@ -12,12 +14,12 @@ from typing import Any
 
 from raftkv.server.errors import ConfigError
 from raftkv.server.retention import duration_s
-from raftkv.user_text import as_utf8
+from raftkv.user_text import as_utf8  # strips a byte-order mark, and converts UTF-16 to UTF-8
 
-TOKEN_TTL_S_MAX = 31_536_000
+TOKEN_TTL_S_MAX = 31_536_000  # one year
 _FIELD = "auth_token"
 _OPTIONS = ("priv-key", "pub-key", "sign-method", "ttl")
-_METHODS = (*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA")
+_SIGN_METHODS = (*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,11 +29,11 @@ class JwtSettings:
     method: str
     signing_key: Any = field(repr=False)
     verifying_key: Any = field(repr=False)
-    ttl_s: float  # 0: `auth_token_ttl` applies
+    ttl_s: float  # 0 means that the `auth_token_ttl` setting applies
 
 
 def load_jwt_settings(text: str) -> JwtSettings | None:
-    """The settings, with keys that were seen to work together; None for simple tokens.
+    """Parse the setting and load its keys. Return None if it selects simple tokens.
 
     Raises:
         ConfigError: the text or a key is invalid.
@@ -43,12 +45,12 @@ def load_jwt_settings(text: str) -> JwtSettings | None:
     if kind != "jwt" or not options.get("priv-key") or options.keys() - _OPTIONS:
         raise ConfigError(_FIELD, "must be simple, or jwt,priv-key=FILE,sign-method=RS256[,pub-key=FILE][,ttl=10m]")
     method = options.get("sign-method", "")
-    if method not in _METHODS:
-        raise ConfigError(_FIELD, f"sign-method must be one of {', '.join(_METHODS)}")
-    return JwtSettings(method, *_load_keys(method, options), _ttl_s(options.get("ttl")))
+    if method not in _SIGN_METHODS:
+        raise ConfigError(_FIELD, f"sign-method must be one of {', '.join(_SIGN_METHODS)}")
+    return JwtSettings(method, *_load_keys(method, options), _parse_ttl_s(options.get("ttl")))
 
 
-def _ttl_s(text: str | None) -> float:
+def _parse_ttl_s(text: str | None) -> float:
     if text is None:
         return 0.0
     seconds = duration_s(text)
@@ -58,31 +60,35 @@ def _ttl_s(text: str | None) -> float:
 
 
 def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
-    import jwt  # here, because the import takes long and most nodes do not need it
+    """Return (signing key, verifying key). A test signature checks that the keys match."""
+    import jwt  # imported lazily, because the import is slow and most nodes do not need it
 
     algorithm = jwt.get_algorithm_by_name(method)
-    private = _read(options, "priv-key")
-    is_shared = method.startswith("HS")  # one secret signs and verifies
-    if is_shared and len(private) < (bytes_min := int(method[2:]) // 8):
-        raise ConfigError(_FIELD, f"priv-key has {len(private)} bytes; {method} needs at least {bytes_min}")
-    if b"ENCRYPTED" in private:
+    private_bytes = _read_key_file(options, "priv-key")
+    is_symmetric = method.startswith("HS")  # one secret signs and verifies
+    if is_symmetric and len(private_bytes) < (bytes_min := int(method[2:]) // 8):
+        raise ConfigError(_FIELD, f"priv-key has {len(private_bytes)} bytes; {method} needs at least {bytes_min}")
+    if b"ENCRYPTED" in private_bytes:
         raise ConfigError(_FIELD, f"priv-key {options['priv-key']} is encrypted; decrypt it with `openssl pkey`")
-    public = _read(options, "pub-key") if "pub-key" in options and not is_shared else None
-    problem = f"priv-key {options['priv-key']} is no private key for {method}"
+    public_bytes = _read_key_file(options, "pub-key") if "pub-key" in options and not is_symmetric else None
+    error_message = f"priv-key {options['priv-key']} is not a private key for {method}"
     try:
-        signing = verifying = algorithm.prepare_key(private if is_shared else as_utf8(private))
-        signature = algorithm.sign(b"", signing)
-        problem = f"pub-key {options.get('pub-key')} is not the public key of priv-key"
-        if not is_shared:
-            verifying = signing.public_key() if public is None else algorithm.prepare_key(as_utf8(public))
-        if algorithm.verify(b"", verifying, signature):
-            return signing, verifying
-    except (jwt.PyJWTError, ValueError, TypeError, AttributeError):  # the last two for a key of the wrong kind
+        signing_key = verifying_key = algorithm.prepare_key(private_bytes if is_symmetric else as_utf8(private_bytes))
+        signature = algorithm.sign(b"", signing_key)
+        error_message = f"pub-key {options.get('pub-key')} is not the public key for priv-key"
+        if not is_symmetric:
+            verifying_key = (
+                signing_key.public_key() if public_bytes is None else algorithm.prepare_key(as_utf8(public_bytes))
+            )
+        if algorithm.verify(b"", verifying_key, signature):
+            return signing_key, verifying_key
+    # A key of the wrong kind raises TypeError or AttributeError.
+    except (jwt.PyJWTError, ValueError, TypeError, AttributeError):
         pass
-    raise ConfigError(_FIELD, problem)
+    raise ConfigError(_FIELD, error_message)
 
 
-def _read(options: dict[str, str], name: str) -> bytes:
+def _read_key_file(options: dict[str, str], name: str) -> bytes:
     try:
         return Path(options[name]).read_bytes()
     except OSError as fault:

@@ -1,4 +1,4 @@
-"""Connects `LeaseManager`, which uses callbacks, with a real node, which uses asyncio futures."""
+"""Adapts the node's future-based API for `LeaseManager`, the callback-based class that renews and expires leases."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ class NodeLeaseHost:
         Args:
             node: this node.
             peers: sends messages to the other nodes.
-            requests: the requests of this node's clients that wait for an answer.
-            submit_as_leader: proposes a command that is valid only while this node leads in its present term.
+            requests: this node's in-flight client requests.
+            submit_as_leader: proposes a command that is valid only during this node's current term as leader.
         """
         self._node = node
         self._peers = peers
@@ -52,35 +52,38 @@ class NodeLeaseHost:
     def term(self) -> int:
         return self._node.term
 
-    # The docstrings of `LeaseHost` describe these methods.
-
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
         self._peers.send(peer, message)
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes, then: Callable[[Result | None], None]) -> None:
+        """Propose a command, and call `then` with its result, or with None if the proposal fails."""
         future = self._submit_as_leader(kind, payload)
-        future.add_done_callback(lambda done: self._call(lambda: then(done.result() if _succeeded(done) else None)))
+        future.add_done_callback(
+            lambda done: self._run_callback(lambda: then(done.result() if _succeeded(done) else None))
+        )
 
     def read_barrier(self, then: Callable[[], None]) -> None:
+        """Call `then` once everything committed so far has been applied locally."""
         future = self._node.submit_read(None)  # without a deadline
-        future.add_done_callback(lambda done: self._call(then) if _succeeded(done) else None)
+        future.add_done_callback(lambda done: self._run_callback(then) if _succeeded(done) else None)
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
+        """Answer a client's request with the lease's remaining time. `waiter` is the request's future."""
         self._requests.resolve(waiter, time_left)
 
-    def _call(self, callback: Callable[[], None]) -> None:
-        """Call back. If the callback fails, it may have left wrong deadlines of leases, so the node stops."""
+    def _run_callback(self, callback: Callable[[], None]) -> None:
+        """Run `callback`. An exception stops the node, because the lease deadlines may be inconsistent."""
         try:
             callback()
-        except Exception as fault:  # noqa: BLE001 - whatever it is, the node must not go on
+        except Exception as fault:  # noqa: BLE001 - any error here is fatal
             self._node.fatal(fault)
 
 
-def _succeeded(done: asyncio.Future[Any]) -> bool:
-    return not done.cancelled() and done.exception() is None
+def _succeeded(future: asyncio.Future[Any]) -> bool:
+    return not future.cancelled() and future.exception() is None
 
 
 def is_done(waiter: object) -> bool:
-    """Whether the future of a request is done or cancelled. If it is, no caller waits for it."""
-    assert isinstance(waiter, asyncio.Future), "every waiter of this host is a future"
+    """Return whether the caller has stopped waiting for this request."""
+    assert isinstance(waiter, asyncio.Future), "a lease request's waiter must be an asyncio.Future"
     return waiter.done()

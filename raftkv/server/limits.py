@@ -1,10 +1,8 @@
-"""Limits how many requests a node works on at once.
+"""Limits the number and the total size of a node's in-flight requests.
 
-A request beyond the limit is refused at once with RESOURCE_EXHAUSTED and a time after which to try again. So the
-requests in progress are not delayed, and the node does not run out of memory. Operators' requests (Cluster,
-Maintenance) and keepalives are not counted: an overloaded node must still report its status and keep its leases.
-
-Invariant: both counters are 0 when no request is in progress.
+A request beyond the limit is rejected immediately with RESOURCE_EXHAUSTED and a retry delay. This bounds the latency of
+the admitted requests and the node's memory. Operator requests (Cluster, Maintenance) and keepalives are not counted,
+because an overloaded node must still report its status and renew leases.
 """
 
 from __future__ import annotations
@@ -19,63 +17,89 @@ from raftkv.server.errors import TooManyRequests
 from raftkv.state.validate import RequestLimits
 
 RETRY_AFTER_S = 0.1
-"""How long a refused client is asked to wait at least."""
+"""The shortest retry delay."""
+RETRY_GROUP = 50
+"""This many consecutive rejections get the same delay, so that a rejected batch of requests is retried as a batch."""
+
+# Rejected callers should retry at this rate. Each caller gets at most SPREAD_S_MAX of extra delay.
 RETRIES_PER_S = 1_000
 SPREAD_S_MAX = 4.0
-"""A refusal costs nearly as much as a put. So if many callers are refused, each is asked to wait a little longer than
-the one before, and they come back at this rate; but none waits for more than this time in addition."""
-RETRY_GROUP = 50
-"""This many refusals in a row name the same time. Requests that came in one message then return in one."""
+# Unary gRPC calls must retry more slowly, because rejecting a call costs over half as much as serving it.
+UNARY_RETRIES_PER_S = 250
+UNARY_SPREAD_S_MAX = 30.0
+
+
+class RetrySchedule:
+    """Chooses retry delays so that rejected callers return at a steady rate, instead of all at once."""
+
+    __slots__ = ("_group_delay_s", "_interval_s", "_last_retry_at", "_rejection_count", "_spread_s_max")
+
+    def __init__(self, retries_per_s: float, spread_s_max: float) -> None:
+        """
+        Args:
+            retries_per_s: the rate at which callers should return.
+            spread_s_max: the maximum extra delay on top of `RETRY_AFTER_S`. Once retries are scheduled that far ahead,
+                the schedule is *full*, and further callers get a random extra delay of 50% to 100% of this maximum.
+        """
+        self._interval_s = 1 / retries_per_s
+        self._spread_s_max = spread_s_max
+        self._last_retry_at = 0.0  # the time of the last scheduled retry, as a `time.monotonic()` value
+        self._rejection_count = 0
+        self._group_delay_s = 0.0  # the additional delay for the current `RETRY_GROUP`
+
+    def next_delay_s(self) -> float:
+        """Add one rejected caller to the schedule, and return its retry delay."""
+        now, spread_s_max = time.monotonic(), self._spread_s_max
+        backlog_s = max(0.0, self._last_retry_at - now)  # how far ahead retries are already scheduled
+        if not backlog_s or self._rejection_count % RETRY_GROUP == 0:
+            is_full = backlog_s > spread_s_max
+            self._group_delay_s = random.uniform(spread_s_max / 2, spread_s_max) if is_full else backlog_s
+        self._rejection_count += 1
+        # The backlog may exceed `spread_s_max` by a second, so the schedule stays full if rejections pause briefly.
+        self._last_retry_at = now + min(backlog_s, spread_s_max + 1) + self._interval_s
+        return RETRY_AFTER_S + self._group_delay_s
 
 
 class Inflight:
-    """Counts the requests in progress and their bytes, of all calls or of one kind."""
-
-    __slots__ = ("_names", "_refusals", "_spread_until", "_wait_s", "bytes", "bytes_max", "requests", "requests_max")
+    """Counts and limits in-flight requests and their bytes. Both counters are 0 when no request is in flight."""
 
     def __init__(self, requests_max: int, bytes_max: int, kind: str = "") -> None:
         """
         Args:
-            requests_max: the most requests.
-            bytes_max: the most bytes.
-            kind: the kind of calls that is counted, such as "lock_waiters". An error then names the limit
-                `lock_waiters_max`. Without a kind, all calls are counted, and an error names the setting.
+            kind: names the limits in errors. For example, "lock_waiters" gives `lock_waiters_max` and
+                `lock_waiters_bytes_max`. The limit on all requests has an empty `kind`.
         """
-        # The names of the two limits, for errors.
-        self._names = (f"{kind}_max", f"{kind}_bytes_max") if kind else ("inflight_requests_max", "inflight_bytes_max")
-        self._spread_until = 0.0  # the refused callers so far are spread until this time
-        self._refusals = 0
-        self._wait_s = 0.0  # beyond `RETRY_AFTER_S`, for the present group of refusals
+        self._requests_limit_name = f"{kind}_max" if kind else "inflight_requests_max"
+        self._bytes_limit_name = f"{kind}_bytes_max" if kind else "inflight_bytes_max"
+        self._retries = RetrySchedule(RETRIES_PER_S, SPREAD_S_MAX)
+        self._unary_retries = RetrySchedule(UNARY_RETRIES_PER_S, UNARY_SPREAD_S_MAX)
         self.requests = 0
         self.requests_max = requests_max
         self.bytes = 0
         self.bytes_max = bytes_max
 
-    def enter(self, size: int) -> None:
-        """Count a request of `size` bytes; `leave` must follow.
+    def enter(self, size: int, is_unary: bool = False) -> None:
+        """Count a request of `size` bytes. The caller must call `leave` later.
 
+        Args:
+            is_unary: whether the request is a unary gRPC call. This affects only the retry delay.
         Raises:
-            TooManyRequests: a limit is reached; nothing was counted.
+            TooManyRequests: a limit is reached. The request was not counted.
         """
         if self.requests >= self.requests_max:
-            raise TooManyRequests(self._names[0], self._retry_after_s())
+            raise self._rejection(self._requests_limit_name, is_unary)
         if self.bytes + size > self.bytes_max:
-            raise TooManyRequests(self._names[1], self._retry_after_s())
+            raise self._rejection(self._bytes_limit_name, is_unary)
         self.requests += 1
         self.bytes += size
 
-    def _retry_after_s(self) -> float:
-        now = time.monotonic()
-        ahead_s = max(0.0, self._spread_until - now)
-        if not ahead_s or self._refusals % RETRY_GROUP == 0:
-            self._wait_s = ahead_s if ahead_s <= SPREAD_S_MAX else random.uniform(SPREAD_S_MAX / 2, SPREAD_S_MAX)
-        self._refusals += 1
-        self._spread_until = now + min(ahead_s, SPREAD_S_MAX + 1) + 1 / RETRIES_PER_S
-        return RETRY_AFTER_S + self._wait_s
+    def _rejection(self, limit_name: str, is_unary: bool) -> TooManyRequests:
+        schedule = self._unary_retries if is_unary else self._retries
+        return TooManyRequests(limit_name, schedule.next_delay_s())
 
     @contextlib.contextmanager
     def during(self, size: int) -> Iterator[None]:
-        """Count a request from the beginning of the block to its end."""
+        """Count a request for the duration of a `with` block."""
         self.enter(size)
         try:
             yield
@@ -83,40 +107,38 @@ class Inflight:
             self.leave(size)
 
     def leave(self, size: int) -> None:
-        """The request was answered, or its caller has gone."""
+        """Stop counting a request that has completed or was cancelled."""
         self.requests -= 1
         self.bytes -= size
-        assert self.requests >= 0, "more requests ended than began"
+        assert self.requests >= 0, "leave() was called more often than enter()"
 
 
 class InflightShare(Inflight):
-    """Counts one kind of requests here and in `whole`. It leaves a quarter of `whole` to other kinds."""
+    """Limits one kind of request to three quarters of `parent`'s limit. The requests count against `parent` too."""
 
-    __slots__ = ("_whole",)
+    def __init__(self, parent: Inflight, kind: str) -> None:
+        super().__init__(parent.requests_max - parent.requests_max // 4, parent.bytes_max, kind)
+        self._parent = parent
 
-    def __init__(self, whole: Inflight, kind: str) -> None:
-        super().__init__(whole.requests_max - whole.requests_max // 4, whole.bytes_max, kind)
-        self._whole = whole
-
-    def enter(self, size: int) -> None:
-        self._whole.enter(size)
+    def enter(self, size: int, is_unary: bool = False) -> None:
+        self._parent.enter(size, is_unary)
         if self.requests >= self.requests_max:
-            self._whole.leave(size)
-            raise TooManyRequests(self._names[0], self._retry_after_s())
+            self._parent.leave(size)
+            raise self._rejection(self._requests_limit_name, is_unary)
         self.requests += 1
 
     def leave(self, size: int) -> None:
         self.requests -= 1
-        self._whole.leave(size)
+        self._parent.leave(size)
 
 
 def unlimited() -> Inflight:
-    """For requests that are never refused."""
+    """Return an `Inflight` that never rejects a request."""
     return Inflight(1 << 62, 1 << 62)
 
 
 def request_limits(config: NodeConfig) -> RequestLimits:
-    """The limits for each single request, as configured."""
+    """Return the configured size limits for a single request."""
     return RequestLimits(
         key_bytes_max=config.max_key_bytes,
         request_bytes_max=config.max_request_bytes,

@@ -1,4 +1,4 @@
-"""The ports of a node: opens them, and sets the limits for the connections of clients."""
+"""Binds a node's listening ports, and defines the limits for client connections."""
 
 from __future__ import annotations
 
@@ -15,15 +15,14 @@ from raftkv.server import open_files
 from raftkv.server.config import NodeConfig
 
 RECEIVE_MARGIN_BYTES: Final = 512 * 1024
-"""A message may be larger than `max_request_bytes` by this much before gRPC itself refuses it; as in etcd."""
+"""How far a message may exceed `max_request_bytes` before the gRPC layer rejects it. etcd has the same margin."""
 
 HEALTH_PATH: Final = "/grpc.health.v1.Health/Check"
-"""This call is served even on a connection beyond the limit, because a node with too many connections is still
-alive."""
+"""Health checks are served even when the connection limit is exceeded, so that a busy node does not appear dead."""
 
 CONCURRENT_STREAMS_MAX: Final = 65_536
-"""The most calls on one connection. At this limit, a client library holds back further calls without an error. So the
-limit is above the default of `inflight_requests_max`, beyond which calls get an error at once."""
+"""The maximum number of concurrent calls per connection. Client libraries silently queue any further calls. This limit
+exceeds the default `inflight_requests_max`, so that an overloaded node returns errors before clients start queueing."""
 
 
 class BindError(Exception):
@@ -31,7 +30,7 @@ class BindError(Exception):
 
     Attributes:
         address: `host:port`.
-        field: the setting that has the address.
+        field: the name of the setting that the address came from.
         reason: the system's error text.
     """
 
@@ -44,31 +43,32 @@ class BindError(Exception):
 
 KEEPALIVE_S: Final = 60.0
 """If a client sends nothing for this long, it gets a ping."""
-ANSWER_S: Final = 20.0
-"""If a client does not answer a ping within this time, its connection is dropped. Until then, a client that vanished
-keeps its streams, watches and places in queues."""
+PING_TIMEOUT_S: Final = 20.0
+"""A connection is dropped if the client does not acknowledge a ping within this time. Until then, a dead client keeps
+its streams, its watches and its positions in lock queues."""
 
 PING_EVERY_S_MIN: Final = 5.0
-"""A client that pings at shorter intervals is dropped. The limit is etcd's, so that clients need no other settings."""
+"""A client that pings at shorter intervals is disconnected. The value matches etcd's, so etcd clients work
+unchanged."""
 
 
 def client_limits(config: NodeConfig) -> Limits:
-    """The limits for the connections of clients."""
+    """Return the limits for the connections of clients."""
     return Limits(
         message_bytes_max=config.max_request_bytes + RECEIVE_MARGIN_BYTES,
-        call_window_bytes=1 << 20,
-        window_bytes=16 << 20,
+        call_window_bytes=1 << 20,  # the HTTP/2 flow-control window of each call
+        window_bytes=16 << 20,  # the flow-control window of the whole connection
         calls_max=CONCURRENT_STREAMS_MAX,
         keepalive_s=KEEPALIVE_S,
-        answer_s=ANSWER_S,
-        ping_every_s_min=PING_EVERY_S_MIN,
-        batches_writes=True,
+        answer_s=PING_TIMEOUT_S,
+        ping_interval_min_s=PING_EVERY_S_MIN,
+        batches_writes=True,  # one socket write per event-loop iteration
         stops_reading_when_blocked=True,
     )
 
 
 def client_server(config: NodeConfig) -> MethodServer:
-    """A server for clients; it has no services yet, and does not listen."""
+    """Create the server for the client port. The caller must add services and bind it."""
     server = MethodServer({}, client_limits(config))
     server.connections_max = open_files.connections_max()
     server.served_when_full = frozenset((HEALTH_PATH,))
@@ -79,23 +79,23 @@ def check(address: str, field: str) -> None:
     """Check that the node could listen on an address now.
 
     Args:
-        address: one address, or several with commas between them.
-        field: the setting that has it.
+        address: one or more comma-separated addresses.
+        field: the name of the setting that the address came from.
     Raises:
-        BindError: it could not.
+        BindError: an address cannot be bound.
     """
-    for each in address.split(","):
-        if reason := _bind_error(each):
-            raise BindError(each, field, reason)
+    for single_address in address.split(","):
+        if reason := _bind_error(single_address):
+            raise BindError(single_address, field, reason)
 
 
 async def bind(server: Server, address: str, field: str) -> int:
-    """Have `server` listen on an address.
+    """Bind `server` to one or more addresses.
 
     Args:
         server: the server, which has not started yet.
-        address: one address, or several with commas between them.
-        field: the setting that has it.
+        address: one or more comma-separated addresses.
+        field: the name of the setting that the address came from.
     Returns:
         The port of the first address.
     Raises:
@@ -103,42 +103,46 @@ async def bind(server: Server, address: str, field: str) -> int:
     """
     check(address, field)
     ports = []
-    for each in address.split(","):
+    for single_address in address.split(","):
         try:
-            ports.append(await server.bind(each))
+            ports.append(await server.bind(single_address))
         except OSError as fault:
-            raise BindError(each, field, fault.strerror or str(fault)) from fault
+            raise BindError(single_address, field, fault.strerror or str(fault)) from fault
     return ports[0]
 
 
 def _bind_error(address: str) -> str:
-    """Why the node cannot listen on `address`; empty if it can.
+    """Return the reason why `address` cannot be bound, or "" if it can.
 
-    A host name such as `localhost` may have several IP addresses. It is enough if this machine has one of them.
+    A host name such as `localhost` may have several IP addresses. This machine needs only one of them.
     """
     host, _, port = address.rpartition(":")
     try:
-        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        address_infos = socket.getaddrinfo(
+            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
     except OSError as fault:
         return f"{host}: {fault.strerror or fault}"
-    reasons = [_bind_once(each[0], each[4]) for each in found]
+    reasons = [_try_bind(family, sockaddr) for family, _, _, _, sockaddr in address_infos]
     for reason in reasons:
-        if reason and reason not in _NOT_HERE:
+        if reason and reason not in _ADDRESS_UNAVAILABLE_ERRORS:
             return reason
     return reasons[0] if all(reasons) else ""
 
 
-_NOT_HERE: Final = frozenset(os.strerror(number) for number in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT))
+_ADDRESS_UNAVAILABLE_ERRORS: Final = frozenset(
+    os.strerror(number) for number in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+)
 """The errors for an IP address that this machine lacks, such as ::1 without IPv6."""
 
 
-def _bind_once(family: int, where: Sequence[object]) -> str:
-    """Why the node cannot listen on this IP address and port; empty if it can."""
+def _try_bind(family: int, sockaddr: Sequence[object]) -> str:
+    """Listen on `sockaddr` briefly. Return the error message, or "" on success."""
     try:
         with socket.socket(family, socket.SOCK_STREAM) as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(tuple(where))
-            probe.listen(1)  # with SO_REUSEADDR, a second bind may pass where a second listen does not
+            probe.bind(tuple(sockaddr))
+            probe.listen(1)  # with SO_REUSEADDR, a port conflict may only be reported by listen()
     except OSError as fault:
         return os.strerror(fault.errno) if fault.errno else str(fault)
     return ""

@@ -1,7 +1,7 @@
-"""What a node counts and times while it works. `raftkv.server.http.metrics` turns it into Prometheus metrics.
+"""A node's counters and latency histograms. `raftkv.server.http.metrics` exports them as Prometheus metrics.
 
-These are plain numbers, each written by one thread. The classes of prometheus-client take a lock for each change, which
-would cost a put ten times as much.
+Each value is a plain number that only one thread writes. The prometheus-client classes lock on every update, and would
+cost ten times as much per put.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from typing import Final
 from raftkv.raft.types import NodeId
 
 BOUNDS_S: Final = tuple(0.001 * 2.0**power for power in range(-3, 14))
-"""From 125 microseconds to 8 seconds. They include the bounds of etcd's histograms for the disk."""
+"""Upper bounds of the histogram buckets, from 125 microseconds to 8 seconds. They include all bounds of etcd's disk
+latency histograms."""
 
 
 class Histogram:
@@ -26,7 +27,7 @@ class Histogram:
 
     def __init__(self) -> None:
         self.buckets = [0] * (len(BOUNDS_S) + 1)
-        """For each bound, how many durations lay between the bound before and this one. The last has all above."""
+        """The non-cumulative count for each bucket. The extra last bucket counts durations above all bounds."""
         self.sum = 0.0
 
     def observe(self, seconds: float) -> None:
@@ -42,41 +43,41 @@ class Histogram:
 
 @dataclass(slots=True)
 class LinkMeasures:
-    """The stream to one peer."""
+    """Statistics for the outgoing stream to one peer."""
 
     sent_bytes: int = 0
     dropped: int = 0
     """Messages that were not sent because no stream was open."""
-    round_trips: Histogram = field(default_factory=Histogram)
+    round_trips: Histogram = field(default_factory=Histogram)  # the round-trip times of HTTP/2 pings
 
 
 class Measures:
-    """The figures of one node since its start."""
+    """Statistics for one node since it started."""
 
     def __init__(self) -> None:
         self.writes = Histogram()
-        """Commands of this node, from their arrival until they are applied."""
+        """The time from a write's arrival at this node until the write is applied."""
         self.reads = Histogram()
-        """Linearizable reads of this node, from their arrival until they may be served."""
+        """The time from a linearizable read's arrival until the read may be served."""
         self.writes_failed = 0
-        """Commands that timed out, or whose outcome is not known."""
-        self.fsyncs = Histogram()
-        self.applies = Histogram()
+        """The number of writes that timed out, or whose outcome is not known."""
+        self.fsyncs = Histogram()  # the time to write and fsync the Raft log
+        self.applies = Histogram()  # the time to apply each batch of committed entries
         self.loop_lag = Histogram()
-        """How late the ticks came."""
+        """How late the event loop ran each Raft tick."""
         self.failovers = Histogram()
-        """From the last message of one leader until the next leader is known."""
+        """The time from the old leader's last message until a new leader is known."""
         self.leader_changes = 0
         self.events: Counter[str] = Counter()
-        """Events of consensus, by kind."""
+        """The number of Raft events of each kind, such as "became_leader"."""
         self.snapshots: Counter[str] = Counter()
-        """By outcome: "sent", "failed" or "installed"."""
+        """The number of snapshots with each outcome: "sent", "failed" or "installed"."""
         self.leader_heard_at = 0.0
-        """When the leader last gave a sign of life, by the monotonic clock; 0 before the first leader."""
+        """The monotonic time of the last contact with the leader, or 0 if there has been no leader yet."""
         self._leader_term = 0
 
     def leader_known(self, leader: NodeId, term: int) -> None:
-        """This node follows `leader` now. A leader that is heard again in its own term is no change."""
+        """Record the current leader. Regaining contact within the same term does not count as a leader change."""
         if leader and term != self._leader_term:
             now = time.monotonic()
             if self._leader_term:

@@ -1,7 +1,10 @@
-"""Runs one node process, from its start to its end.
+"""The entry point of a node process: wires the components together, starts them, and shuts them down.
 
-Start: open the data directory, listen on both ports, run consensus, serve clients.
-Stop, on SIGTERM or SIGINT: report NOT_SERVING, transfer leadership, end streams with a status, close.
+Startup: open the data directory, listen on the peer and client ports, start Raft, serve clients.
+Shutdown (SIGTERM or SIGINT): report NOT_SERVING, transfer leadership, close open streams with a status, close storage.
+
+If the node's *state* (the state machine's data) turns out to be corrupt, the node moves it aside and joins its cluster
+again. `Joined` holds what a joining node needs: the cluster id, its own id and the member list.
 """
 
 from __future__ import annotations
@@ -35,25 +38,26 @@ from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
 from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import SNAPSHOT_PATH, STREAM_PATH
 from raftkv.server.runtime import Runtime
+from raftkv.server.samples.service import SampleService
 from raftkv.server.services.activity import ActivityService
 from raftkv.server.snapshots.receiver import SnapshotReceiver
 from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal
 from raftkv.state.store import StateDamaged
-from raftkv.storage.data_dir import mask_for
+from raftkv.storage.data_dir import umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
 from raftkv.storage.set_aside import set_aside
 
 DRAIN_S = 5.0
-"""Requests in progress have this long to end when the node stops."""
+"""The grace period for in-flight requests at shutdown."""
 THRIFTY_BYTES_MAX = 4096
-"""Entries up to this size are sent to a majority first; see `raft.thrifty`."""
+"""The largest entry for *thrifty* replication. To save work, the leader first sends a lone small entry to just enough
+followers for a majority."""
 LINGER_S = 0.3
-"""A stopping node first reports NOT_SERVING and serves on for this long, so that clients can go to another node."""
+"""How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
 RESTART = -1
-"""The result of `_serve` if the state was found to be wrong. `run` then sets the state aside and starts the node
-again."""
+"""Returned by `_serve` when this node's state is corrupt. `run` then moves the state aside and restarts the node."""
 PUBLISH_RETRY_S = 1.0
 """The pause after the cluster has refused to store this node's addresses."""
 
@@ -63,54 +67,59 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
 
     Args:
         config: its settings.
-        warnings: texts about the sources of the settings, to be logged.
+        warnings: warnings from loading the settings, to be logged once logging is set up.
     Returns:
         0 after an orderly stop; 1 if the node could not start, with the reason on stderr.
     Raises:
         ConfigError: a certificate or a key cannot be used.
     """
     tls = NodeTls(config)
-    writer.setup(config)
+    writer.setup(config)  # `writer` writes the diagnostic log
     process_tuning.tune()
     open_files.raise_limit()
-    os.umask(mask_for(config.data_dir))
+    os.umask(umask_for(config.data_dir))
     for text in warnings:
         structlog.get_logger().warning("unknown_variable", detail=text)
     try:
-        joined = _set_aside(config)  # the previous process may have marked the state as wrong and ended before this
-        while (code := uvloop.run(_serve(config, tls, joined))) == RESTART:
-            joined = _set_aside(config)
-        return code
+        # The previous process may have marked its state as corrupt, but exited before moving it.
+        join_info = _set_aside_corrupt_state(config)
+        while (exit_code := uvloop.run(_serve(config, tls, join_info))) == RESTART:
+            join_info = _set_aside_corrupt_state(config)
+        return exit_code
     except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as fault:
+        # `with_node_name` fills in NAME in the hint `member replace NAME`.
         print(f"raftkv: {config.name}: {with_node_name(str(fault), config.name)}", file=sys.stderr)
         return 1
     except Exception as fault:
-        if not isinstance(fault, ExceptionGroup) and exceptions.is_plain(fault):
-            raise  # the command line shows its text
-        # Nothing is known about such a failure, and the node might do harm if it went on.
+        if not isinstance(fault, ExceptionGroup) and exceptions.has_safe_message(fault):
+            raise  # an ordinary error: its message contains no client data, and the CLI prints it
+        # The failure is unexpected, so it is not safe to continue.
         structlog.get_logger().error("node_failed", node=config.name, exc_info=fault)
         writer.flush()
-        exit_fatal(_first_of(fault), config.name)
+        exit_fatal(_first_leaf_exception(fault), config.name)  # the process exits here
         return EXIT_FATAL
 
 
-def _set_aside(config: NodeConfig) -> Joined | None:
-    """If the state is marked as wrong, move it aside as evidence.
+def _set_aside_corrupt_state(config: NodeConfig) -> Joined | None:
+    """If the state is marked as corrupt, move it aside for later investigation.
 
-    Returns what the next, empty data directory needs to belong to the same cluster; None if nothing was marked.
+    Return what the node needs to rejoin its cluster, or None if nothing was moved.
     """
-    moved = set_aside(config.data_dir)
-    if moved is None:
+    set_aside_result = set_aside(config.data_dir)
+    if set_aside_result is None:
         return None
-    path, facts = moved
+    path, cluster_info = set_aside_result
     structlog.get_logger().error(
-        "replica_set_aside", node=config.name, path=str(path), detail="kept to find out why it differed; else remove it"
+        "replica_set_aside",
+        node=config.name,
+        path=str(path),
+        detail="kept so that you can investigate why it differed; delete it if you do not need it",
     )
-    members = {int(node, 16): (name, address) for node, (name, address) in facts["members"].items()}
-    return Joined(int(facts["cluster"], 16), int(facts["node"], 16), members)
+    members = {int(node, 16): (name, address) for node, (name, address) in cluster_info["members"].items()}
+    return Joined(int(cluster_info["cluster"], 16), int(cluster_info["node"], 16), members)
 
 
-def _first_of(fault: BaseException) -> BaseException:
+def _first_leaf_exception(fault: BaseException) -> BaseException:
     while isinstance(fault, BaseExceptionGroup):
         fault = fault.exceptions[0]
     return fault
@@ -125,41 +134,44 @@ def _raft_config(config: NodeConfig) -> RaftConfig:
     )
 
 
-async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int:
-    writer.watch_loop(asyncio.get_running_loop())
+async def _serve(config: NodeConfig, tls: NodeTls, join_info: Joined | None) -> int:
+    """Run the node until it stops. Return 0 or `RESTART`."""
+    writer.watch_loop(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
     log = structlog.get_logger().bind(node=config.name)
-    requested: list[str] = []  # reasons for which others want this node to stop; empty if it stops for a wrong state
-    stop = _stop_on_signals(config, requested)
-    if joined is None and must_join(config):
+    # This list collects external reasons to stop, such as signals. A node that stops without such a reason restarts.
+    stop_requests: list[str] = []
+    stop = _stop_on_signals(config, stop_requests)
+    if join_info is None and must_join(config):
         listeners.check(config.listen_peer, "listen_peer")
-        listeners.check(config.listen_client, "listen_client")  # before the cluster relies on this node
-        joined = await _join_unless(stop, config, tls)
-        if joined is None:
+        listeners.check(config.listen_client, "listen_client")  # fail before the cluster adds this node as a member
+        join_info = await _join_unless_stopped(stop, config, tls)
+        if join_info is None:
             log.info("node_stopped", reason=stop.result())
             writer.flush()
             return 0
-    storage = NodeStorage(config, joined)
+    storage = NodeStorage(config, join_info)
     for text in storage.repaired:
         log.warning("store_repaired", detail=text)
     if storage.recreated:
         log.warning(
-            "store_begun_anew", detail="it was of a cluster that was never formed; --initial-cluster is another now"
+            "store_begun_anew",
+            detail="the old store belonged to a cluster that never formed, and --initial-cluster has changed",
         )
     if storage.copied:
-        log.warning(
-            "store_copied", detail="this data directory is a copy; what the original did since is not known here"
-        )
-    incarnation = secrets.randbits(63) | 1  # names this process of the node in its messages; never 0
+        log.warning("store_copied", detail="this data directory is a copy and lacks any later changes to the original")
+    incarnation = secrets.randbits(63) | 1  # a nonzero id that distinguishes this run of the node from earlier runs
     raft = Raft(
         storage.identity.node_id,
         _raft_config(config),
         storage.log,
         storage.machine.applied_index,
         random.Random(incarnation),
-        storage.store,
+        storage.store,  # the data directory's identity lets the cluster detect a replaced disk
     )
-    storage.check_membership(raft.conf)
+    storage.check_membership(raft.conf)  # the log and the state machine must agree about the members
+    # `Replica` is the Raft logic without I/O. `Runtime` connects it to the disk, the peers and the clock.
     runtime = Runtime(config, storage, Replica(raft, incarnation), incarnation, tls.dial_peer)
+    # `runtime.incoming` holds the streams that peers have opened to this node.
     peer_service = PeerService(runtime.node_id, runtime.cluster_id, raft.may_be_member, runtime, runtime.incoming)
     snapshots = SnapshotReceiver(peer_service.check_caller, storage, raft, runtime.on_snapshot)
     peer_server = Server({STREAM_PATH: peer_service.stream, SNAPSHOT_PATH: snapshots.snapshot})
@@ -169,22 +181,33 @@ async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int
     peer_server.add(CHANGE_PATH, MemberChangeService(runtime, peer_service).change)
     await listeners.bind(peer_server, config.listen_peer, "listen_peer")
     client_server = listeners.client_server(config)
+    client_server.before_read = runtime.send_overdue_heartbeat
     client_server.tls = tls.client_port
     health = HealthService()
+    # `ActivityService` and `SampleService` supply the data for raftkv's dashboard.
     activity = ActivityService(runtime, runtime.activity, runtime.measures, runtime.incoming.is_open)
-    client_services = services.register(client_server, runtime, activity.service())
+    client_services = services.register(
+        client_server,
+        runtime,
+        # Each lambda builds an additional service, given the node's access control.
+        lambda _: activity.service(),
+        lambda access: SampleService(runtime, access, runtime.lessor.expiry_times).service(),
+    )
     health.register(client_server)
     runtime.serving_status.on_change = health.update
-    if config.rejoin:  # when this node's votes do not count because its disk was replaced, it asks to be taken in again
-        runtime.store_check.on_uncounted = lambda: runtime.spawn(rejoin(runtime, runtime.store_check), "rejoin")
+    if config.rejoin:
+        # After a disk replacement, the cluster ignores this node's votes. `store_check` notices this, and `rejoin` then
+        # asks the cluster to readmit the node.
+        runtime.store_check.on_votes_ignored = lambda: runtime.spawn(rejoin(runtime, runtime.store_check), "rejoin")
     await listeners.bind(client_server, config.listen_client, "listen_client")
     http = HttpPorts(runtime, client_services, client_server, tls)
     await http.start()
-    runtime.on_wrong_state = lambda: None if stop.done() else stop.set_result("the replica differs")
+    # If the state turns out to be corrupt, stop without adding to `stop_requests`, so that the node restarts.
+    runtime.on_corrupt_state = lambda: None if stop.done() else stop.set_result("the replica differs")
     async with asyncio.TaskGroup() as tasks:
         await peer_server.start()
         runtime.start(tasks)
-        runtime.spawn(tls.follow_files(), "certificates")
+        runtime.spawn(tls.reload_periodically(), "certificates")
         await client_server.start()
         log.info(
             "node_started",
@@ -198,36 +221,36 @@ async def _serve(config: NodeConfig, tls: NodeTls, joined: Joined | None) -> int
         )
         if exposure := config.exposure(runtime.machine.auth.enabled):
             log.warning("node_exposed", reason=exposure, detail="see docs/security.md")
-        publish = tasks.create_task(_publish(runtime, config), name="publish")
+        publish_task = tasks.create_task(_publish_member_attributes(runtime, config), name="publish")
         reason = await stop
         log.info("node_stopping", reason=reason)
-        await runtime.drain()
-        # Clients that watch the health go to another node now. Their requests in progress are still served.
+        await runtime.drain()  # report NOT_SERVING and transfer leadership
+        # Give clients that watch the health service time to switch nodes. Requests are still served meanwhile.
         await asyncio.sleep(LINGER_S)
         client_services.end_streams()
         await client_server.stop(DRAIN_S)
         await http.stop()
-        publish.cancel()
+        publish_task.cancel()
         await peer_server.stop(0)
-        runtime.end_tasks()
+        runtime.cancel_tasks()
     client_services.close()
     runtime.close()
     log.info("node_stopped")
     writer.flush()
-    return 0 if requested else RESTART
+    return 0 if stop_requests else RESTART
 
 
-async def _join_unless(stop: asyncio.Future[str], config: NodeConfig, tls: NodeTls) -> Joined | None:
-    """Join the cluster, however long it takes. Returns None if the node has to stop before it has joined."""
-    joining = asyncio.ensure_future(join(config, tls))
-    await asyncio.wait((stop, joining), return_when=asyncio.FIRST_COMPLETED)
-    if joining.done():
-        return joining.result()
-    joining.cancel()
+async def _join_unless_stopped(stop: asyncio.Future[str], config: NodeConfig, tls: NodeTls) -> Joined | None:
+    """Join the cluster, however long it takes. Return None if the node has to stop before it has joined."""
+    join_task = asyncio.ensure_future(join(config, tls))
+    await asyncio.wait((stop, join_task), return_when=asyncio.FIRST_COMPLETED)
+    if join_task.done():
+        return join_task.result()
+    join_task.cancel()
     return None
 
 
-async def _publish(runtime: Runtime, config: NodeConfig) -> None:
+async def _publish_member_attributes(runtime: Runtime, config: NodeConfig) -> None:
     """Write this node's name and addresses to the cluster's state, unless they are there already."""
     attributes = state_pb2.MemberAttributes(
         id=runtime.node_id,
@@ -239,32 +262,35 @@ async def _publish(runtime: Runtime, config: NodeConfig) -> None:
     while runtime.machine.members.get(runtime.node_id) != attributes:
         try:
             if isinstance(await runtime.propose(CommandKind.MEMBER_ATTR, payload, None), Refusal):
-                await asyncio.sleep(PUBLISH_RETRY_S)  # an alarm stops all writes
+                await asyncio.sleep(PUBLISH_RETRY_S)  # an active alarm is blocking all writes
         except Stopping:
             return
         except RequestError:
-            pass  # it has waited for its time limit
+            pass  # the proposal has already waited for its timeout, so retry immediately
 
 
-def _stop_on_signals(config: NodeConfig, requested: list[str]) -> asyncio.Future[str]:
-    """Returns a future that gives the first reason to stop. All reasons are added to `requested`."""
+def _stop_on_signals(config: NodeConfig, stop_requests: list[str]) -> asyncio.Future[str]:
+    """Install handlers for SIGTERM, SIGINT and the exit of the parent process (end of file on `lifeline_fd`).
+
+    Return a future that resolves to the first reason to stop. Every reason is also appended to `stop_requests`.
+    """
     loop = asyncio.get_running_loop()
     stop: asyncio.Future[str] = loop.create_future()
 
     def request_stop(reason: str) -> None:
-        requested.append(reason)
+        stop_requests.append(reason)
         if not stop.done():
             stop.set_result(reason)
 
-    for number in (signal.SIGTERM, signal.SIGINT):
-        loop.add_signal_handler(number, request_stop, signal.Signals(number).name)
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, request_stop, signal.Signals(signal_number).name)
     if config.lifeline_fd is not None:
         descriptor = config.lifeline_fd
 
-        def at_end_of_file() -> None:
+        def stop_if_parent_exited() -> None:
             if not os.read(descriptor, 1):
                 loop.remove_reader(descriptor)
-                request_stop("the process that started this node has ended")
+                request_stop("the process that started this node has exited")
 
-        loop.add_reader(descriptor, at_end_of_file)
+        loop.add_reader(descriptor, stop_if_parent_exited)
     return stop

@@ -1,6 +1,7 @@
-"""`NodeApi`: what the services need of their node. `runtime.Runtime` implements it, and a fake one in the tests does.
+"""`NodeApi`: the interface through which the gRPC services access their node.
 
-Use it on the node's event loop, unless a method says otherwise.
+`runtime.Runtime` is the real implementation, and the tests have a fake. Call all methods on the node's event loop
+unless their documentation says otherwise.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class MemberInfo:
     client_urls: tuple[str, ...]  # empty until the member has started once
     is_learner: bool = False
     standing: str = ""
-    """Why the member's votes and acknowledgements do not count; empty while they do."""
+    """The reason why Raft ignores this member's votes and acknowledgements, or "" in the normal case."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,19 +48,20 @@ class NodeStatus:
     last_index: int  # of the log; commit <= last_index
     is_learner: bool
     state_bytes: int  # on disk
-    state_bytes_in_use: int  # about what a defragmentation would leave of them
+    state_bytes_in_use: int  # the estimated size after a defragmentation
 
 
 class AppendMark(NamedTuple):
-    """A moment in time, described by the last entry that this node had appended as the leader.
+    """The end of the leader's log at some moment, typically when a read arrives.
 
-    Suppose that a read arrives at that moment, and that a later entry of the same term is applied. Everything that was
-    committed when the read arrived precedes this entry in the log (Ongaro 3.6.3). So the state has all of it, and the
-    read is linearizable without a round of heartbeats.
+    A mark can make a read linearizable without a round of heartbeats. Suppose that the leader's log ends at index 7
+    when the read arrives. The leader then appends entry 8 in the same term, and entry 8 is committed. Every write
+    committed before the read arrived must precede entry 8 (Ongaro's thesis, section 3.6.3). So once entry 8 has been
+    applied, the state contains every write that the read must see.
     """
 
-    term: int  # 0 if this node did not lead; then no state is known to be newer
-    last: int  # index of the entry
+    term: int  # 0 if this node was not the leader, in which case `NodeApi.is_after` is always false
+    last: int  # the index of the last entry in the log
 
 
 class SpooledSnapshot(Protocol):
@@ -75,26 +77,26 @@ class SpooledSnapshot(Protocol):
         ...
 
     def close(self) -> None:
-        """The reader no longer needs the file."""
+        """Release the file."""
         ...
 
 
 class NodeApi(Protocol):
-    """A node, as its services see it. `Runtime` describes arguments and exceptions.
+    """The node operations that are available to services. See `Runtime` for details on arguments and exceptions.
 
-    A `deadline` is a time of the clock `loop.time()`. Without a deadline, or with a later one, a request ends after
-    `request_timeout_s`.
+    Every `deadline` is an absolute `loop.time()` value. A request times out at its deadline or after
+    `config.request_timeout_s`, whichever comes first.
     """
 
     on_applied: Callable[[], None]
     """Called after entries were applied or `machine` was replaced, before any other task runs."""
 
     peer_urls_lock: asyncio.Lock
-    """Held from the check that no other member has a peer URL until the URL is stored."""
+    """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
 
     @property
     def disk_is_full(self) -> bool:
-        """Whether so little disk space is left that a write might fail, which would end the node."""
+        """Whether disk space is so low that a write might fail. A failed write terminates the node."""
         ...
 
     @property
@@ -108,59 +110,65 @@ class NodeApi(Protocol):
 
     @property
     def machine(self) -> StateMachine:
-        """The state. An installed snapshot replaces it, so do not keep it across an `await`."""
+        """The state machine. Installing a snapshot replaces it, so do not keep a reference across an `await`."""
         ...
 
     @property
     def leader(self) -> int:
-        """The leader that this node knows of; 0 if it knows of none."""
+        """The id of the current leader, or 0 if unknown."""
         ...
 
     @property
     def leaderless_s(self) -> float:
-        """For how long this node has known of no leader, accurate to about 0.1 s; 0 while it knows of one."""
+        """How long this node has been without a leader, accurate to about 0.1 s. 0 while it has a leader."""
         ...
 
     @property
     def term(self) -> int: ...
 
     async def propose(self, kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
-        """Have a command committed and applied here."""
+        """Propose a command, and return its result once this node has applied it."""
         ...
 
     def submit_for(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
-        """As `propose`, but `waiter` gets the result. Call `abandon` if it no longer wants it."""
+        """Like `propose`, but deliver the result to the future-like `waiter`. Use `abandon` to cancel."""
+        ...
+
+    def submit_read_for(self, waiter: Waiter, deadline: float | None) -> None:
+        """Like `read_barrier`, but notify `waiter`. Call `abandon` if the read is no longer needed."""
         ...
 
     def submit_read(self, deadline: float | None) -> asyncio.Future[object]:
-        """As `read_barrier`, but returns a future. Call `abandon` if it is no longer wanted."""
+        """Like `read_barrier`, but return a future. Use `abandon` to cancel."""
         ...
 
     @property
     def local_readers(self) -> LocalReaders:
-        """Services report each read and watch of this node's state here. While there are any, the leader notifies this
-        node of commits at once."""
+        """The tracker to which services report local reads and watches.
+
+        If a follower has such readers, the leader announces each new commit index to that follower without delay.
+        """
         ...
 
     @property
     def freshness(self) -> Freshness:
-        """How old this node's state may be."""
+        """The tracker that bounds how stale this node's state can be."""
         ...
 
     def mark(self) -> AppendMark:
-        """The present moment, for `is_after`."""
+        """Return a mark for the current end of the log, to be passed to `is_after`."""
         ...
 
     def is_after(self, mark: AppendMark) -> bool:
-        """Whether the state is certainly newer than the moment of `mark`."""
+        """Return whether this node has applied an entry that was appended after `mark`, in the same term."""
         ...
 
     def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:
-        """Ask the leader how long a lease has left, and with `renew` have it renewed first."""
+        """Ask the leader for a lease's remaining time. If `renew` is true, the leader renews the lease first."""
         ...
 
     def abandon(self, waiter: Waiter) -> None:
-        """Forget a waiter or a returned future. A command that was not sent yet is dropped."""
+        """Stop tracking a waiter or a future returned by this API. An unsent command is dropped."""
         ...
 
     async def read_barrier(self, deadline: float | None) -> None:
@@ -175,11 +183,11 @@ class NodeApi(Protocol):
 
     @property
     def not_serving_reasons(self) -> frozenset[str]:
-        """The reasons why this node does not serve; empty while it does."""
+        """The reasons why this node is not serving clients. Empty if it is serving."""
         ...
 
     def members(self) -> Sequence[MemberInfo]:
-        """All members, in the order of their ids."""
+        """Return all members, in the order of their ids."""
         ...
 
     @property
@@ -189,27 +197,30 @@ class NodeApi(Protocol):
 
     @property
     def feature_level(self) -> int:
-        """The newest feature level that all members understand, as far as this node knows; see `greeting.LEVEL`."""
+        """The newest version of the log entry format that all members are known to support.
+
+        This node's own version is `raftkv.server.peers.greeting.LEVEL`.
+        """
         ...
 
     def peer_progress(self) -> Mapping[int, ProgressStatus]:
-        """How far each other member has replicated the log; empty unless this node leads."""
+        """Return the replication progress of each peer by id. The result is empty unless this node is the leader."""
         ...
 
     async def change_conf(self, change: ConfChange, deadline: float | None) -> None:
-        """Change the members of the cluster as its leader, and wait until the change is applied here."""
+        """Propose a membership change as the leader, and wait until this node has applied it."""
         ...
 
     async def ask_leader(self, method: str, request: bytes, deadline: float) -> bytes:
-        """Send a change of the members to the leader. Returns its reply. `deadline` is as `loop.time()`."""
+        """Forward a membership RPC, such as "MemberAdd", to the leader, and return the serialized response."""
         ...
 
     async def cluster_at(self, address: str) -> int:
-        """The cluster id of the node at this peer address; 0 if no node answers, or it has no cluster."""
+        """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
         ...
 
     def used_bytes(self) -> int:
-        """The size of the state, without disk space that is not freed yet."""
+        """Return the size of the state, excluding disk space that is waiting to be reclaimed."""
         ...
 
     async def make_room(self, limit: int) -> None:
@@ -217,17 +228,17 @@ class NodeApi(Protocol):
         ...
 
     async def defragment(self) -> None:
-        """Free the disk space of compacted and deleted keys. The node goes on serving meanwhile."""
+        """Reclaim the disk space of compacted and deleted keys. The node keeps serving meanwhile."""
         ...
 
     async def spool_snapshot(self) -> SpooledSnapshot:
-        """A copy of the present state, for a backup."""
+        """Return a copy of the current state in a file, for a backup."""
         ...
 
     def fatal(self, fault: BaseException) -> None:
-        """End the process without any further answer, because its disk or its state cannot be trusted.
+        """Exit the process and send no more responses. Call this when the disk or the state cannot be trusted.
 
-        See rule Z1 in docs/invariants.md.
+        This is the fail-stop rule, Z1 in docs/invariants.md.
         """
         ...
 
@@ -240,15 +251,15 @@ def fill_header(node: NodeApi, header: ResponseHeader) -> None:
     header.leader = node.leader
 
 
-class _Response(Protocol):
+class _ResponseWithHeader(Protocol):
     @property
     def header(self) -> ResponseHeader: ...
 
     def SerializeToString(self) -> bytes: ...
 
 
-def encode_response(node: NodeApi, response: _Response) -> bytes:
-    """The bytes of a response, with a header that has the present revision."""
+def encode_response(node: NodeApi, response: _ResponseWithHeader) -> bytes:
+    """Fill in the header of `response`, including the current revision, and return the serialized response."""
     response.header.revision = node.machine.revision
     fill_header(node, response.header)
     return response.SerializeToString()

@@ -1,6 +1,6 @@
-"""How many files a node may have open, and how many of them the connections of clients may take.
+"""Raises the process's file descriptor limit, and derives the maximum number of client connections from it.
 
-If LevelDB cannot open a file, the node ends. So the connections of clients leave enough files for LevelDB.
+The node exits if LevelDB cannot open a file, so client connections must never use up all descriptors.
 """
 
 from __future__ import annotations
@@ -11,40 +11,51 @@ from typing import Final
 
 import structlog
 
-WANTED_MAX: Final = 1 << 20
+OPEN_FILES_MAX: Final = 1 << 20
 """The node does not ask for more than this, even if the system has no limit."""
 MACOS_MAX: Final = 10_240
-"""On macOS a process may not have more open files, even if its limit is higher."""
+"""The most files that a process can open on macOS, even if its hard limit is higher."""
 RESERVED_FILES: Final = 320
-"""The files that the connections of clients may not take. LevelDB needs 80 for each of three states: the current one,
-one that is being received, and an old one whose blocks are reused. The log needs 32, and connections to other nodes the
-rest."""
+"""Descriptors that are not available for client connections.
+
+A LevelDB state database needs 80 descriptors. While a snapshot arrives, three databases can be open: the current one,
+the incoming one, and an old one that supplies unchanged data. The Raft log needs 32 descriptors. Peers get the rest.
+"""
+PINNED_FILES: Final = 128
+"""Additional descriptors for *pinning*, an optimization that keeps LevelDB's files open (see `disk.file_pins`)."""
+PINNING_LIMIT_MIN: Final = 8192
+"""Below this descriptor limit, pinning is off, which leaves more descriptors for clients."""
 CONNECTIONS_LOW: Final = 1024
-"""If fewer connections of clients are possible than this, the node logs a warning."""
+"""The node logs a warning if it can accept fewer client connections than this."""
 
 
 def raise_limit() -> None:
-    """Let this process open as many files as it is allowed to, and log how many that is."""
+    """Raise the soft limit on open files as far as the system allows, and log the result."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    allowed = WANTED_MAX if hard == resource.RLIM_INFINITY else min(hard, WANTED_MAX)
-    for wanted in (allowed, MACOS_MAX):
-        if soft != resource.RLIM_INFINITY and soft < wanted <= allowed:
+    ceiling = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
+    for new_limit in (ceiling, MACOS_MAX):
+        if soft != resource.RLIM_INFINITY and soft < new_limit <= ceiling:
             with contextlib.suppress(ValueError, OSError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
                 break
     log = structlog.get_logger()
     if connections_max() < CONNECTIONS_LOW:
-        detail = "clients beyond are refused; raise the hard limit: ulimit -Hn, or LimitNOFILE= of systemd"
-        log.warning("open_files_low", limit=_limit(), connections_max=connections_max(), detail=detail)
+        detail = "excess clients will be refused; raise the hard limit with ulimit -Hn or systemd's LimitNOFILE="
+        log.warning("open_files_low", limit=_soft_limit(), connections_max=connections_max(), detail=detail)
     else:
-        log.info("open_files", limit=_limit(), connections_max=connections_max())
+        log.info("open_files", limit=_soft_limit(), connections_max=connections_max())
 
 
 def connections_max() -> int:
-    """How many connections of clients this process accepts: at least a quarter of the files that it may open."""
-    return max(_limit() - RESERVED_FILES, _limit() // 4)
+    """Return the maximum number of client connections, which is at least a quarter of the descriptor limit."""
+    return max(_soft_limit() - RESERVED_FILES - pinned_files_max(), _soft_limit() // 4)
 
 
-def _limit() -> int:
+def pinned_files_max() -> int:
+    """Return how many descriptors may be used for pinning."""
+    return PINNED_FILES if _soft_limit() >= PINNING_LIMIT_MIN else 0
+
+
+def _soft_limit() -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return WANTED_MAX if soft == resource.RLIM_INFINITY else soft
+    return OPEN_FILES_MAX if soft == resource.RLIM_INFINITY else soft

@@ -1,7 +1,9 @@
-"""The requests that wait for an answer from this node, and their time limits.
+"""`PendingRequests`: tracks the requests that are waiting for a result from this node, and enforces their timeouts.
 
-A request waits from `submit`, `read` or `wait` until it is answered, times out or is abandoned. If it is abandoned or
-times out before its command was sent, the command never reaches the log.
+A request is pending until it gets a result, times out, or is abandoned by its caller. A *command* is a request that
+goes through the Raft log. An unsent command that times out or is abandoned never reaches the log.
+
+Deadlines are in event-loop time.
 """
 
 from __future__ import annotations
@@ -25,24 +27,24 @@ from raftkv.state.results import Result
 class Waiter(Protocol):
     """Receives one result: an asyncio future, or an object with the same methods.
 
-    The methods are called as soon as the result is known, and must not block. The session stream has its own class for
-    this, because waking a task through a future costs as much as the rest of the request.
+    The methods are called as soon as the result is known, and must not block. Batched client requests use custom
+    waiters, because waking a task through a future would double their cost.
     """
 
     def done(self) -> bool:
-        """Whether it no longer wants a result."""
+        """Return whether the waiter has already finished or been cancelled."""
         ...
 
     def set_result(self, result: Any, /) -> None:
-        """Take the result."""
+        """Receive the request's result."""
         ...
 
     def set_exception(self, fault: Exception, /) -> None:
-        """Take the reason why there is no result."""
+        """Receive the error that the request failed with."""
         ...
 
     def cancel(self) -> object:
-        """The request was abandoned."""
+        """Handle the cancellation of the request."""
         ...
 
 
@@ -54,34 +56,34 @@ class PendingRequests:
     ) -> None:
         """
         Args:
-            replica: carries the requests out.
+            replica: the node's Raft logic, which executes the requests.
             leader: returns the leader that this node knows of, or 0.
-            request_timeout_s: how long a request waits at most, whatever its own deadline.
-            measures: gets how long commands and reads have waited.
+            request_timeout_s: the maximum wait for any request, even if its own deadline is later.
+            measures: the metrics that record the latency of commands and reads.
         """
         self._measures = measures
         self._replica = replica
         self._leader = leader
         self._timeout_s = request_timeout_s
         self._loop = asyncio.get_running_loop()
-        # By waiter: the loop time at which the request times out, the replica's record of the request, and when it
-        # arrived. Requests of `wait` have no record, because the replica does not know them.
+        # Maps each waiter to (deadline, handle, arrival time). The handle identifies the request to the replica. `wait`
+        # does not use the replica, so its handle is None.
         self._waiting: dict[Waiter, tuple[float, PendingCommand | PendingRead | None, float]] = {}
 
     @property
     def idle(self) -> bool:
-        """Whether no request waits."""
+        """Whether there are no pending requests."""
         return not self._waiting
 
     @property
     def command_count(self) -> int:
-        """How many commands wait."""
+        """The number of pending commands."""
         return sum(isinstance(pending, PendingCommand) for _, pending, _ in self._waiting.values())
 
     def submit(
         self, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
     ) -> asyncio.Future[Result]:
-        """Have a command committed and applied; `leader_only` as in `Replica.propose`."""
+        """Propose a command, and return a future for its result. A `leader_only` command is never forwarded."""
         future: asyncio.Future[Result] = self._loop.create_future()
         self.submit_for(future, kind, payload, deadline, leader_only=leader_only)
         return future
@@ -89,18 +91,22 @@ class PendingRequests:
     def submit_for(
         self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
     ) -> None:
-        """As `submit`, but `waiter` gets the result."""
+        """Like `submit`, but pass the result to `waiter`."""
         pending = self._replica.propose(kind, payload, waiter, leader_only=leader_only)
         self._waiting[waiter] = (self.effective_deadline(deadline), pending, monotonic())
 
     def read(self, deadline: float | None) -> asyncio.Future[object]:
-        """Wait until a linearizable read may be served."""
+        """Return a future that resolves when a linearizable read may be served."""
         future: asyncio.Future[object] = self._loop.create_future()
-        self._waiting[future] = (self.effective_deadline(deadline), self._replica.read(future), monotonic())
+        self.read_for(future, deadline)
         return future
 
+    def read_for(self, waiter: Waiter, deadline: float | None) -> None:
+        """Notify `waiter` when a linearizable read may be served."""
+        self._waiting[waiter] = (self.effective_deadline(deadline), self._replica.read(waiter), monotonic())
+
     def wait(self, deadline: float | None) -> asyncio.Future[object]:
-        """Wait for a result that will be passed to `resolve`."""
+        """Return a future for the caller to complete with `resolve`. The future fails if the deadline passes first."""
         future: asyncio.Future[object] = self._loop.create_future()
         self._waiting[future] = (self.effective_deadline(deadline), None, 0.0)
         return future
@@ -112,50 +118,51 @@ class PendingRequests:
             waiter.set_result(result)
 
     def abandon(self, waiter: Waiter) -> None:
-        """Forget a waiter that no longer wants its result."""
+        """Cancel a request whose caller has stopped waiting."""
         _, pending, _ = self._waiting.pop(waiter, (0.0, None, 0.0))
         if pending is not None:
             self._replica.abandon(pending)
         waiter.cancel()
 
     def answer(self, answers: Answers) -> None:
-        """Give the replica's answers to those that wait for them."""
+        """Deliver the replica's results to their waiters."""
         if answers.results:
             self._resolve_all(answers.results, self._measures.writes)
         if answers.reads:
             self._resolve_all([(waiter, None) for waiter in answers.reads], self._measures.reads)
-        unknown: Any  # a waiter whose command may have been executed or not
-        for unknown in answers.unknown:
+        waiter: Any
+        # These commands may or may not have been executed: this node caught up from a snapshot, and saw no results.
+        for waiter in answers.unknown:
             self._measures.writes_failed += 1
-            self._waiting.pop(unknown, None)
-            if not unknown.done():
-                unknown.set_exception(OutcomeHidden())
+            self._waiting.pop(waiter, None)
+            if not waiter.done():
+                waiter.set_exception(OutcomeHidden())
 
-    def _resolve_all(self, results: list[tuple[Any, object]], waits: Histogram) -> None:
-        now, pop, observe = monotonic(), self._waiting.pop, waits.observe
+    def _resolve_all(self, results: list[tuple[Any, object]], wait_histogram: Histogram) -> None:
+        now, pop, observe = monotonic(), self._waiting.pop, wait_histogram.observe
         for waiter, result in results:
             if (request := pop(waiter, None)) is not None:
-                observe(now - request[2])
+                observe(now - request[2])  # request[2] is the arrival time
             if not waiter.done():
                 waiter.set_result(result)
 
     def expire(self) -> None:
-        """End the requests whose time limit has passed."""
+        """Fail the requests whose deadline has passed."""
         now = self._loop.time()
-        expired = [(waiter, pending) for waiter, (limit, pending, _) in self._waiting.items() if limit <= now]
+        expired = [(waiter, pending) for waiter, (timeout_at, pending, _) in self._waiting.items() if timeout_at <= now]
         for waiter, pending in expired:
             if self._waiting.pop(waiter, None) is None:
-                continue  # an earlier waiter in this loop has abandoned this one when it got its timeout
+                continue  # an earlier waiter's failure has already abandoned this request
             self._measures.writes_failed += isinstance(pending, PendingCommand)
-            # A command has no term until it is sent.
-            unsent = not isinstance(pending, PendingCommand) or pending.term == 0
+            # `pending.term` is 0 until the command is sent to the leader.
+            is_unsent = not isinstance(pending, PendingCommand) or pending.term == 0
             if pending is not None:
                 self._replica.abandon(pending)
             kind = TimeoutKind.LEADER_FAILURE if self._leader() == 0 else TimeoutKind.GENERAL
             if not waiter.done():
-                waiter.set_exception(RequestTimeout(kind, executed="no" if unsent else "unknown"))
+                waiter.set_exception(RequestTimeout(kind, executed="no" if is_unsent else "unknown"))
 
     def effective_deadline(self, deadline: float | None) -> float:
-        """The loop time at which a request times out: by its deadline or `request_timeout_s`, whichever ends first."""
-        limit = self._loop.time() + self._timeout_s
-        return limit if deadline is None else min(deadline, limit)
+        """Return `deadline`, capped at the configured request timeout from now."""
+        timeout_at = self._loop.time() + self._timeout_s
+        return timeout_at if deadline is None else min(deadline, timeout_at)

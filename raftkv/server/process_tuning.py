@@ -1,4 +1,4 @@
-"""Settings of the interpreter and of the C library's allocator for a node's process. Each was measured."""
+"""Tunes the Python interpreter and glibc's allocator for a node process. Each setting is based on measurements."""
 
 from __future__ import annotations
 
@@ -8,25 +8,25 @@ import gc
 import sys
 
 SWITCH_INTERVAL_S = 1e-3
-"""The disk thread must get the interpreter lock soon after each fsync. With the default of 5 ms, a busy event loop
-keeps it waiting."""
+"""The GIL switch interval. The thread that writes the Raft log needs the GIL promptly after each fsync. With the
+default of 5 ms, a busy event loop would delay that thread."""
 
 TRIM_THRESHOLD_BYTES = 16 << 20
-"""The process keeps up to this much freed memory. By default glibc returns everything above 128 KiB to the system. Then
-a node that allocates and frees a batch fifty times a second spends a twentieth of its time on page faults."""
+"""How much freed memory the process keeps. By default, glibc returns everything above 128 KiB to the system.
+Reallocating that memory causes page faults. They would take 5% of a node's time at fifty log batches per second."""
 TOP_PAD_BYTES = 256 << 10
-"""When the process needs more memory, glibc takes this much more than needed from the system."""
-_M_TRIM_THRESHOLD, _M_TOP_PAD = -1, -2  # of <malloc.h>
+"""How much extra memory glibc requests from the system whenever it grows the heap."""
+_M_TRIM_THRESHOLD, _M_TOP_PAD = -1, -2  # `mallopt` parameters from <malloc.h>
 
 
 def tune() -> None:
     """Tune this process. Call it once, after all imports."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # Requests leave no reference cycles, and little else does. A full collection of a large heap delays heartbeats, so
-    # it should be rare. Objects from the start are excluded from all collections.
+    # A full garbage collection of a large heap delays heartbeats, so make collections rare. Little garbage builds up,
+    # because a node creates few reference cycles.
     gc.freeze()
     gc.set_threshold(50_000, 20, 100)
-    with contextlib.suppress(OSError, AttributeError):  # not glibc
+    with contextlib.suppress(OSError, AttributeError):  # the C library may not be glibc
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_TOP_PAD, TOP_PAD_BYTES)

@@ -1,12 +1,14 @@
-"""Decides when to compact, by `--auto-compaction-mode` and `--auto-compaction-retention`, with etcd's rules.
+"""Schedules the automatic compaction of the key history, following etcd's rules.
+
+Depending on `--auto-compaction-mode`, the value of `--auto-compaction-retention` is a period of time or a number N:
 
     periodic   The history is compacted to the revision of one period ago. The first compaction comes after one period.
-               The next ones come once a period, or once an hour if the period is longer. Between two compactions, the
-               node notes the present revision ten times.
+               The next ones come once per period, but at least hourly. To know past revisions, the node samples the
+               current revision ten times between compactions.
     revision   Every five minutes, the history is compacted to its last N revisions.
 
-Each node notes revisions, but only the leader compacts. So a new leader can continue where the old one stopped. Nothing
-is compacted while nothing has changed.
+Only the leader compacts, but every node samples revisions so that a new leader can continue the schedule. Compaction is
+skipped if the target revision has not changed.
 """
 
 from __future__ import annotations
@@ -20,14 +22,14 @@ from raftkv.server.errors import ConfigError
 Mode = Literal["periodic", "revision"]
 
 HOUR_S: Final = 3600.0
-NOTES_PER_PERIOD: Final = 10
-"""How often the revision is noted in a period, or in an hour if the period is longer."""
+SAMPLES_PER_PERIOD: Final = 10
+"""The number of revision samples per period, or per hour if the period is longer than an hour."""
 REVISION_MODE_INTERVAL_S: Final = 300.0
-"""Time between two compactions in mode revision."""
-_FIELD = "auto_compaction_retention"  # the setting that errors name
-_UNITS: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": HOUR_S}
-_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")  # a number and its unit
-_PERIOD_LEAST_S: Final = 1.0
+"""The time between compactions in "revision" mode."""
+_FIELD = "auto_compaction_retention"  # the setting name used in error messages
+_SECONDS_PER_UNIT: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": HOUR_S}
+_DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")  # a number and its unit
+_PERIOD_MIN_S: Final = 1.0
 _REVISIONS_MAX: Final = 1 << 62
 
 
@@ -36,14 +38,14 @@ class Retention(NamedTuple):
 
     mode: Mode
     amount: float
-    """In seconds or revisions, as `mode` says; 0 keeps all history."""
+    """Seconds in "periodic" mode, revisions in "revision" mode. 0 keeps all history."""
 
 
 def parse_retention(mode: Mode, text: str) -> Retention | None:
-    """The retention that the settings ask for; None if `text` is empty.
+    """Parse the retention setting. Return None if `text` is empty.
 
     Raises:
-        ConfigError: `text` is neither a number nor, in mode periodic, a duration as Go writes them.
+        ConfigError: `text` is invalid. It must be a number or, in "periodic" mode, a Go-style duration.
     """
     text = text.strip()
     if not text:
@@ -54,24 +56,24 @@ def parse_retention(mode: Mode, text: str) -> Retention | None:
             raise ConfigError(_FIELD, f"{text} must be at most {_REVISIONS_MAX}")
         return Retention(mode, number if mode == "revision" else number * HOUR_S)
     if mode == "revision":
-        raise ConfigError(_FIELD, f"{text!r} must be a number of revisions, as auto_compaction_mode is revision")
+        raise ConfigError(_FIELD, f"{text!r} must be a number of revisions when auto_compaction_mode is revision")
     seconds = duration_s(text)
     if seconds is None:
         raise ConfigError(_FIELD, f"{text!r} must be a duration such as 30m or 1h30m, or a number of hours")
-    if 0 < seconds < _PERIOD_LEAST_S:
-        raise ConfigError(_FIELD, f"{text!r} must be 0 or at least {_PERIOD_LEAST_S:g}s")
+    if 0 < seconds < _PERIOD_MIN_S:
+        raise ConfigError(_FIELD, f"{text!r} must be 0 or at least {_PERIOD_MIN_S:g}s")
     return Retention(mode, seconds)
 
 
 def duration_s(text: str) -> float | None:
-    """The seconds of a duration as Go writes them, such as 1h30m; None if the text is no duration."""
-    if not re.fullmatch(f"(?:{_PART.pattern})+", text):
+    """Convert a Go-style duration such as 1h30m to seconds. Return None if `text` is not a duration."""
+    if not re.fullmatch(f"(?:{_DURATION_PART.pattern})+", text):
         return None
-    return sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(text))
+    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
 
 
 class AutoCompaction:
-    """Says when to compact, and to which revision."""
+    """Decides when to compact, and to which revision."""
 
     def __init__(self, retention: Retention, now: float) -> None:
         """
@@ -80,44 +82,47 @@ class AutoCompaction:
             now: monotonic time in seconds.
         """
         self._mode, self._amount = retention
-        self._interval_s = min(self._amount, HOUR_S)  # between two compactions, in mode periodic
+        self._interval_s = min(self._amount, HOUR_S)  # between two compactions, in "periodic" mode
         self._check_every_s = (
-            REVISION_MODE_INTERVAL_S if self._mode == "revision" else self._interval_s / NOTES_PER_PERIOD
+            REVISION_MODE_INTERVAL_S if self._mode == "revision" else self._interval_s / SAMPLES_PER_PERIOD
         )
-        # (time, revision), in mode periodic. Notes older than a period are removed, except the latest one of them.
-        self._notes: deque[tuple[float, int]] = deque()
-        self._next_check = now
-        self._next_compaction = now + self._amount  # in mode periodic
-        self._compacted = 0  # the revision of the last compaction
+        # (time, revision) pairs for "periodic" mode. They cover the last period, plus one older sample.
+        self._samples: deque[tuple[float, int]] = deque()
+        self._next_check_at = now
+        self._next_compaction_at = now + self._amount  # in "periodic" mode
+        self._compacted_revision = 0  # the revision of the last compaction
 
     def work(self, now: float, revision: int, *, leads: bool) -> int | None:
-        """Note the revision if it is time. Called some times a second.
+        """Sample the revision and check whether a compaction is due. Call this several times a second.
 
+        Args:
+            revision: the current revision.
+            leads: whether this node is the leader.
         Returns:
-            The revision to compact to, if it is time for that and this node leads.
+            The revision to compact to, or None if no compaction is due or this node is not the leader.
         """
-        if not self._amount or now < self._next_check:
+        if not self._amount or now < self._next_check_at:
             return None
-        self._next_check = now + self._check_every_s
+        self._next_check_at = now + self._check_every_s
         if self._mode == "periodic":
-            self._notes.append((now, revision))
-            if now < self._next_compaction:
+            self._samples.append((now, revision))
+            if now < self._next_compaction_at:
                 return None
         target = self.compactable(now, revision)
-        return target if leads and 0 < target != self._compacted else None
+        return target if leads and 0 < target != self._compacted_revision else None
 
     def compactable(self, now: float, revision: int) -> int:
-        """The revision up to which history may be compacted now; 0 if none may."""
+        """Return the revision up to which history may be compacted now, or 0 if all history must be kept."""
         if not self._amount:
             return 0
         if self._mode == "revision":
             return max(0, revision - int(self._amount))
-        notes = self._notes
-        while len(notes) > 1 and notes[1][0] <= now - self._amount:
-            notes.popleft()
-        return notes[0][1] if notes and notes[0][0] <= now - self._amount else 0
+        samples = self._samples
+        while len(samples) > 1 and samples[1][0] <= now - self._amount:
+            samples.popleft()
+        return samples[0][1] if samples and samples[0][0] <= now - self._amount else 0
 
     def done(self, now: float, revision: int) -> None:
-        """The history was compacted to `revision`. Until this is called, `work` keeps asking for the compaction."""
-        self._compacted = revision
-        self._next_compaction = now + self._interval_s
+        """Record a successful compaction to `revision`. Until this is called, `work` repeats the request."""
+        self._compacted_revision = revision
+        self._next_compaction_at = now + self._interval_s

@@ -1,15 +1,20 @@
-"""One node at work: `Runtime` connects the replica with the disk, the peers, the clock and the clients' requests.
+"""`Runtime`: the core of a running node. It connects the replica to the disk, the peers, the clock and the clients.
 
-Everything runs on one event loop, and the unit of work is a turn: `_turn` has the `Driver` carry out all that the
-replica wants, without waiting for anything. Requests and messages that arrive together are handled in one turn.
+The *replica* is the node's Raft logic, which performs no I/O itself. It only produces actions: write these entries,
+send these messages, apply these commands. The `Driver` executes those actions by calling back into `Runtime`.
 
-The way of a put through this file:
+Everything here runs on one event loop. Writes to the Raft log can be handed to a background thread, the *disk thread*.
 
-    submit_for   a service submits the request's bytes, and a turn is scheduled
-    _turn        the leader's replica makes one log entry of all waiting commands; a follower's sends
-                 them to the leader
-    begin_write  the entry goes to the disk,
-    send         and to the other nodes at the same time
+A *turn* (`_turn`) is one run of the driver, which executes all pending actions. Requests and messages that arrive
+together are handled in the same turn. Each tick of the Raft clock also triggers a turn. An idle node sleeps through the
+ticks between heartbeats, and processes them when it wakes.
+
+A put passes through these methods:
+
+    submit_for   a gRPC service submits the request's bytes, and a turn is scheduled
+    _turn        a leader combines all waiting commands into one log entry; a follower forwards them to the leader
+    begin_write  the entry is written to disk
+    send         meanwhile, the entry is sent to the other nodes
     on_messages  their acknowledgements arrive, and the entry is committed
     apply        the state machine executes the commands of all committed entries in one LevelDB write
     answer       the requests get their results
@@ -54,6 +59,7 @@ from raftkv.server.activity import Activity
 from raftkv.server.config import NodeConfig, has_port
 from raftkv.server.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.server.corruption_host import NodeCorruptionHost
+from raftkv.server.disk.file_pins import FilePins
 from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.disk.node_storage import NodeStorage
@@ -63,6 +69,7 @@ from raftkv.server.freshness import Freshness
 from raftkv.server.health.leader_probe import LeaderProbe
 from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
+from raftkv.server.idleness import Idleness
 from raftkv.server.lease_host import NodeLeaseHost, is_done
 from raftkv.server.logs.repeated import Repeated
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
@@ -70,6 +77,7 @@ from raftkv.server.measures import Measures
 from raftkv.server.members import relay
 from raftkv.server.members.store_check import StoreCheck
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus, SpooledSnapshot
+from raftkv.server.open_files import pinned_files_max
 from raftkv.server.peers.codec import PeerMessage
 from raftkv.server.peers.commit_notices import CommitNotices, LocalReaders
 from raftkv.server.peers.greeting import Greeting
@@ -86,24 +94,23 @@ from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import StoreUnusable
 
 EXPIRE_EVERY = 2
-"""Each time `_tick` was called this often, requests are checked for their time limits."""
+"""The interval, in ticks, at which requests are checked for timeouts."""
 WORK_EVERY = 10
-"""Each time `_tick` was called this often, the periodic work on health, leases and disk space is done."""
+"""The interval, in ticks, of the periodic work on health, leases and disk space."""
 FILTER_KEYS = 500
-"""Keys that are added to the key filter before the time is checked again. Thanks to the filter, a put of a new key need
-not look for it in the database."""
+"""The *key filter* tracks which keys may exist, so that a put of a new key can skip the database lookup. It is filled
+in the background, this many keys at a time."""
 BACKGROUND_SHARE = 0.2
-"""The part of each tick that may be spent on removing compacted revisions, and on filling the key filter after a start.
-Even at the highest rate of writes, old revisions are removed as fast as new ones come. Clients do not notice it."""
+"""The fraction of each tick for removing compacted revisions and filling the key filter. This share keeps up with the
+highest write rate without noticeably delaying clients."""
 REPEATED_EVENTS = ("pre_campaign", "leader_doubted")
-"""Events of consensus (see `raft.ready.EVENT_KINDS`) that recur while a node has no majority. `Repeated` logs them in
-few lines."""
+"""Raft events that keep recurring while a node cannot reach a majority. Their log lines are rate-limited."""
 TURN_S_MAX = 0.02
-"""A turn ends after this time, so that a node which has much to apply still hears its clients and peers."""
+"""The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
 
 
 class Runtime:
-    """One node. Services, peers and the process call it on its event loop."""
+    """One running node. All methods must be called on the node's event loop."""
 
     def __init__(
         self, config: NodeConfig, storage: NodeStorage, replica: Replica, incarnation: int, dial: Dial = dial
@@ -111,9 +118,9 @@ class Runtime:
         """
         Args:
             config: the node's settings.
-            storage: its open data directory.
-            replica: its part in consensus.
-            incarnation: a random number that tells this process from earlier ones of the same node.
+            storage: the node's open data directory.
+            replica: the node's Raft logic.
+            incarnation: a random number that distinguishes this process from earlier runs of the same node.
             dial: connects to a peer.
         """
         self.config = config
@@ -123,83 +130,103 @@ class Runtime:
         self.storage = storage
         self.machine: StateMachine = storage.machine
         self.on_applied: Callable[[], None] = lambda: None
+        """Called after entries have been applied or a snapshot has been installed."""
         self.peer_urls_lock = asyncio.Lock()
+        """Held while a member's peer URL is checked and stored, so that two members cannot get the same URL."""
         self.stopping = False  # whether the node has begun to stop
-        self.measures = Measures()
-        self.activity = Activity(replica.raft, incarnation, self.machine.revision)
+        self.measures = Measures()  # the node's metrics
+        self.activity = Activity(replica.raft, incarnation, self.machine.revision)  # events for the dashboard
         self._raft = replica.raft
         self._loop = asyncio.get_running_loop()
-        self._tasks: asyncio.TaskGroup | None = None
-        self._own_tasks: set[asyncio.Task[None]] = set()
+        self._task_group: asyncio.TaskGroup | None = None
+        self._background_tasks: set[asyncio.Task[None]] = set()
         self._log = structlog.get_logger().bind(node=config.name)
         self._disk = RaftLogWriter(
             storage.log, self._loop, self._on_persisted, storage.exit_fatal, self.measures.fsyncs
         )
         self.incoming = IncomingStreams()  # the streams that peers have opened to this node
-        self.peers = Peers(self.node_id, self.cluster_id, incarnation, self, dial)
+        self.peers = Peers(self.node_id, self.cluster_id, incarnation, self, dial)  # the streams to peers ("links")
+        # Times the commands of traced requests.
         self._tracer = CommandTracer(self._raft, self.peers.send, self.name_of)
-        self._turn_context = contextvars.copy_context()  # a turn serves all requests, so it is in the trace of none
+        # A turn serves many requests, so it must not inherit the tracing context of the request that scheduled it.
+        self._turn_context = contextvars.copy_context()
+        # Detects that the leader's process has exited, so that an election need not wait for the timeout.
         self._leader_probe = LeaderProbe(
             self._raft, self.peers, self.incoming, self.spawn, lambda: self.stopping, self.on_gone
         )
         self.serving_status = ServingStatus(config.election_ms / 1000)
-        self._sender = SnapshotSender(storage, self._raft, self.peers, self.spawn, self.on_snapshot_sent)
+        self._snapshot_sender = SnapshotSender(storage, self._raft, self.peers, self.spawn, self.on_snapshot_sent)
+        # Removes old entries from the Raft log.
         self._compaction = LogCompaction(
-            config, storage, self._raft, self._sender.compactable_to, self.write_log, self.spawn
+            config, storage, self._raft, self._snapshot_sender.compactable_to, self.write_log, self.spawn
         )
-        self.space = Space(config, storage, self._leads, self.propose, self.submit_as_leader, self.spawn)
+        # Keeps LevelDB's deletion of old files from blocking the event loop.
+        self._file_pins = FilePins(lambda: (storage.log.path, storage.state.path), pinned_files_max(), self.spawn)
+        # Keeps the state within its quota, and keeps the disk from filling up.
+        self.space = Space(config, storage, self._is_leader, self.propose, self.submit_as_leader, self.spawn)
         self.requests = PendingRequests(replica, lambda: self._raft.leader, config.request_timeout_s, self.measures)
         self._leases = LeaseManager(
             NodeLeaseHost(self, self.peers, self.requests, self.submit_as_leader), time.monotonic, incarnation, is_done
         )
+        self.lessor = self._leases.lessor  # tracks the deadlines of leases
         self._driver = Driver(replica, self._leases, self)
         corruption_host = NodeCorruptionHost(
-            storage, self._raft, self.peers, self.submit_as_leader, self._schedule_turn, self._on_wrong_state
+            storage, self._raft, self.peers, self.submit_as_leader, self._schedule_turn, self._on_corrupt_state
         )
+        # Detects a corrupt state by comparing hashes of the members' states.
         self._corruption_check = CorruptionCheck(corruption_host, time.monotonic, incarnation)
-        self.on_wrong_state: Callable[[], None] = lambda: None
-        """Called when this node's state is wrong and marked to be set aside. The node must then start again."""
+        self.on_corrupt_state: Callable[[], None] = lambda: None
+        """Called when this node's state is corrupt and has been marked for replacement. The node must then restart."""
+        # Decides when the leader sends an extra message to tell followers the new commit index.
         self._commit_notices = CommitNotices(
             self._loop, lambda: self._raft.log.last == self._raft.commit, self._notify_followers
         )
+        # While clients read or watch on this node, the node asks the leader to announce every commit.
         self.local_readers = LocalReaders(self._loop, self._set_wants_notices)
         self._ticker = Ticker(self._loop, config.tick_ms / 1000, self._tick, self.measures.loop_lag)
-        self._tick_calls = 0
-        self._turn_due = False  # the event loop will call `_turn`
-        self._turn_until = 0.0  # when the present turn should end, as `loop.time()`
+        self._idleness = Idleness(self._raft)  # decides how many ticks this node may sleep through
+        self._expire_at_tick = EXPIRE_EVERY
+        self._work_at_tick = WORK_EVERY
+        # Even an idle node ticks once per heartbeat interval. So a longer gap means that the event loop is busy.
+        self._tick_gap_max_s = 1.5 * config.heartbeat_ms / 1000
+        self._heartbeat_overdue_at = 0.0  # in `time.monotonic()`
+        self._is_turn_scheduled = False
+        self._turn_deadline = 0.0  # the loop time at which the current turn should stop
         self._closed = False
         self._received_snapshots: dict[int, str] = {}  # index of the snapshot -> the directory of its state
-        self._leader_seen: NodeId = 0  # the leader at the last event of consensus
-        self._newcomers: dict[NodeId, tuple[str, ...]] = {}  # nodes that are not members yet, and their addresses
+        self._last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
+        self._newcomer_addresses: dict[NodeId, tuple[str, ...]] = {}  # a newcomer is a peer not yet known as a member
+        # Checks that each member still has the data directory (its "store") that the cluster has on record.
         self.store_check = StoreCheck(config, storage, self._raft, self.peers, self.on_peer_address)
-        self.freshness = Freshness(self.read_for)
+        self.freshness = Freshness(self.read_for)  # tracks how stale this node's state can be
+        # A health check that issues a linearizable read about once a second.
         self._read_probe = ReadProbe(config, self.node_id, self._probe_read, WORK_EVERY * config.tick_ms / 1000)
-        self._slow = SlowLog(self._log)
-        self._repeated = {
+        self._slow_log = SlowLog(self._log)
+        self._repeated_event_logs = {
             kind: Repeated(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
             for kind in REPEATED_EVENTS
         }
         self._conf_changes: list[tuple[int, int, asyncio.Future[bool]]] = []
-        """Requests that wait for a conf change: its term, its index, and a future. The future's result is False if
-        another entry has replaced the change in the log."""
+        """A (term, index, future) tuple for each request that is waiting for a membership change. The future's result
+        is True if the change was applied, and False if another entry replaced it in the log."""
 
-    # For services.
+    # Used by the gRPC services.
 
     @property
     def leader(self) -> NodeId:
-        """The leader that this node knows of; 0 if it knows of none.
+        """The id of the current leader, or 0 if no leader is known.
 
-        It is 0 until the cluster is formed. Until then, the failure of one founder (see `config.founding_conf`) stops
-        the cluster, so clients are told that there is no leader.
+        A bootstrapping cluster needs every founding member (`conf.founders`) for each commit. It cannot tolerate a
+        failure yet, so it reports no leader to clients.
         """
         return 0 if self._raft.conf.founders else self._raft.leader
 
-    def _leads(self) -> bool:
+    def _is_leader(self) -> bool:
         return self.leader == self.node_id
 
     @property
     def leaderless_s(self) -> float:
-        """For how long this node has known of no leader; 0 while it knows of one."""
+        """How long this node has been without a leader, or 0 if it has a leader."""
         return 0.0 if self.leader else self.serving_status.leaderless_s
 
     @property
@@ -208,15 +235,16 @@ class Runtime:
         return self._raft.term
 
     async def propose(self, kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
-        """Have a command committed and applied on this node. Returns the result of the state machine.
+        """Propose a command, wait until it is applied on this node, and return the state machine's result.
 
         Args:
             kind: the kind of command.
-            payload: its bytes, usually those of the request. They have passed all checks.
-            deadline: as `loop.time()`; the configured request timeout holds in any case.
+            payload: the serialized command, usually the client's request. It must already be validated.
+            deadline: in event-loop time. The configured request timeout applies as well.
         Raises:
-            RequestTimeout: `executed` is "no" if the command was certainly not executed, and otherwise "unknown".
-            OutcomeHidden: this node has received a snapshot, which hides whether the command was executed.
+            RequestTimeout: no result arrived in time. The exception's `executed` attribute is "no" if the command was
+                certainly not executed, and otherwise "unknown".
+            OutcomeHidden: this node caught up from a snapshot, so it cannot tell whether the command was executed.
             Stopping: the node is stopping; the command was not executed.
         """
         future = self.submit(kind, payload, deadline)
@@ -227,7 +255,7 @@ class Runtime:
             raise
 
     def submit(self, kind: CommandKind, payload: bytes, deadline: float | None) -> asyncio.Future[Result]:
-        """As `propose`, but returns a future, to be given to `abandon` if the result is no longer wanted.
+        """Like `propose`, but return a future. To cancel the request, pass the future to `abandon`.
 
         Raises:
             Stopping: the node is stopping. The other exceptions of `propose` come from the future.
@@ -237,23 +265,30 @@ class Runtime:
         return future
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes) -> asyncio.Future[Result]:
-        """Propose a command of the node itself, valid only while it leads in its present term; it is not forwarded."""
+        """Propose an internal command, such as a lease expiry, that only the leader may issue.
+
+        The command is only valid in the current term. It is never forwarded to another leader.
+        """
         future = self.requests.submit(kind, payload, None, leader_only=True)
         self._schedule_turn()
         return future
 
     def submit_for(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
-        """As `submit`, but `waiter` gets the result, in the turn in which it is known."""
+        """Like `submit`, but pass the result directly to `waiter`, an object with the methods of a future.
+
+        The waiter is called as soon as the result is known.
+        """
+        # A stopping node accepts a command only if another node is the leader.
         if self.stopping and self.leader in (0, self.node_id):
             raise Stopping
         self.requests.submit_for(waiter, kind, payload, deadline)
         if (trace := current_trace.get()) is not None:
             self._tracer.submitted(trace, payload)
-        if not self._turn_due:
+        if not self._is_turn_scheduled:
             self._schedule_turn()
 
     async def read_barrier(self, deadline: float | None) -> None:
-        """Wait until this node has applied all that was committed at the time of this call (ReadIndex, Ongaro 6.4).
+        """Wait until this node has applied every entry that was committed before this call (Raft's ReadIndex).
 
         Raises:
             RequestTimeout: no quorum confirmed a read index in time.
@@ -266,32 +301,43 @@ class Runtime:
             raise
 
     def submit_read(self, deadline: float | None) -> asyncio.Future[object]:
-        """As `read_barrier`, but returns a future."""
+        """Like `read_barrier`, but return a future."""
         future = self.requests.read(deadline)
         if (trace := current_trace.get()) is not None:
-            began = time.monotonic()
-            future.add_done_callback(lambda _: trace.add("quorum", began, time.monotonic()))
+            started_at = time.monotonic()
+            future.add_done_callback(lambda _: trace.add("quorum", started_at, time.monotonic()))
         self._schedule_turn()
         return future
 
+    def submit_read_for(self, waiter: Waiter, deadline: float | None) -> None:
+        """Like `submit_read`, but notify `waiter` directly, and do not record the wait in the request's trace."""
+        self.requests.read_for(waiter, deadline)
+        if not self._is_turn_scheduled:
+            self._commit_notices.client_is_active()
+            self._schedule_turn()
+
     def read_for(self, waiter: Waiter) -> None:
-        """As `submit_read`, but tells `waiter`, and has no time limit."""
+        """Like `submit_read_for`, but without a timeout."""
         self.replica.read(waiter)
         self._schedule_turn()
 
     def mark(self) -> AppendMark:
-        """Mark the present end of the log. `is_after` tells later whether the state has passed it."""
+        """Return a marker for the current end of the log, for use with `is_after`."""
         return AppendMark(self._raft.term if self._raft.role is Role.LEADER else 0, self._raft.log.last)
 
     def is_after(self, mark: AppendMark) -> bool:
-        """Whether the state is certainly newer than the moment of `mark`."""
+        """Return whether this node has applied an entry that it appended after `mark` was taken.
+
+        This node must have been the leader at the mark, and the last applied entry must have the mark's term.
+        If the result is True, the state contains every write that was committed before the mark.
+        """
         return 0 < mark.term == self.machine.applied_term and self.machine.applied_index > mark.last
 
     def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:
-        """Ask the leader how long a lease has left, and with `renew` have it renewed first.
+        """Ask the leader for a lease's remaining time. If `renew` is set, the leader renews the lease first.
 
-        The leader answers only after it has confirmed that it still leads. If it does not answer in time, the future
-        raises RequestTimeout, and the lease may have been renewed.
+        The leader answers only after it has confirmed that it still leads. If no answer arrives in time, the future
+        raises RequestTimeout. The lease may have been renewed even then.
         """
         future = self.requests.wait(deadline)
         self._leases.ask(lease, future, renew=renew)
@@ -299,28 +345,29 @@ class Runtime:
         return future  # type: ignore[return-value]  # a Future is not covariant
 
     def abandon(self, waiter: Waiter) -> None:
-        """Forget a request whose result is no longer wanted: a waiter, or a future that this node has returned."""
+        """Cancel a request, given its waiter or future."""
         self.requests.abandon(waiter)
 
     async def transfer_leadership(self, target: NodeId, deadline: float | None) -> None:
         """Transfer leadership to `target`, and wait until it leads.
 
         Raises:
-            raftkv.raft.errors.NotLeader, InvalidTransferee: consensus refuses the transfer.
-            TransferTimeout: it was not done in time.
+            raftkv.raft.errors.NotLeader, InvalidTransferee: Raft rejected the transfer.
+            TransferTimeout: the transfer did not complete in time.
         """
+        self._turn_context.run(self._wake_clock)  # the clock's new timer must not inherit this request's trace
         self._raft.transfer_leadership(target)
         self._schedule_turn()
-        until = self.requests.effective_deadline(deadline)
+        timeout_at = self.requests.effective_deadline(deadline)
         while self._raft.leader != target:
             await asyncio.sleep(self.config.tick_ms / 1000)
             has_given_up = self._raft.role is Role.LEADER and self._raft.status().lead_transferee == 0
-            if has_given_up or self._loop.time() > until:
+            if has_given_up or self._loop.time() > timeout_at:
                 raise TransferTimeout
 
     @property
     def not_serving_reasons(self) -> frozenset[str]:
-        """The reasons why this node does not serve; empty while it does."""
+        """The reasons why this node cannot serve requests; empty if it is healthy."""
         return self.serving_status.reasons
 
     @property
@@ -330,19 +377,19 @@ class Runtime:
 
     @property
     def feature_level(self) -> int:
-        """The newest feature level that all members understand, as far as this node knows."""
+        """The highest feature level (version of the log entry formats) that all members are known to support."""
         return self.store_check.feature_level
 
     def peer_progress(self) -> Mapping[NodeId, ProgressStatus]:
-        """How far each other member has replicated the log; empty unless this node leads."""
+        """Return the replication progress of each peer. The result is empty unless this node is the leader."""
         return self._raft.status().progress
 
     async def change_conf(self, change: ConfChange, deadline: float | None) -> None:
-        """Change the members of the cluster as its leader, and wait until the change is applied here.
+        """Propose a membership change, and wait until this node has applied it. This node must be the leader.
 
         Raises:
-            raftkv.raft.errors.ProposalRefused: consensus refuses the change.
-            RequestTimeout: the change may still be made.
+            raftkv.raft.errors.ProposalRefused: Raft rejected the change.
+            RequestTimeout: the change was not applied in time, but may still take effect.
         """
         term, index = self._raft.propose_conf_change(change)
         applied: asyncio.Future[bool] = self._loop.create_future()
@@ -350,31 +397,35 @@ class Runtime:
         self._schedule_turn()
         try:
             async with asyncio.timeout_at(self.requests.effective_deadline(deadline)):
-                done = await applied
+                was_applied = await applied
         except TimeoutError:
             raise RequestTimeout from None
-        if not done:
+        if not was_applied:
             raise RequestTimeout
 
     async def ask_leader(self, method: str, request: bytes, deadline: float) -> bytes:
-        """Send a change of the members to the leader; see `members.relay`. Returns its reply."""
+        """Forward a membership request to the leader, and return the leader's response."""
         return await relay.ask_leader(self.peers, self.leader, method, request, deadline)
 
     async def cluster_at(self, address: str) -> int:
-        """The cluster id of the node at this peer address; 0 if no node answers, or it has no cluster."""
+        """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
         return await relay.cluster_at(self.peers.dial, address)
 
     def _answer_conf_changes(self, entry: Entry) -> None:
-        """`entry`, a conf change, was applied: answer the requests for it, and for changes that it has replaced."""
-        waiting, self._conf_changes = self._conf_changes, []
-        for term, index, applied in waiting:
+        """Resolve the waiting membership requests, now that `entry` has been applied.
+
+        The request that proposed `entry` succeeds. Any other request with the same or a lower index fails, because its
+        entry was replaced in the log.
+        """
+        pending_changes, self._conf_changes = self._conf_changes, []
+        for term, index, applied in pending_changes:
             if index > entry.index:
                 self._conf_changes.append((term, index, applied))
             elif not applied.done():
                 applied.set_result((term, index) == (entry.term, entry.index))
 
     def status(self) -> NodeStatus:
-        """The state of this node at one moment."""
+        """Return this node's current status."""
         status = self._raft.status()
         size = self.storage.state.size_bytes()
         return NodeStatus(
@@ -389,32 +440,34 @@ class Runtime:
         )
 
     def members(self) -> Sequence[MemberInfo]:
-        """All members, in the order of their ids."""
+        """Return all members, sorted by id."""
         conf = self._raft.conf
-        published = self.machine.members
-        facts = []
+        attributes_by_member = self.machine.members  # each member's published name and URLs
+        member_infos = []
         for member, addresses in sorted(self.storage.peer_addresses(conf).items()):
-            known = published.get(member)
-            given_name = self.storage.name_of(member) if self.store_check.has_seen(member) else ""
-            facts.append(
+            attributes = attributes_by_member.get(member)
+            configured_name = self.storage.name_of(member) if self.store_check.has_seen(member) else ""
+            member_infos.append(
                 MemberInfo(
                     member_id=member,
-                    name=known.name if known else given_name,
-                    peer_urls=tuple(known.peer_urls) if known else tuple(map(self.config.peer_url, addresses[:1])),
-                    client_urls=tuple(known.client_urls) if known else (),
+                    name=attributes.name if attributes else configured_name,
+                    peer_urls=tuple(attributes.peer_urls)
+                    if attributes
+                    else tuple(map(self.config.peer_url, addresses[:1])),
+                    client_urls=tuple(attributes.client_urls) if attributes else (),
                     is_learner=not conf.is_voter(member),
-                    standing=self.store_check.reason_of(member),
+                    standing=self.store_check.reason_of(member),  # why the member's votes are ignored; usually ""
                 )
             )
-        return facts
+        return member_infos
 
     @property
     def disk_is_full(self) -> bool:
-        """Whether so little disk space is left that a write might fail, which would end the node."""
+        """Whether disk space is so low that a write might fail. A failed write would terminate the node."""
         return self.space.disk_is_full
 
     def used_bytes(self) -> int:
-        """The size of the state, without disk space that is not freed yet."""
+        """Return the size of the state, excluding disk space that is waiting to be reclaimed."""
         return self.space.used_bytes()
 
     async def make_room(self, limit: int) -> None:
@@ -422,36 +475,36 @@ class Runtime:
         await self.space.make_room(limit)
 
     async def defragment(self) -> None:
-        """Free the disk space of compacted and deleted keys. This node goes on serving meanwhile."""
+        """Reclaim the disk space of compacted and deleted keys. The node keeps serving in the meantime."""
         await self.space.defragment()
 
     async def spool_snapshot(self) -> SpooledSnapshot:
-        """A copy of the present state."""
-        return await self._sender.backup()
+        """Return a snapshot file of the current state, for a client's backup."""
+        return await self._snapshot_sender.backup()
 
     def fatal(self, fault: BaseException) -> None:
-        """End the process, because its disk or its state cannot be trusted (rule Z1)."""
+        """Exit the process, because its disk or its state can no longer be trusted."""
         self.storage.exit_fatal(fault)
 
     # Start and stop.
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
         """Start the disk thread, the connections to the peers, and the clock."""
-        self._tasks = tasks
+        self._task_group = tasks
         self._disk.start()
         self._update_links(self._raft.conf)
         self._ticker.start()
         self._schedule_turn()
 
     async def drain(self) -> None:
-        """Prepare to stop: report it as health, and transfer leadership to the voter that has most of the log."""
+        """Prepare for shutdown: report the node as stopping, and transfer leadership to the most up-to-date voter."""
         self.stopping = True
         self._update_health()
         status = self._raft.status()
         if self._raft.role is not Role.LEADER or len(status.conf.voters) == 1:
             return
-        # Prefer a peer that answers and whose votes count (`on_record`), and then the one that has most of the log.
-        best = max(
+        # A peer is `on_record` if it still has its registered data directory. Otherwise, its votes do not count.
+        successor = max(
             (peer for peer in status.conf.voters if peer != self.node_id),
             key=lambda peer: (
                 status.progress[peer].on_record and status.progress[peer].active,
@@ -459,76 +512,83 @@ class Runtime:
             ),
         )
         try:
-            await self.transfer_leadership(best, self._loop.time() + self.config.election_ms / 1000)
+            await self.transfer_leadership(successor, self._loop.time() + self.config.election_ms / 1000)
         except (TransferTimeout, RaftRefused) as fault:
-            self._log.warning("transfer_failed", target=f"{best:x}", reason=str(fault))
+            self._log.warning("transfer_failed", target=f"{successor:x}", reason=str(fault))
 
     def close(self) -> None:
-        """End the disk thread and close the node's storage. Nothing may be called afterwards."""
+        """Stop the disk thread and close the node's storage. No method may be called afterwards."""
         self._closed = True
         self._disk.close()
         self.space.close()
         self.storage.close()
 
     def write_log(self, call: Callable[[], None]) -> asyncio.Future[None]:
-        """Run a function that writes to the log in the disk thread."""
+        """Run `call`, a function that writes to the Raft log, in the disk thread."""
         return self._disk.run(call)
 
-    def end_tasks(self) -> None:
+    def cancel_tasks(self) -> None:
         """Stop the clock and cancel all tasks of this node."""
         self.stopping = True
         self._ticker.stop()
-        for task in self._own_tasks:
+        # Periodic work could start new tasks, so postpone it to a tick that never comes.
+        self._work_at_tick = self._raft.now + 1
+        for task in self._background_tasks:
             task.cancel()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a background task. It is cancelled when the node stops."""
-        assert self._tasks is not None, "not started"
-        task = self._tasks.create_task(coroutine, name=name)
-        self._own_tasks.add(task)
-        task.add_done_callback(self._own_tasks.discard)
+        assert self._task_group is not None, "start() must be called before spawn()"
+        task = self._task_group.create_task(coroutine, name=name)
+        self._background_tasks.add(task)
+        task.add_done_callback(self._background_tasks.discard)
         return task
 
-    # For the connections with peers.
+    # Used by the peer connections.
 
     def name_of(self, peer: NodeId) -> str:
-        """The name of a member; empty if it is not known."""
+        """Return the name of a member, or "" if it is unknown."""
         return self.storage.name_of(peer)
 
     def greeting(self, peer: NodeId) -> Greeting:
-        """What this node tells `peer` about itself at the beginning of a stream."""
+        """Return the handshake metadata that this node sends when it opens a stream to `peer`."""
         return self.store_check.greeting(peer)
 
     def on_greeted(self, sender: NodeId, greeting: Greeting) -> str:
-        """A stream from `sender` begins. Returns the reason for which it is refused, or nothing."""
+        """Check the handshake of a new stream from `sender`. Return the reason to reject it, or "" to accept it."""
         reason = self.store_check.on_greeted(sender, greeting)
         self._schedule_turn()
         return reason
 
     def on_peer_address(self, peer: NodeId, address: str) -> None:
-        """A peer has told its address. It may be a new member whose conf change this node has not applied yet."""
+        """Record the address that a peer announced. The peer may be a new member that this node does not know yet."""
         if not has_port(address):
             return  # empty, or malformed
         if not self.peers.knows(peer):
-            self._newcomers[peer] = (address,)
+            self._newcomer_addresses[peer] = (address,)
             self._update_links(self._raft.conf)
         else:
-            self.peers.prefer(peer, address)
+            self.peers.prefer(peer, address)  # dial this address first
 
     def _update_links(self, conf: ConfState) -> None:
-        """Have a stream to each member of `conf`, and to each newcomer."""
+        """Maintain a stream to each member of `conf`, and to each newcomer that has announced its address."""
         members = conf.members()
-        self._newcomers = {node: known for node, known in self._newcomers.items() if node not in members}
-        self.peers.update(self.spawn, {**self._newcomers, **self.storage.peer_addresses(conf)})
+        self._newcomer_addresses = {
+            node: addresses for node, addresses in self._newcomer_addresses.items() if node not in members
+        }
+        self.peers.update(self.spawn, {**self._newcomer_addresses, **self.storage.peer_addresses(conf)})
 
     def on_messages(self, sender: NodeId, messages: list[PeerMessage], store: Store = UNKNOWN_STORE) -> None:
-        """Messages of one peer have arrived; `store` is its data directory's identity."""
-        if sender == self._leader_seen:
+        """Handle a batch of messages from a peer. `store` identifies the peer's data directory."""
+        if self._ticker.skipped_ticks:
+            self._wake_clock()
+        if sender == self._last_seen_leader:
             self.measures.leader_heard_at = time.monotonic()
         self.activity.on_messages(sender, messages)
         receive = self.replica.receive
         for message in messages:
             if isinstance(message, LeaseRequest):
+                self._idleness.mark_busy()
                 self._leases.on_request(sender, message)
             elif isinstance(message, LeaseReply):
                 self._leases.on_reply(message)
@@ -549,41 +609,43 @@ class Runtime:
             self._corruption_check.on_verdict(message)
 
     def on_connected(self, peer: NodeId) -> None:
-        """This node has a new stream to a peer."""
+        """Handle a newly opened stream to a peer."""
         self.replica.connected(peer)
         self._leases.connected(peer)
         self._corruption_check.connected()
         self._schedule_turn()
 
     def on_broken(self, peer: NodeId) -> None:
-        """A stream to or from a peer broke. Its process may have ended."""
+        """Handle a broken stream to or from a peer, which may mean that the peer has crashed."""
         self.replica.disconnected(peer)
         self._leader_probe.suspect(peer)
         self._schedule_turn()
 
     def on_refused(self, peer: NodeId, reason: str) -> None:
-        """A peer refuses the stream of this node."""
+        """Handle a peer's rejection of this node's stream."""
         self.store_check.on_refused(peer, reason)
 
     def on_gone(self, peer: NodeId) -> None:
-        """The process of `peer` is proved to have ended; see `LeaderProbe`."""
+        """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
+        self._wake_clock()
         self.activity.on_gone(peer)
         self.replica.gone(peer)
         self._turn()
 
     def on_snapshot(self, sender: NodeId, term: int, meta: SnapshotMeta, state_name: str) -> None:
-        """A complete, verified snapshot lies in the directory `state_name` of the data directory."""
+        """Pass a received and verified snapshot to Raft. `state_name` is its subdirectory in the data directory."""
+        self._wake_clock()
         self._received_snapshots[meta.index] = state_name
         self.replica.receive(sender, InstallSnapshot(term, meta))
-        # If Raft has accepted the snapshot, the log begins after it. Raft ignores an old snapshot, and one whose sender
-        # is in an old term.
+        # If Raft accepted the snapshot, the log now starts right after the snapshot's index. Otherwise, the
+        # snapshot or its term is outdated.
         if self._raft.log.first != meta.index + 1:
-            unused = self.storage.directory / self._received_snapshots.pop(meta.index)
-            self.spawn(asyncio.to_thread(shutil.rmtree, unused, ignore_errors=True), name="snapshot-unused")
+            unused_directory = self.storage.directory / self._received_snapshots.pop(meta.index)
+            self.spawn(asyncio.to_thread(shutil.rmtree, unused_directory, ignore_errors=True), name="snapshot-unused")
         self._schedule_turn()
 
     def on_snapshot_sent(self, peer: NodeId, index: int, ok: bool) -> None:
-        """The transfer of a snapshot to a peer has ended."""
+        """Report the result of an outgoing snapshot transfer to Raft."""
         self.measures.snapshots["sent" if ok else "failed"] += 1
         self._raft.snapshot_sent(peer, index, ok)
         self._schedule_turn()
@@ -591,45 +653,57 @@ class Runtime:
     # Turns.
 
     def _schedule_turn(self) -> None:
-        if not self._turn_due:
-            self._turn_due = True
+        if not self._is_turn_scheduled:
+            self._is_turn_scheduled = True
             self._loop.call_soon(self._turn, context=self._turn_context)
 
     def _turn(self) -> None:
-        self._turn_due = False
+        self._is_turn_scheduled = False
         if self._closed:
             return  # the disk thread may report its last write after `close`
-        self._turn_until = self._loop.time() + TURN_S_MAX
+        self._turn_deadline = self._loop.time() + TURN_S_MAX
         try:
+            if self._ticker.skipped_ticks:
+                self._wake_clock()
+            if self._raft.now >= self._work_at_tick:
+                self._do_periodic_work()
+            has_requests = not self.requests.idle
             self._driver.run()
-        except Exception as fault:  # noqa: BLE001 - after half a turn, replies to peers and clients could be wrong
+            if has_requests:
+                self._idleness.mark_busy()
+            elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._has_background_work():
+                self._ticker.sleep(ticks)
+        except Exception as fault:  # noqa: BLE001 - continuing after a partial turn could send wrong replies
             self.fatal(fault)
 
     def _on_persisted(self, number: int) -> None:
-        """The disk thread has finished the write `number`, and all before it."""
+        """Handle the disk thread's report that all writes up to the sequence number `number` are durable."""
         self._driver.persisted(number)
         if self._tracer.commands:
             self._tracer.synced(self._raft.log.stable)
-        self._turn()  # now, not in the next round of the event loop: acknowledgements wait for it
+        self._turn()  # run the turn immediately, because acknowledgements are waiting for this write
 
-    # `DriverHost`: called by the driver during a turn.
+    # Called by the driver during a turn (the `DriverHost` protocol).
 
     def begin_write(self, persist: Persist) -> bool:
-        """Give a write to the disk thread, unless it is quicker to make it on the event loop."""
+        """Pass `persist`, a write to the Raft log, to the disk thread and return True.
+
+        If a synchronous write would be faster, return False instead. The driver then calls `write`.
+        """
         if self._raft.role is Role.LEADER:
             self._commit_notices.appended()
             if self._tracer.commands:
                 self._tracer.proposed(persist.entries)
         if self._disk.can_write_now(persist):
             return False
-        if persist.install is None:
+        if persist.install is None:  # `install` is a received snapshot that replaces the log
             self._disk.persist(persist)
         else:
             self._disk.install(persist, self._received_snapshots.pop(persist.install.index))
         return True
 
     def write(self, persist: Persist) -> None:
-        """Make a small write on the event loop."""
+        """Perform a small write synchronously, on the event loop."""
         self._disk.write(persist)
         if self._tracer.commands and persist.entries:
             self._tracer.synced(persist.entries[-1].index)
@@ -648,32 +722,35 @@ class Runtime:
         self.peers.flush()
 
     def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[Result]]]:
-        """Apply committed entries, in one write to LevelDB."""
-        began = time.perf_counter()
+        """Apply committed entries (one per `Apply`), in one write to LevelDB.
+
+        Return the results, indexed as [entry][group][command]. A group holds the commands that came from one node.
+        """
+        started_at = time.perf_counter()
         results = self._apply(applies)
-        took_s = time.perf_counter() - began
-        self.measures.applies.observe(took_s)
+        duration_s = time.perf_counter() - started_at
+        self.measures.applies.observe(duration_s)
         if self._tracer.commands:
-            self._tracer.applied(applies, took_s)
-        if took_s > APPLY_SLOW_S:
-            self._slow.applied(took_s, applies)
-        if self._corruption_check.pending is not None:
+            self._tracer.applied(applies, duration_s)
+        if duration_s > APPLY_SLOW_S:
+            self._slow_log.applied(duration_s, applies)
+        if self._corruption_check.pending is not None:  # a hash request is waiting for its log index
             self._corruption_check.applied()
         return results
 
     def answer(self, answers: Answers) -> None:
-        """Give requests their results."""
+        """Deliver results to the waiting requests."""
         self.requests.answer(answers)
 
     def applied(self) -> None:
-        """Entries were applied, and their requests answered: tell watchers and followers."""
+        """Notify watchers and followers after entries have been applied and their requests answered."""
         self.activity.on_applied(self.machine.revision, self.machine.applied_term)
         self.on_applied()
         if self._raft.role is Role.LEADER:
             self._commit_notices.committed()
 
     def installed(self, meta: SnapshotMeta) -> None:
-        """A received snapshot has replaced the log: use its state from now on."""
+        """Switch to the state of a received snapshot, now that the snapshot has replaced the log."""
         try:
             self.machine = self.storage.switch_state()
         except (StoreUnusable, StateDamaged) as fault:
@@ -688,27 +765,27 @@ class Runtime:
 
     def send_snapshot(self, peer: NodeId, index: int) -> None:
         """Start a task that sends a snapshot."""
-        self._sender.start(peer, index)
+        self._snapshot_sender.start(peer, index)
 
     def must_pause(self) -> bool:
-        """Whether this turn has lasted long enough. If so, the next one is scheduled."""
-        if self._loop.time() <= self._turn_until:
+        """Return whether this turn has reached its deadline. If so, schedule another turn."""
+        if self._loop.time() <= self._turn_deadline:
             return False
         self._schedule_turn()
         return True
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether requests wait for entries to be applied, or clients watch or read here."""
+    def has_waiting_clients(self) -> bool:
+        """Whether applying entries is urgent, because requests are waiting or clients read or watch on this node."""
         return not self.requests.idle or self.local_readers.is_active
 
     def _notify_followers(self) -> None:
         self._raft.notify_commit_to_all()
         self._turn()
 
-    def _set_wants_notices(self, wanted: bool) -> None:
-        """Have the leader tell this node of commits at once while clients read or watch here."""
-        self._raft.set_wants_commit_notice(wanted)
+    def _set_wants_notices(self, wants_notices: bool) -> None:
+        """Set whether the leader should notify this node of each commit immediately."""
+        self._raft.set_wants_commit_notice(wants_notices)
         self._schedule_turn()
 
     def _apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[Result]]]:
@@ -716,21 +793,24 @@ class Runtime:
         for apply in applies:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
                 context = conf_change_context(self._raft, apply.entry)
-                if context:  # a command that is applied with the change: it sets or deletes the member's attributes
-                    apply.groups = groups_in_context(context)
+                if context:  # an attached command that sets or deletes the member's attributes
+                    apply.groups = groups_in_context(context)  # decodes the command, so that it is applied below
                 conf = self._raft.apply_conf_change(apply.entry)
         results = self.storage.apply(applies, conf)
         if conf is not None:
             self._conf_changed(conf, applies)
         self._compaction.applied(applies)
+        if not self.stopping:  # a task that starts now would delay the shutdown
+            self._file_pins.on_written(sum([len(apply.entry.data) for apply in applies]))
         return results
 
     def _conf_changed(self, conf: ConfState, applies: Sequence[Apply]) -> None:
-        """The members have changed: connect to them, and answer the requests for the change."""
-        self._newcomers.clear()
+        """Update the peer connections after a membership change, and answer the requests for that change."""
+        self._newcomer_addresses.clear()
         self._update_links(conf)
         log = self.storage.log
-        if log.needs_format_for(conf):  # versions of raftkv that would misread this membership must not open the log
+        # If older raftkv versions would misread this membership, switch to a log format that they cannot open.
+        if log.needs_format_for(conf):
             self._disk.run(lambda: log.use_format_for(conf))
         for apply in applies:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
@@ -739,87 +819,118 @@ class Runtime:
 
     # The clock.
 
+    def send_overdue_heartbeat(self) -> None:
+        """Send a heartbeat now if this node is the leader and its ticks are late.
+
+        One event-loop iteration reads all ready sockets before it runs any timer. With hundreds of busy clients, that
+        can take long enough to cause an election. So the server calls this method before it reads each client's data.
+        """
+        now = time.monotonic()
+        if now >= self._heartbeat_overdue_at and self._is_leader() and not self.stopping:
+            self._heartbeat_overdue_at = now + self._tick_gap_max_s
+            self._raft.request_heartbeat()
+            self._turn()
+
     def _tick(self, ticks: int) -> None:
+        self._heartbeat_overdue_at = time.monotonic() + self._tick_gap_max_s
         try:
-            if self.incoming.is_amid_message(self._raft.leader):  # a large message: the leader lives
+            # While a large message from the leader is still arriving, the leader is known to be alive.
+            if self.incoming.is_receiving_message(self._raft.leader):
                 self._raft.leader_is_sending(self._raft.leader)
             for _ in range(ticks):
                 self._driver.tick()
-            self._tick_calls += 1
-            if self.machine.sweeping or self.storage.state.filter_incomplete:
+            if self._has_background_work():
                 self._work_in_background()
-            if self._tick_calls % EXPIRE_EVERY == 0:
+            if self._raft.now >= self._expire_at_tick:
+                self._expire_at_tick = self._raft.now + EXPIRE_EVERY
                 self.requests.expire()
-            if self._tick_calls % WORK_EVERY == 0:
-                self.local_readers.work()
-                self._leases.work()
-                self._corruption_check.work()
-                self.space.work()
-                self._tracer.forget_old()
-                self.incoming.end_removed(lambda peer: self.peers.knows(peer) or self._raft.may_be_member(peer))
-                self._update_health()
         except Exception as fault:  # noqa: BLE001 - as in `_turn`
             self.fatal(fault)
         self._turn()
 
+    def _wake_clock(self) -> None:
+        """Deliver the ticks that an idle node has slept through.
+
+        Call this before any event that resets a Raft timer. Otherwise the skipped ticks would arrive after the reset,
+        and the timer would expire early.
+        """
+        for _ in range(self._ticker.wake()):
+            self._driver.tick()
+
+    def _do_periodic_work(self) -> None:
+        self._work_at_tick = self._raft.now - self._raft.now % WORK_EVERY + WORK_EVERY
+        self.local_readers.work()
+        self._leases.work()
+        self._corruption_check.work()
+        self.space.work()
+        self._tracer.forget_old()
+        self.incoming.cancel_removed_members(lambda peer: self.peers.knows(peer) or self._raft.may_be_member(peer))
+        self._update_health()
+
+    def _has_background_work(self) -> bool:
+        """Return whether there are compacted revisions to remove ("sweep"), or keys to add to the key filter."""
+        return self.machine.sweeping or self.storage.state.filter_incomplete
+
     def _work_in_background(self) -> None:
-        """Remove compacted revisions from the state (`sweep`), and add keys to the key filter, for a part of a tick."""
-        end = self._loop.time() + self.config.tick_ms / 1000 * BACKGROUND_SHARE
-        while self.machine.sweep(SWEEP_CHANGES) and self._loop.time() < end:
+        """Spend a fraction of a tick on removing compacted revisions and on filling the key filter."""
+        deadline = self._loop.time() + self.config.tick_ms / 1000 * BACKGROUND_SHARE
+        while self.machine.sweep(SWEEP_CHANGES) and self._loop.time() < deadline:
             pass
-        while self.storage.state.fill_filter(FILTER_KEYS) and self._loop.time() < end:
+        while self.storage.state.fill_filter(FILTER_KEYS) and self._loop.time() < deadline:
             pass
 
-    # Health and log.
+    # Health and logging.
 
-    def _on_wrong_state(self, is_marked: bool) -> None:
-        """This node's state is wrong, so it stops serving. If `is_marked`, it is set aside, and the node restarts."""
+    def _on_corrupt_state(self, is_marked: bool) -> None:
+        """Stop serving. If the corrupt state is marked for replacement, also restart the node."""
         self._update_health()
         if is_marked:
-            self.on_wrong_state()
+            self.on_corrupt_state()
 
     def _probe_read(self, probe: Waiter) -> None:
         self.read_for(probe)
-        self.freshness.refresh()  # in the same round of heartbeats, so it costs no message
+        # `refresh` issues a read too. One heartbeat round confirms both reads, so this costs no extra messages.
+        self.freshness.refresh()
 
     def _update_health(self) -> None:
         lag = self._raft.commit - self.machine.applied_index
         restoring = self._driver.is_installing or lag > self.config.apply_lag_max
         self.store_check.update()
         self._read_probe.update(self.leader, self.machine.applied_index, self.replica.awaited_index)
-        self._slow.wrote(self._disk.take_slowest())
+        self._slow_log.wrote(self._disk.take_slowest())
+        # `differs` means that the state is corrupt. `store_check.reason` is why this node's votes are ignored, or "".
         reason = "replica differs" if self.machine.differs else self.store_check.reason
         self.serving_status.update(
             self.leader,
-            self._disk.late_since,
+            self._disk.late_since,  # the time at which the current disk write counts as overdue
             stopping=self.stopping,
             restoring=restoring,
             not_counted=reason,
-            unanswered=self._read_probe.reason,
+            unanswered=self._read_probe.reason,  # why the health check's read is failing, or ""
         )
 
     def report(self, event: RaftEvent) -> None:
-        """Log an event of consensus. If the leader has changed, update the health."""
+        """Log a Raft event. If the leader has changed, update the health status."""
         self.measures.events[event.kind] += 1
         self.activity.on_event(event)
         fields: dict[str, object] = {"term": event.term}
         if event.leader:
             fields["leader"] = f"{event.leader:x}"
-        if event.by:
+        if event.by:  # the other node involved
             fields["peer"] = f"{event.by:x}"
         if event.detail:
             fields["detail"] = event.detail
         if event.kind in REPEATED_EVENTS:
-            self._repeated[event.kind].add(**fields)
+            self._repeated_event_logs[event.kind].add(**fields)
         else:
             self._log.info(event.kind, **fields)
-        if event.kind == "leader_doubted":
+        if event.kind == "leader_doubted":  # another node suspects that the leader has failed
             self._leader_probe.suspect(self._raft.leader)
-        if self._raft.leader != self._leader_seen:
-            if self._leader_seen == self.node_id:
+        if self._raft.leader != self._last_seen_leader:
+            if self._last_seen_leader == self.node_id:
                 self.measures.leader_heard_at = time.monotonic()
-            self._leader_seen = self._raft.leader
-            self.measures.leader_known(self._leader_seen, self._raft.term)
-            if self._leader_seen:
-                self._repeated["pre_campaign"].end()
+            self._last_seen_leader = self._raft.leader
+            self.measures.leader_known(self._last_seen_leader, self._raft.term)
+            if self._last_seen_leader:
+                self._repeated_event_logs["pre_campaign"].end()  # marks the recurring problem as resolved
             self._update_health()

@@ -1,4 +1,4 @@
-"""How the parts of a node run work beside the event loop: as background tasks and in threads."""
+"""Helpers for running a node's work in background tasks and threads."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Spawn = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
-"""Runs a coroutine under a name, until it returns or the node stops; see `Runtime.spawn`."""
+"""Starts a background task, given a coroutine and a task name. The task is cancelled when the node stops."""
 
 
-async def in_thread(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `asyncio.to_thread`, but a cancelled caller returns only when the thread is done: it may be writing files."""
+async def to_thread_uncancellable(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    """Run `call` in a thread. On cancellation, wait for the thread, because it may be writing files."""
     return await in_stoppable_thread(lambda: None, call, *args, **kwargs)
 
 
 async def in_stoppable_thread(stop: Callable[[], None], call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-    """As `in_thread`, but if the caller is cancelled, this calls `stop`, which must make the thread end early.
+    """Run `call` in a thread. On cancellation, call `stop` and wait for the thread.
 
-    A thread that ends early raises `SnapshotFailed`.
+    `stop` must make `call` finish early. A resulting `SnapshotFailed` is suppressed.
     """
-    work = asyncio.ensure_future(asyncio.to_thread(call, *args, **kwargs))
+    thread_task = asyncio.ensure_future(asyncio.to_thread(call, *args, **kwargs))
     try:
-        return await asyncio.shield(work)
+        return await asyncio.shield(thread_task)
     except asyncio.CancelledError:
         stop()
-        await asyncio.wait((work,))
-        fault = None if work.cancelled() else work.exception()
+        await asyncio.wait((thread_task,))
+        fault = None if thread_task.cancelled() else thread_task.exception()
         if fault is not None and not isinstance(fault, SnapshotFailed):
             raise fault from None
         raise

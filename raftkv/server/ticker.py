@@ -1,7 +1,8 @@
-"""Gives one node its ticks, at a steady rate.
+"""`Ticker`, which delivers Raft's ticks at a steady rate, using an event-loop timer.
 
-This is a timer of the event loop and not a task, because a timer is cheaper. An idle node does little else than tick, a
-hundred times a second.
+An idle node would spend most of its CPU time just on waking up for a hundred ticks a second. So an idle node calls
+`sleep`, and receives several ticks at once later. The node must call `wake` before it handles an event, so that it
+misses no tick.
 """
 
 from __future__ import annotations
@@ -12,46 +13,80 @@ from collections.abc import Callable
 from raftkv.server.measures import Histogram
 
 TICKS_AT_ONCE_MAX = 5
-"""After a delay of the event loop, at most this many ticks pass at once, and the rest is dropped. So a process that was
-paused handles the messages in its sockets before an election timeout can pass."""
-READ_FIRST_S = 0.001
-"""After a delay of the event loop, the late ticks wait for this long. Meanwhile the loop reads its sockets. Otherwise a
-peer would seem to have been silent although its messages wait there."""
+"""After the event loop has stalled, at most this many ticks are delivered, and the others are dropped. Otherwise, a
+process that was suspended would reach its election timeout before it has read the heartbeats in its sockets."""
+DELAY_AFTER_STALL_S = 0.001
+"""After the event loop has stalled, overdue ticks are delayed by this long, so that sockets are read first."""
 
 
 class Ticker:
-    """Calls `tick` with the number of ticks that have passed: one, or more after a delay of the event loop."""
+    """Calls `tick` with the number of ticks that have passed. The number is 1, except after a stall or a `sleep`."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, tick_s: float, tick: Callable[[int], None], lag: Histogram
     ) -> None:
-        self._lag = lag  # gets how late each tick is
+        self._lag = lag  # records how late the timer fires
         self._loop = loop
         self._tick_s = tick_s
         self._tick = tick
-        self._due = 0.0  # when the next tick is to come
+        self._next_tick_at = 0.0  # loop time of the first tick that has not been delivered
         self._timer: asyncio.TimerHandle | None = None
-        self._reads_first = False  # whether late ticks were put off by READ_FIRST_S
+        self._is_postponed = False  # whether overdue ticks are waiting for DELAY_AFTER_STALL_S
+        self.skipped_ticks = 0
+        """How many ticks the timer sleeps through before it fires; 0 while it fires at every tick."""
 
     def start(self) -> None:
-        """Start the timer; the first tick comes after one interval."""
-        self._due = self._loop.time() + self._tick_s
-        self._timer = self._loop.call_at(self._due, self._on_time)
+        """Start the timer. The first tick comes after one interval."""
+        self._next_tick_at = self._loop.time() + self._tick_s
+        self._timer = self._loop.call_at(self._next_tick_at, self._on_timer)
 
     def stop(self) -> None:
-        """Stop the timer. May be called again."""
+        """Stop the timer, if it is running."""
+        self.skipped_ticks = 0
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _on_time(self) -> None:
-        now = self._loop.time()
-        passed = int((now - self._due) / self._tick_s) + 1
-        self._reads_first = passed > 1 and not self._reads_first
-        if self._reads_first:
-            self._timer = self._loop.call_at(now + READ_FIRST_S, self._on_time)
+    def sleep(self, ticks: int) -> None:
+        """Deliver the next `ticks` ticks together, when the last of them is due."""
+        # Do not sleep right after a stall. The sleep would absorb the overdue ticks, bypassing `TICKS_AT_ONCE_MAX`.
+        has_stalled = self._is_postponed or self._loop.time() >= self._next_tick_at + self._tick_s
+        if self._timer is not None and ticks > 1 and not has_stalled:
+            self._set_timer(ticks - 1)
+
+    def wake(self) -> int:
+        """End a `sleep` early, and return the number of ticks that have elapsed during the sleep.
+
+        The caller must process these ticks itself, because they are not delivered to the `tick` callback.
+        """
+        if not self.skipped_ticks:
+            return 0
+        elapsed_ticks = min(
+            self.skipped_ticks, max(0, int((self._loop.time() - self._next_tick_at) // self._tick_s) + 1)
+        )
+        self._next_tick_at += elapsed_ticks * self._tick_s
+        if not self._is_postponed:
+            self._set_timer(0)
+        self.skipped_ticks = 0
+        return elapsed_ticks
+
+    def _set_timer(self, skipped_ticks: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self.skipped_ticks = skipped_ticks
+        self._timer = self._loop.call_at(self._next_tick_at + skipped_ticks * self._tick_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        now, skipped = self._loop.time(), self.skipped_ticks
+        late_s = max(0.0, now - self._next_tick_at - skipped * self._tick_s)
+        due_ticks = int(late_s / self._tick_s) + 1
+        # More than one due tick means that the loop has stalled. Postpone the ticks, but only once.
+        self._is_postponed = due_ticks > 1 and not self._is_postponed
+        if self._is_postponed:
+            self._timer = self._loop.call_at(now + DELAY_AFTER_STALL_S, self._on_timer)
             return
-        self._lag.observe(max(0.0, now - self._due))
-        self._due += passed * self._tick_s
-        self._timer = self._loop.call_at(self._due, self._on_time)
-        self._tick(min(passed, TICKS_AT_ONCE_MAX))
+        self._lag.observe(late_s)
+        self._next_tick_at += (skipped + due_ticks) * self._tick_s
+        self._timer = None
+        self._set_timer(0)
+        self._tick(skipped + min(due_ticks, TICKS_AT_ONCE_MAX))

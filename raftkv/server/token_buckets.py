@@ -5,38 +5,44 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Hashable
 
-_SWEEP_AT_MIN = 1024
+_SWEEP_SIZE_MIN = 1024
+"""A *sweep* forgets all full buckets. No sweep runs below this number of buckets."""
 
 
 class TokenBuckets:
-    """A bucket may be overdrawn, so a cost can be taken after it is known, and may be larger than the bucket."""
+    """Buckets by key.
+
+    A bucket may be overdrawn. A caller can therefore pay after the work, or take more than `burst` tokens.
+    """
 
     def __init__(self, per_s: float, burst: float, clock: Callable[[], float] = time.monotonic) -> None:
         """
         Args:
-            per_s: how fast each bucket fills; 0 means no limit.
-            burst: how many tokens a bucket holds.
+            per_s: how many tokens each bucket gains per second; 0 means no limit.
+            burst: how many tokens a full bucket holds.
         """
-        self._token_s = 1 / per_s if per_s else 0.0
-        self._slack_s = max(0.0, burst - 1) * self._token_s  # a bucket that is full within this time has a token
+        self._seconds_per_token = 1 / per_s if per_s else 0.0
+        self._burst = max(1.0, burst)
         self._clock = clock
-        self._full_at: dict[Hashable, float] = {}  # a full bucket needs no entry
-        self._sweep_at = _SWEEP_AT_MIN
+        self._full_at: dict[Hashable, float] = {}  # when each bucket is full again; full buckets need no entry
+        self._sweep_size = _SWEEP_SIZE_MIN  # sweep when `_full_at` reaches this size
 
     def __len__(self) -> int:
         return len(self._full_at)
 
-    def wait_s(self, key: Hashable) -> float:
-        """How long it takes until the bucket has a token; 0 if it has one."""
+    def wait_s(self, key: Hashable, tokens: float = 1) -> float:
+        """Return the seconds until the bucket holds `tokens` tokens, or 0 if it holds them now."""
         full_at = self._full_at.get(key)
-        return 0.0 if full_at is None else max(0.0, full_at - self._slack_s - self._clock())
+        if full_at is None:
+            return 0.0
+        return max(0.0, full_at - (self._burst - tokens) * self._seconds_per_token - self._clock())
 
     def take(self, key: Hashable, tokens: float = 1) -> None:
-        """Take tokens, even if the bucket has too few. A negative number gives them back."""
-        if not self._token_s:
+        """Take tokens, even if the bucket has too few. A negative number refunds tokens."""
+        if not self._seconds_per_token:
             return
         now = self._clock()
-        self._full_at[key] = max(now, self._full_at.get(key, now)) + tokens * self._token_s
-        if len(self._full_at) >= self._sweep_at:
-            self._full_at = {each: at for each, at in self._full_at.items() if at > now}
-            self._sweep_at = max(_SWEEP_AT_MIN, 2 * len(self._full_at))
+        self._full_at[key] = max(now, self._full_at.get(key, now)) + tokens * self._seconds_per_token
+        if len(self._full_at) >= self._sweep_size:
+            self._full_at = {bucket: full_at for bucket, full_at in self._full_at.items() if full_at > now}
+            self._sweep_size = max(_SWEEP_SIZE_MIN, 2 * len(self._full_at))

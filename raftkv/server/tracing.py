@@ -1,10 +1,17 @@
-"""Times the steps of traced requests. The steps travel back in the answer's header, and the SDK makes spans of them.
+"""Times the steps of requests that carry a W3C `traceparent` header.
 
-So a node needs neither a collector nor OpenTelemetry. All times are relative, so the nodes' clocks may differ.
+The response header carries the timings, and the SDK converts them to spans. A node thus needs neither a collector nor
+OpenTelemetry. All times are relative, so clocks need not be synchronized.
 
-A follower sends `TraceRequest` ahead of a traced command that it forwards. The leader's `TraceReply` leaves ahead of
-the news that the command is committed, on the same stream, so no answer has to wait for it. Both name the command by a
-checksum, which leaves the log's format alone. If two equal commands of one node are under way, one has no steps.
+A *command* is a write that goes through the Raft log. Its steps are the intervals between *stages* such as "proposed"
+and "committed".
+
+Before a follower forwards a traced command, it sends the leader a `TraceRequest`. The leader returns its timings in a
+`TraceReply`, and then announces the commit on the same stream. The timings thus reach the follower first, and never
+delay its response.
+
+Both messages identify the command by its checksum, which avoids a change to the log format. If a node has two identical
+commands in flight, only one of them is timed.
 """
 
 from __future__ import annotations
@@ -24,14 +31,15 @@ from raftkv._pb.kv_pb2 import PutResponse
 from raftkv.raft.core import Raft
 from raftkv.raft.types import Entry, EntryKind, NodeId
 from raftkv.replica.effects import Apply, Forward
-from raftkv.state.commands import groups_in
+from raftkv.state.commands import decode_batch_or_empty
 
 SLOW_S: Final = 0.5
-"""A traced request that takes longer, or fails, is logged at the level info. Others are logged at debug."""
+"""A traced request is logged at info level if it fails or takes longer than this, and at debug level otherwise."""
 COMMANDS_MAX: Final = 1024
 """A node times at most this many commands at once."""
 STEPS_MAX: Final = 64
-FORGET_S: Final = 10.0
+"""A trace records at most this many steps."""
+COMMAND_AGE_S_MAX: Final = 10.0
 """A command that is not committed after this time is no longer timed."""
 _TRACEPARENT: Final = re.compile(r"[0-9a-f]{2}-([0-9a-f]{32})-[0-9a-f]{16}-([0-9a-f]{2})")
 
@@ -39,87 +47,95 @@ current_trace: ContextVar[RequestTrace | None] = ContextVar("current_trace", def
 
 
 def add_trace_id(logger: object, method: str, event: EventDict) -> EventDict:
-    """A processor for structlog. Tasks inherit the variable, and may outlive the request."""
+    """Add the current trace id to a log event (a structlog processor).
+
+    A finished trace is ignored, because a task that inherited `current_trace` may outlive the request.
+    """
     if (trace := current_trace.get()) is not None and trace.trace_id and not trace.is_finished:
         event.setdefault("trace_id", trace.trace_id)
     return event
 
 
 class RequestTrace:
-    """The steps of one request that came with a `traceparent`. In a `with` block it is the current trace."""
+    """The steps of one traced request. In a `with` block it is the current trace."""
 
     def __init__(self, traceparent: str, method: str, node: str) -> None:
-        found = _TRACEPARENT.match(traceparent)  # a malformed one is ignored, as the W3C's specification demands
-        self.trace_id = found[1] if found else ""
-        self.is_sampled = bool(found and int(found[2], 16) & 1)
+        match = _TRACEPARENT.match(traceparent)  # the W3C specification requires ignoring a malformed header
+        self.trace_id = match[1] if match else ""
+        self.is_sampled = bool(match and int(match[2], 16) & 1)
         self.is_finished = False
         self._method, self._node = method, node
-        self._began = monotonic()
-        self._steps: list[tuple[str, str, float, float]] = []
-        self._tokens: list[Token[RequestTrace | None]] = []
+        self._started_at = monotonic()
+        self._steps: list[tuple[str, str, float, float]] = []  # (step name, node name, start time, end time)
+        self._context_tokens: list[Token[RequestTrace | None]] = []
 
     def __enter__(self) -> None:
-        self._tokens.append(current_trace.set(self))
+        self._context_tokens.append(current_trace.set(self))
 
     def __exit__(self, *_: object) -> None:
-        current_trace.reset(self._tokens.pop())
+        current_trace.reset(self._context_tokens.pop())
 
-    def add(self, name: str, began: float, ended: float, node: str = "") -> None:
-        """Add a step, at this node unless another is named. Times are by the monotonic clock."""
+    def add(self, name: str, started_at: float, ended_at: float, node: str = "") -> None:
+        """Record a step with monotonic start and end times. `node` defaults to this node."""
         if len(self._steps) < STEPS_MAX:
-            self._steps.append((name, node or self._node, began, ended))
+            self._steps.append((name, node or self._node, started_at, ended_at))
 
     def finish(self, error: str = "") -> bytes:
-        """End the request. Returns bytes that add the steps to the header of any response that they are appended to."""
+        """Finish the trace and return the encoded steps, which the caller appends to the serialized response."""
         self.is_finished, now = True, monotonic()
         if not self.is_sampled:
             return b""
         log = structlog.get_logger().bind(trace_id=self.trace_id, method=self._method)
-        write = log.info if error or now - self._began > SLOW_S else log.debug
-        write("request_traced", took_ms=round((now - self._began) * 1000, 2), outcome=error or "OK")
-        response = PutResponse()  # the header is field 1 of every response, and protobuf merges two of them
-        for name, node, began, ended in (("serve", self._node, self._began, now), *self._steps):
+        log_at_level = log.info if error or now - self._started_at > SLOW_S else log.debug
+        log_at_level("request_traced", took_ms=round((now - self._started_at) * 1000, 2), outcome=error or "OK")
+        # Any response type works here: the header is field 1 in all of them, and protobuf merges repeated occurrences
+        # of a message field.
+        response = PutResponse()
+        for name, node, started_at, ended_at in (("serve", self._node, self._started_at, now), *self._steps):
             response.header.steps.add(
-                name=name, node=node, start_us=_us(began - self._began), duration_us=_us(ended - began)
+                name=name,
+                node=node,
+                start_us=_microseconds(started_at - self._started_at),
+                duration_us=_microseconds(ended_at - started_at),
             )
         return response.SerializeToString()
 
 
-def _us(seconds: float) -> int:
+def _microseconds(seconds: float) -> int:
     return max(0, round(seconds * 1e6))
 
 
 @dataclass(frozen=True, slots=True)
 class TraceRequest:
-    """To the leader: time the forwarded command that has this checksum."""
+    """Asks the leader to time the forwarded command that has this checksum."""
 
     checksum: int
 
 
 @dataclass(frozen=True, slots=True)
 class TraceReply:
-    """From the leader: how many microseconds after the `TraceRequest` the command has reached each stage."""
+    """The time at which a command reached each stage on the leader, in microseconds since the `TraceRequest`."""
 
     checksum: int
     proposed_us: int
-    synced_us: int  # 0 if a majority had the entry before the leader's own disk
+    synced_us: int  # 0 if the entry was committed before the leader's own fsync finished
     committed_us: int
 
 
 @dataclass(slots=True)
 class _Timing:
-    """When one command has reached each stage; 0 until it has."""
+    """The monotonic time at which a command reached each stage, or 0 for stages that it has not reached."""
 
     trace: RequestTrace | None  # None for a command of another node
     arrived: float
     forwarded: float = 0.0
-    index: int = 0  # of its entry, if this node has proposed it and it is not committed yet
+    index: int = 0  # the log index; only set on the leader, between proposal and commit
     proposed: float = 0.0
     synced: float = 0.0
 
 
 class CommandTracer:
-    """Follows traced commands through consensus. The node calls it only while `commands` is not empty."""
+    """Follows traced commands through consensus. The node reports the stages only while `commands` is not empty."""
 
     def __init__(
         self, raft: Raft, send: Callable[[NodeId, TraceRequest | TraceReply], None], name_of: Callable[[NodeId], str]
@@ -128,47 +144,49 @@ class CommandTracer:
         self._send = send
         self._name_of = name_of
         self.commands: dict[tuple[NodeId, int], _Timing] = {}
-        """By the node that took the command, and its checksum."""
+        """The commands being timed, keyed by (id of the node that received the client's request, checksum)."""
 
     def submitted(self, trace: RequestTrace, payload: bytes) -> None:
-        """A request of this node has submitted a command."""
+        """Start timing a command that a local request has submitted."""
         if trace.is_sampled and not trace.is_finished:
-            self._begin(self._raft.node_id, crc32(payload), trace)
+            self._start_timing(self._raft.node_id, crc32(payload), trace)
 
     def receive(self, sender: NodeId, message: TraceRequest | TraceReply) -> None:
-        """Handle a message of a peer."""
+        """Handle a tracing message from a peer."""
         if isinstance(message, TraceRequest):
-            self._begin(sender, message.checksum, None)
+            self._start_timing(sender, message.checksum, None)
             return
         timing = self.commands.get((self._raft.node_id, message.checksum))
         if timing is not None and timing.trace is not None and timing.forwarded:
             now = monotonic()
             timing.trace.add("forward", timing.forwarded, now)
+            # Estimate the network delay: subtract the time spent on the leader from the round trip, and halve the rest.
             one_way_s = max(0.0, now - timing.forwarded - message.committed_us / 1e6) / 2
             _add_leader_steps(
                 timing.trace, timing.forwarded + one_way_s, message, self._name_of(sender) or f"{sender:x}"
             )
 
-    def _begin(self, origin: NodeId, checksum: int, trace: RequestTrace | None) -> None:
+    def _start_timing(self, origin: NodeId, checksum: int, trace: RequestTrace | None) -> None:
         if len(self.commands) < COMMANDS_MAX:
             self.commands[origin, checksum] = _Timing(trace, monotonic())
 
     def proposed(self, entries: Sequence[Entry]) -> None:
-        """This node leads, and begins to write and send these entries."""
+        """Record that this node, as the leader, has started to write and replicate `entries`."""
         for entry in entries:
-            for group in groups_in(entry.data) if entry.kind is EntryKind.NORMAL else ():
+            # `group.origin` is the node that received the commands from clients.
+            for group in decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ():
                 for _, _, payload in group.commands:
                     if (timing := self.commands.get((group.origin, crc32(payload)))) is not None:
                         timing.index, timing.proposed, timing.synced = entry.index, monotonic(), 0.0
 
     def synced(self, index: int) -> None:
-        """The log is on this node's disk up to `index`."""
+        """Record that the local log is durable up to `index`."""
         for timing in self.commands.values():
             if 0 < timing.index <= index and not timing.synced:
                 timing.synced = monotonic()
 
     def before_send(self, messages: Sequence[tuple[NodeId, object]]) -> None:
-        """The node is about to send these messages. Those about traces must go first."""
+        """Send the `TraceRequest` and `TraceReply` messages that must precede the outgoing `messages`."""
         raft, now = self._raft, monotonic()
         for peer, message in messages:
             for command in message.commands if isinstance(message, Forward) else ():
@@ -179,11 +197,14 @@ class CommandTracer:
         if raft.leader == raft.node_id:
             for (origin, checksum), timing in list(self.commands.items()):
                 if 0 < timing.index <= raft.commit:
-                    self._committed(origin, checksum, timing, now)
+                    self._report_commit(origin, checksum, timing, now)
 
-    def _committed(self, origin: NodeId, checksum: int, timing: _Timing, now: float) -> None:
+    def _report_commit(self, origin: NodeId, checksum: int, timing: _Timing, now: float) -> None:
         timing.index = 0
-        stages = TraceReply(checksum, *(_us(at - timing.arrived) for at in (timing.proposed, timing.synced, now)))
+        stages = TraceReply(
+            checksum,
+            *(_microseconds(stage_time - timing.arrived) for stage_time in (timing.proposed, timing.synced, now)),
+        )
         if timing.trace is None:
             del self.commands[origin, checksum]
             self._send(origin, stages)
@@ -191,7 +212,7 @@ class CommandTracer:
             _add_leader_steps(timing.trace, timing.arrived, stages, "")
 
     def applied(self, applies: Sequence[Apply], took_s: float) -> None:
-        """These entries have just been applied."""
+        """Record the "apply" step of the commands in the committed entries `applies`, and stop timing them."""
         now = monotonic()
         for group in (group for apply in applies for group in apply.groups):
             for _, _, payload in group.commands:
@@ -200,9 +221,9 @@ class CommandTracer:
                     timing.trace.add("apply", now - took_s, now)
 
     def forget_old(self) -> None:
-        """Forget commands that were abandoned, or lost with a leader."""
-        oldest = monotonic() - FORGET_S
-        self.commands = {key: timing for key, timing in self.commands.items() if timing.arrived > oldest}
+        """Drop commands older than `COMMAND_AGE_S_MAX`. They were abandoned or lost in a leader change."""
+        cutoff = monotonic() - COMMAND_AGE_S_MAX
+        self.commands = {key: timing for key, timing in self.commands.items() if timing.arrived > cutoff}
 
 
 def _add_leader_steps(trace: RequestTrace, arrived: float, stages: TraceReply, leader: str) -> None:

@@ -1,5 +1,7 @@
-"""The deterministic simulator: many nodes in one thread, and one seed that decides everything.
+"""Simulates a whole cluster deterministically in one thread. A seed determines every random choice.
 
-It runs the same `raftkv.replica` as a real node, with simulated time, disks and network in place of `raftkv.server`.
-Start reading at `run.run_seed`. `python -m raftkv.sim --seed N --trace` replays a seed.
+Simulated nodes run the same replication logic (`raftkv.replica`) as real nodes. Simulated time, disks and networking
+replace the I/O layer (`raftkv.server`).
+
+Start reading at `run_seed` in run.py. `python -m raftkv.sim --seed N --trace` replays a seed.
 """

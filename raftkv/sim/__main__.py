@@ -1,4 +1,4 @@
-"""Run the simulator: many seeds, or one that failed before."""
+"""Run the simulator on a range of seeds, or replay a single seed."""
 
 from __future__ import annotations
 
@@ -14,48 +14,49 @@ def main() -> int:
     """Run the command.
 
     Returns:
-        The exit code: 0 if no seed failed, 1 if one did (see stderr). Bad usage ends the process with 2.
+        The exit code: 0 if all seeds passed, otherwise 1. Invalid arguments exit the process with code 2.
     """
     parser = argparse.ArgumentParser(prog="python -m raftkv.sim", description=__doc__)
     parser.add_argument("--seed", type=int, help="run only this seed")
     parser.add_argument("--from", type=int, default=0, dest="first", help="first seed (default 0)")
     parser.add_argument("--count", type=int, default=100, help="number of seeds (default 100)")
-    parser.add_argument("--ticks", type=float, default=200, help="how long faults happen in each run (default 200)")
-    parser.add_argument("--nodes", type=int, default=0, help="number of voters (default: the seed decides)")
+    parser.add_argument("--ticks", type=float, default=200, help="ticks of fault injection per run (default 200)")
+    parser.add_argument("--nodes", type=int, default=0, help="number of voters (default: chosen by the seed)")
     parser.add_argument("--coordination", action="store_true", help="add clients with sessions, leases and locks")
     parser.add_argument("--trace", action="store_true", help="print the last events of a seed that fails")
     parser.add_argument("--keep-going", action="store_true", help="continue after a seed that fails")
     args = parser.parse_args()
     seeds = [args.seed] if args.seed is not None else range(args.first, args.first + args.count)
-    failed = 0
+    failed_count = 0
     reports = []
     run = partial(run_seed, ticks=args.ticks, nodes=args.nodes, coordination=args.coordination, trace=args.trace)
     for seed in seeds:
         try:
             reports.append(run(seed))
-        except SeedFailed as fault:
-            failed += 1
-            print(f"seed {seed} FAILED: {fault}", file=sys.stderr)
+        except SeedFailed as error:
+            failed_count += 1
+            print(f"seed {seed} FAILED: {error}", file=sys.stderr)
             if not args.keep_going:
                 break
-    _print_summary(reports, failed)
-    return 1 if failed else 0
+    _print_summary(reports, failed_count)
+    return 1 if failed_count else 0
 
 
-def _print_summary(reports: list[Report], failed: int) -> None:
+def _print_summary(reports: list[Report], failed_count: int) -> None:
     if len(reports) == 1:
         print(reports[0])
-    faults: Counter[str] = Counter()
-    coordination: Counter[str] = Counter()
+    fault_counts: Counter[str] = Counter()
+    coordination_counts: Counter[str] = Counter()  # session, lease and lock events, by kind
     for report in reports:
-        faults.update(report.faults)
-        coordination.update(report.coordination)
+        fault_counts.update(report.faults)
+        coordination_counts.update(report.coordination)
+    # `acknowledged`, `unknown` and `failed` count the clients' operations by outcome.
     print(
-        f"{len(reports)} seeds held, {failed} failed; {sum(r.events for r in reports)} events, "
+        f"{len(reports)} seeds passed, {failed_count} failed; {sum(r.events for r in reports)} events, "
         f"{sum(r.entries for r in reports)} entries, {sum(r.acknowledged for r in reports)} acknowledged, "
         f"{sum(r.unknown for r in reports)} unknown, {sum(r.failed for r in reports)} failed, "
-        f"{sum(r.terms for r in reports)} terms; faults: {dict(sorted(faults.items()))}"
-        + (f"; coordination: {dict(sorted(coordination.items()))}" if coordination else "")
+        f"{sum(r.terms for r in reports)} terms; faults: {dict(sorted(fault_counts.items()))}"
+        + (f"; coordination: {dict(sorted(coordination_counts.items()))}" if coordination_counts else "")
     )
 
 

@@ -1,13 +1,18 @@
 """Checks the invariants of consensus and durability after every step of every node.
 
-Each violation names the broken rule in docs/invariants.md. To keep the checks cheap, `Invariants` remembers what it has
-observed, such as the leader of a term, a vote, or the entry committed at an index, and compares each step with that.
+In one *step*, a node processes one batch of work: it writes to its disk, sends messages and applies entries.
+
+Each violation carries the id of the broken rule (such as R1) from docs/invariants.md. `Invariants` remembers facts such
+as the leader of each term. It compares each step with those facts, which keeps the checks cheap.
 
 A log prefix (all entries up to an index) is identified by a number, its *prefix id*. Two prefixes have the same id if
 and only if they have the same entries.
 
-A node votes and acknowledges entries on behalf of its disk. `Store` is the identity of a disk: when the disk of a node
-is replaced, the node gets another `Store`.
+A `Store` identifies a node's disk, and changes when the disk is replaced. Votes and entries are lost with the
+disk, so they are tracked per (node, store). The conf state (the membership) records the store of each voter. During
+joint consensus, `conf.outgoing` lists the old voters.
+
+In violation texts, `3/7` means the entry with term 3 and index 7.
 """
 
 from __future__ import annotations
@@ -19,10 +24,10 @@ from raftkv.raft.messages import AppendReply, PreVote, PreVoteReply, VoteReply
 from raftkv.raft.types import ConfState, Entry, EntryKind, Index, LogReader, NodeId, Role, Store, StoreId, Term
 from raftkv.replica.effects import Forward, PeerMessage, Persist
 from raftkv.sim.disk import SimLog
-from raftkv.sim.history import Violation
+from raftkv.sim.history import InvariantViolation
 from raftkv.state.machine import StateMachine
 
-_NO_LIMIT = 1 << 40  # bytes; no log of a run has this many, so `LogReader.entries` returns all entries
+_NO_LIMIT = 1 << 40  # a byte limit large enough for `LogReader.entries` to return all entries
 
 
 class Node(Protocol):
@@ -38,17 +43,17 @@ class Node(Protocol):
     def machine(self) -> StateMachine: ...
     @property
     def durable(self) -> SimLog:
-        """The log as a crash at the worst moment would leave it."""
+        """The part of the log that is guaranteed to survive a crash."""
 
 
 class _TrackedLog:
-    """The log of one node as consensus sees it: with all writes that were handed to the disk, durable or not."""
+    """A mirror of one node's log, including writes that are not durable yet."""
 
     def __init__(self, base: Index, prefix_id: int, term: Term) -> None:
         self.base = base  # the index of the last compacted entry
         self.prefix_ids = [prefix_id]  # the ids of the prefixes that end at base, base + 1, ...
         self.terms = [term]  # the terms of the entries at base, base + 1, ...
-        # The term in which the node led when it had carried out its latest `Effects`; 0 if it did not lead.
+        # The node's term if it was the leader after its latest step, otherwise 0.
         self.led_term: Term = 0
         self.commit: Index = 0
 
@@ -67,24 +72,24 @@ class _TrackedLog:
 
 
 class Invariants:
-    """Remembers what was observed. Its methods raise `Violation` if a step contradicts these observations."""
+    """Raises `InvariantViolation` if a step contradicts earlier observations."""
 
     def __init__(self, conf: ConfState) -> None:
         self._nodes: dict[NodeId, Node] = {}
         self._tracked_logs: dict[NodeId, _TrackedLog] = {}
-        self._leaders: dict[Term, NodeId] = {}  # the node that has led this term
-        self._votes: dict[tuple[NodeId, StoreId, Term], NodeId] = {}  # the candidate that got this vote
+        self._leaders: dict[Term, NodeId] = {}  # term -> its leader
+        self._votes: dict[tuple[NodeId, StoreId, Term], NodeId] = {}  # (voter, store, term) -> candidate
         self._terms: dict[tuple[NodeId, StoreId], Term] = {}  # the latest durable term
-        # (id of the prefix before the last entry, that entry's term, kind and data) -> id of the prefix with that entry
-        self._id_of_content: dict[tuple[int, Term, EntryKind, bytes], int] = {}
+        # (prefix id, entry term, entry kind, entry data) -> id of the prefix extended by that entry
+        self._prefix_id_by_content: dict[tuple[int, Term, EntryKind, bytes], int] = {}
         self._prefix_ids: dict[tuple[Index, Term], int] = {(0, 0): 0}  # by index and term of the prefix's last entry
-        self._committed: dict[Index, int] = {0: 0}  # ids of the committed prefixes, by their last index
-        self._lost: dict[tuple[NodeId, StoreId], SimLog] = {}  # the durable logs of replaced disks
+        self._committed_prefix_ids: dict[Index, int] = {0: 0}  # ids of the committed prefixes, by their last index
+        self._replaced_disk_logs: dict[tuple[NodeId, StoreId], SimLog] = {}  # the durable logs of replaced disks
         self.committed_max: Index = 0
         """The highest index that a leader has committed."""
         self.log: list[Entry] = []
         """All entries that any node has applied, in order."""
-        self._state_hashes: dict[Index, int] = {}  # `StateMachine.rolling_hash` by applied index
+        self._state_hashes: dict[Index, int] = {}  # applied index -> hash of all changes up to that index
         self._confs: dict[Index, ConfState] = {0: conf}  # by applied index
 
     @property
@@ -94,214 +99,259 @@ class Invariants:
 
     @property
     def conf_index(self) -> Index:
-        """The applied index since which `conf` is in effect."""
-        latest = self.conf
-        last_other = max((index for index, conf in self._confs.items() if conf != latest), default=-1)
-        return min(index for index in self._confs if index > last_other)
+        """The applied index at which `conf` took effect."""
+        latest_conf = self.conf
+        last_different_index = max((index for index, conf in self._confs.items() if conf != latest_conf), default=-1)
+        return min(index for index in self._confs if index > last_different_index)
 
     @property
-    def first_record_index(self) -> Index:
+    def first_conf_with_stores_index(self) -> Index:
         """The index of the first conf state that records the voters' stores; 0 if there is none."""
         return min((index for index, conf in self._confs.items() if conf.stores), default=0)
 
     # Start and disks.
 
     def started(self, node: Node) -> None:
-        """A node has recovered from its disk."""
+        """Check that a restarted node has kept its term and vote, and start tracking its log."""
         self._nodes[node.id] = node
         log = node.durable
         hard_state, meta = log.hard_state, log.snapshot()
         voter = node.id, node.store.id
         if hard_state.term < self._terms.get(voter, 0):
-            raise Violation("R11", f"node {node.id} starts in term {hard_state.term}, was in {self._terms[voter]}")
+            raise InvariantViolation(
+                "R11", f"node {node.id} restarts in term {hard_state.term}, but had reached {self._terms[voter]}"
+            )
         vote = self._votes.get((*voter, hard_state.term))
         if vote not in (None, hard_state.vote):
-            raise Violation("R12", f"node {node.id} forgot its vote for {vote} in term {hard_state.term}")
+            raise InvariantViolation("R12", f"node {node.id} forgot its vote for {vote} in term {hard_state.term}")
         prefix_id = self._prefix_ids.get((meta.index, meta.term))
         if prefix_id is None:
-            raise Violation("R10", f"node {node.id} starts with the unknown prefix {meta.term}/{meta.index}")
+            raise InvariantViolation("R10", f"node {node.id} starts with the unknown prefix {meta.term}/{meta.index}")
         self._tracked_logs[node.id] = _TrackedLog(meta.index, prefix_id, meta.term)
         self._extend(node, log.entries(log.first_index(), log.last_index() + 1, _NO_LIMIT))
         self._tracked_logs[node.id].commit = node.raft.commit
 
     def disk_lost(self, node_id: NodeId, store: StoreId, durable: SimLog) -> None:
-        """The disk of a node is about to be replaced. `durable` is its log."""
-        self._lost[node_id, store] = durable
+        """Save the log of a disk that is about to be replaced."""
+        self._replaced_disk_logs[node_id, store] = durable
 
     # Steps of a node.
 
     def persisting(self, node: Node, persist: Persist) -> None:
-        """A node is about to hand a write to its disk."""
+        """Check and track a write that a node is about to submit to its disk."""
         tracked = self._tracked_logs[node.id]
-        if persist.install is not None:
+        if persist.install is not None:  # the write installs a received snapshot
             meta = persist.install
             prefix_id = self._prefix_ids.get((meta.index, meta.term))
-            if prefix_id is None or self._committed.get(meta.index, prefix_id) != prefix_id:
-                raise Violation("R10", f"node {node.id} installs {meta.term}/{meta.index}, which was not committed")
+            if prefix_id is None or self._committed_prefix_ids.get(meta.index, prefix_id) != prefix_id:
+                raise InvariantViolation(
+                    "R10", f"node {node.id} installs {meta.term}/{meta.index}, which was not committed"
+                )
             if meta.index <= tracked.commit:
-                raise Violation("R10", f"node {node.id} goes back from {tracked.commit} to snapshot {meta.index}")
+                raise InvariantViolation(
+                    "R10", f"node {node.id} goes back from commit index {tracked.commit} to snapshot {meta.index}"
+                )
             led_term = tracked.led_term
             self._tracked_logs[node.id] = tracked = _TrackedLog(meta.index, prefix_id, meta.term)
             tracked.led_term, tracked.commit = led_term, meta.index
         if persist.entries:
-            first = persist.entries[0].index
-            if first <= tracked.last:
+            first_index = persist.entries[0].index
+            if first_index <= tracked.last:
                 if node.raft.role is Role.LEADER and tracked.led_term == node.raft.term:
-                    raise Violation("R2", f"leader {node.id} overwrites {first}..{tracked.last} of its own log")
-                if first <= tracked.commit:
-                    raise Violation("R7", f"node {node.id} overwrites {first}, but {tracked.commit} is committed")
-                tracked.truncate(first - 1)
+                    raise InvariantViolation(
+                        "R2", f"leader {node.id} overwrites {first_index}..{tracked.last} of its own log"
+                    )
+                if first_index <= tracked.commit:
+                    raise InvariantViolation(
+                        "R7", f"node {node.id} overwrites {first_index}, but {tracked.commit} is committed"
+                    )
+                tracked.truncate(first_index - 1)
             self._extend(node, persist.entries)
 
     def _extend(self, node: Node, entries: list[Entry] | tuple[Entry, ...]) -> None:
-        """Add entries to the end of the node's tracked log, and check that they may follow it (R3, R6)."""
+        """Append entries to the tracked log, checking log matching (R3) and the order of indexes and terms (R6)."""
         tracked = self._tracked_logs[node.id]
         for entry in entries:
             if entry.index != tracked.last + 1 or entry.term < tracked.terms[-1]:
-                raise Violation("R6", f"node {node.id} puts {entry.term}/{entry.index} after {tracked.last}")
+                raise InvariantViolation(
+                    "R6", f"node {node.id} appends {entry.term}/{entry.index} out of order after {tracked.last}"
+                )
             key = (tracked.prefix_ids[-1], entry.term, entry.kind, entry.data)
-            prefix_id = self._id_of_content.setdefault(key, len(self._id_of_content) + 1)
+            prefix_id = self._prefix_id_by_content.setdefault(key, len(self._prefix_id_by_content) + 1)
             if self._prefix_ids.setdefault((entry.index, entry.term), prefix_id) != prefix_id:
-                raise Violation("R3", f"node {node.id} has another {entry.term}/{entry.index} than an earlier node")
+                raise InvariantViolation(
+                    "R3", f"the log of node {node.id} up to {entry.term}/{entry.index} differs from another node's"
+                )
             tracked.prefix_ids.append(prefix_id)
             tracked.terms.append(entry.term)
 
     def sending(self, node: Node, receiver: NodeId, message: PeerMessage) -> None:
-        """A node is about to send a message."""
+        """Check that an outgoing message is backed by durable state."""
         if isinstance(message, Forward):
             return  # a forwarded command says nothing about the sender's log or vote
         durable = node.durable.hard_state
+        # These pre-vote messages carry the term of a possible future election, which need not be durable.
         has_future_term = isinstance(message, PreVote) or (isinstance(message, PreVoteReply) and message.granted)
         if message.term > durable.term and not has_future_term:
-            raise Violation("R14", f"node {node.id} sends {message} to {receiver}, but term {durable.term} is durable")
+            raise InvariantViolation(
+                "R14", f"node {node.id} sends {message} to {receiver}, but its durable term is only {durable.term}"
+            )
         if isinstance(message, VoteReply) and message.granted:
             if self._votes.setdefault((node.id, node.store.id, message.term), receiver) != receiver:
-                raise Violation("R12", f"node {node.id} votes twice in term {message.term}")
+                raise InvariantViolation("R12", f"node {node.id} votes twice in term {message.term}")
             if durable.term == message.term and durable.vote != receiver:
-                raise Violation("D1", f"node {node.id} grants {receiver} a vote that is not durable")
+                raise InvariantViolation("D1", f"node {node.id} grants {receiver} a vote that is not durable")
         # An acknowledgement from an earlier term is not checked: a later leader may have overwritten the entries.
         if isinstance(message, AppendReply) and not message.rejected and durable.term == message.term:
             self._check_acknowledged(node, message)
 
     def _check_acknowledged(self, node: Node, message: AppendReply) -> None:
-        """Check that a follower has durably what it acknowledges, and that the leader has the same entry (D1)."""
+        """Check that an acknowledged entry is durable on the follower, and that the leader has the same entry (D1)."""
         index, log = message.index, node.durable
         if index > log.last_index():
-            raise Violation("D1", f"node {node.id} acknowledges {index}, but only {log.last_index()} is durable")
+            raise InvariantViolation(
+                "D1", f"node {node.id} acknowledges {index}, but only {log.last_index()} is durable"
+            )
         leader = self._leaders.get(message.term)
         tracked = self._tracked_logs.get(leader) if leader else None
         if tracked is None or tracked.led_term != message.term or index < max(log.first_index(), tracked.base):
             return
         if log.term(index) != tracked.terms[index - tracked.base]:
-            raise Violation("D1", f"node {node.id} acknowledges {index}, but its entry has term {log.term(index)}")
+            raise InvariantViolation(
+                "D1", f"node {node.id} acknowledges {index}, but its entry has term {log.term(index)}"
+            )
 
     def applying(self, node: Node, entry: Entry) -> bool:
-        """A node is about to apply an entry. Returns whether it is the first node to do so."""
+        """Check that all nodes apply the same entry at this index. Return whether `node` is the first to apply it."""
         position = entry.index - 1
         if position < len(self.log):
-            applied = self.log[position]
-            if applied is not entry and applied != entry:
-                raise Violation("R5", f"node {node.id} applies {entry}, another node applied {applied}")
+            expected_entry = self.log[position]
+            if expected_entry is not entry and expected_entry != entry:
+                raise InvariantViolation("R5", f"node {node.id} applies {entry}, another node applied {expected_entry}")
             return False
         if position > len(self.log):
-            raise Violation("R5", f"node {node.id} applies {entry.index}, but no node has applied {len(self.log) + 1}")
+            raise InvariantViolation(
+                "R5", f"node {node.id} applies {entry.index}, but no node has applied {len(self.log) + 1}"
+            )
         self.log.append(entry)
         return True
 
     def applied(self, node: Node) -> None:
-        """A node has applied some entries, or installed a snapshot."""
+        """After a node has applied entries or a snapshot, check its state and conf state against other nodes."""
         machine = node.machine
         expected = self._state_hashes.setdefault(machine.applied_index, machine.rolling_hash)
         if expected != machine.rolling_hash:
-            raise Violation("S1", f"node {node.id} has another state at {machine.applied_index} than an earlier node")
+            raise InvariantViolation(
+                "S1", f"the state of node {node.id} at index {machine.applied_index} differs from another node's"
+            )
         if node.raft.log.first > machine.applied_index + 1:
             return  # a newer snapshot is being installed, and consensus already uses its conf state
-        own = node.raft.conf_at(machine.applied_index)
-        if not own.members() or not machine.applied_index:
-            return  # the node is no member yet, so it may have started with another conf state
-        conf = self._confs.setdefault(machine.applied_index, own)
-        if own.stores and {record.node for record in own.stores} != {*own.voters, *own.outgoing}:
-            raise Violation("C3", f"{own} does not record the store of each voter")
-        if conf != own:
-            raise Violation("C3", f"node {node.id} has {own} at {machine.applied_index}, another node has {conf}")
+        node_conf = node.raft.conf_at(machine.applied_index)
+        if not node_conf.members() or not machine.applied_index:
+            return  # the node is not a member yet, so it may have started with a different conf state
+        conf = self._confs.setdefault(machine.applied_index, node_conf)
+        if node_conf.stores and {record.node for record in node_conf.stores} != {
+            *node_conf.voters,
+            *node_conf.outgoing,
+        }:
+            raise InvariantViolation("C3", f"{node_conf} does not record the store of each voter")
+        if conf != node_conf:
+            raise InvariantViolation(
+                "C3", f"node {node.id} has {node_conf} at {machine.applied_index}, another node has {conf}"
+            )
 
     def effects_done(self, node: Node) -> None:
-        """A node has carried out one `Effects`. Check that its term did not fall and, if it leads, that it may."""
+        """Check a finished step. The term must not decrease, and a leader must be unique and have a complete log."""
         raft, tracked = node.raft, self._tracked_logs[node.id]
         voter = node.id, node.store.id
         if raft.term < self._terms.get(voter, 0):
-            raise Violation("R11", f"node {node.id} went back to term {raft.term}")
+            raise InvariantViolation("R11", f"node {node.id} went back to term {raft.term}")
         self._terms[voter] = node.durable.hard_state.term
-        leads = raft.role is Role.LEADER
-        if leads:
+        is_leader = raft.role is Role.LEADER
+        if is_leader:
             if self._leaders.setdefault(raft.term, node.id) != node.id:
-                raise Violation("R1", f"nodes {self._leaders[raft.term]} and {node.id} lead term {raft.term}")
+                raise InvariantViolation(
+                    "R1", f"nodes {self._leaders[raft.term]} and {node.id} both lead term {raft.term}"
+                )
             if tracked.led_term != raft.term:
-                self._check_complete(node, tracked)
-        tracked.led_term = raft.term if leads else 0
+                self._check_leader_completeness(node, tracked)
+        tracked.led_term = raft.term if is_leader else 0
 
-    def _check_complete(self, node: Node, tracked: _TrackedLog) -> None:
+    def _check_leader_completeness(self, node: Node, tracked: _TrackedLog) -> None:
         """Check that a new leader has all committed entries (R4)."""
         index = self.committed_max
-        if index >= tracked.base and tracked.prefix_id(index) != self._committed[index]:
-            raise Violation("R4", f"node {node.id} leads term {node.raft.term} without the committed entry {index}")
+        if index >= tracked.base and tracked.prefix_id(index) != self._committed_prefix_ids[index]:
+            raise InvariantViolation(
+                "R4", f"node {node.id} leads term {node.raft.term} without the committed entry {index}"
+            )
 
     def check_commit(self, node: Node) -> None:
-        """Check a new commit index. This must happen before entries are applied, because they may change the voters."""
+        """Check a new commit index. This must happen before applying entries, which may change the voters."""
         raft, tracked = node.raft, self._tracked_logs[node.id]
         commit = raft.commit
         if commit == tracked.commit:
             return
         if commit < tracked.commit:
-            raise Violation("R7", f"commit of node {node.id} fell from {tracked.commit} to {commit}")
+            raise InvariantViolation("R7", f"the commit index of node {node.id} fell from {tracked.commit} to {commit}")
         prefix_id = tracked.prefix_id(commit)
         if prefix_id is None:
-            raise Violation("R7", f"node {node.id} commits {commit}, but its log is {tracked.base}..{tracked.last}")
-        if self._committed.setdefault(commit, prefix_id) != prefix_id:
-            raise Violation("R7", f"node {node.id} commits another entry {commit} than an earlier node")
+            raise InvariantViolation(
+                "R7", f"node {node.id} commits {commit}, but its log is {tracked.base}..{tracked.last}"
+            )
+        if self._committed_prefix_ids.setdefault(commit, prefix_id) != prefix_id:
+            raise InvariantViolation(
+                "R7", f"node {node.id} and another node commit different entries at index {commit}"
+            )
         term = tracked.terms[commit - tracked.base]
         if term == tracked.led_term:  # the node committed this entry as leader, and may have stepped down since
             self._check_durable(raft.conf, commit, term)
             self.committed_max = max(self.committed_max, commit)
         elif raft.role is Role.LEADER and tracked.led_term == raft.term:
-            raise Violation("R8", f"leader {node.id} commits {commit}, which has another term")
+            raise InvariantViolation("R8", f"leader {node.id} commits entry {commit}, which is not from its own term")
         elif commit > self.committed_max:
-            raise Violation("R9", f"node {node.id} commits {commit}, but leaders only {self.committed_max}")
+            raise InvariantViolation(
+                "R9", f"node {node.id} commits {commit}, but no leader has committed beyond {self.committed_max}"
+            )
         tracked.commit = commit
 
     def _check_durable(self, conf: ConfState, index: Index, term: Term) -> None:
         """Check that an entry would survive if all nodes lost power now (D1)."""
         records = {record.node: record.store for record in conf.stores}
-        if all(_has(self._nodes[voter].durable, index, term) for voter in (*conf.voters, *conf.outgoing)):
-            return  # all voters have the entry, so it does not matter which stores are on record
+        if all(_contains_entry(self._nodes[voter].durable, index, term) for voter in (*conf.voters, *conf.outgoing)):
+            return  # all voters have the entry, so the store records do not matter
         for voters in (conf.voters, conf.outgoing):
             holders = []
             for voter in voters:
                 node = self._nodes[voter]
                 store = records.get(voter, node.store.id)
-                # A disk may have been replaced after its acknowledgement. The commit still counts this acknowledgement.
-                log = node.durable if store == node.store.id else self._lost.get((voter, store))
-                if log is not None and _has(log, index, term):
+                # An acknowledgement still counts if the disk was replaced afterwards, so check the old disk's log.
+                log = node.durable if store == node.store.id else self._replaced_disk_logs.get((voter, store))
+                if log is not None and _contains_entry(log, index, term):
                     holders.append(voter)
             if voters and len(holders) <= len(voters) // 2:
-                raise Violation("D1", f"{term}/{index} is committed, but durable only on {holders} of {voters}")
+                raise InvariantViolation(
+                    "D1", f"{term}/{index} is committed, but durable only on {holders} of {voters}"
+                )
 
     def check_progress(self, node: Node) -> None:
         """Check that a leader does not overestimate the logs of its followers (R15)."""
         for peer, progress in node.raft.status().progress.items():
             if not 0 <= progress.match < progress.next:
-                raise Violation("R15", f"leader {node.id} has match {progress.match}, next {progress.next} of {peer}")
+                raise InvariantViolation(
+                    "R15", f"leader {node.id} has invalid match={progress.match}, next={progress.next} for {peer}"
+                )
             if progress.store != self._nodes[peer].store:
                 continue  # the peer's disk has been replaced, and the leader does not know yet
-            other = self._nodes[peer].durable
-            if other.hard_state.term == node.raft.term and progress.match > other.last_index():
-                raise Violation(
-                    "R15", f"leader {node.id} has match {progress.match} of {peer}, which has {other.last_index()}"
+            peer_log = self._nodes[peer].durable
+            if peer_log.hard_state.term == node.raft.term and progress.match > peer_log.last_index():
+                raise InvariantViolation(
+                    "R15",
+                    f"leader {node.id}: match={progress.match} for {peer}, whose log ends at {peer_log.last_index()}",
                 )
 
 
-def _has(log: LogReader, index: Index, term: Term) -> bool:
-    """Whether a log has the committed entry with this index and term."""
+def _contains_entry(log: LogReader, index: Index, term: Term) -> bool:
+    """Return whether a log has the committed entry with this index and term."""
     if index < log.first_index():
-        return True  # only applied entries are compacted, so the committed entry is in the state
+        return True  # only applied entries are compacted, so the state machine already includes this entry
     return index <= log.last_index() and log.term(index) == term

@@ -1,15 +1,15 @@
 """Simulated clients that use sessions with exactly-once calls, leases, locks and guarded writes.
 
-Each of them follows the rules for a client. It sends a session call again and again with the same sequence number, to
-any node, until the call is answered. It counts the time of a lease from the moment at which it *sent* the renewal. It
-holds a lock once a linearizable read shows that its own key is the oldest one.
+The clients follow the same protocol as real clients. A *session call* is a write with a sequence number, which the
+cluster uses to recognize retries. The call is retried on any node until it is answered. A lease's TTL is counted from
+the moment the renewal was *sent*. A client holds a lock once a linearizable read shows that its key is the oldest under
+the lock's prefix. A *guarded write* carries the lock's key and fencing token, and fails if that lock is no longer held.
 
-The simulator adds faults: answers are lost, a call is sent again before it is answered, and a lock holder is paused
-until its lease has ended and then continues to write.
+The simulator adds faults. It drops answers, and resends calls that are still in flight. It also pauses a lock holder
+until its lease has expired, and then lets the holder continue to write.
 
-Each client runs two programs, which are generators that yield what they wait for. One program writes a key that no
-other client writes, the client's *ledger*: after the run, the version of this key tells how many of the writes were
-executed. The other program takes locks.
+Each client runs two *programs*, which are generator-based coroutines. One program takes locks. The other writes the
+client's own key, its *ledger*. After the run, the ledger's version shows how many writes were executed.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.raft.types import NodeId
-from raftkv.sim.clock import TICK
+from raftkv.sim.clock import TICK  # scheduler time units per Raft tick
 from raftkv.sim.coordination import CoordinationChecker, HeldLock
-from raftkv.sim.history import Answer, Item, Kind, Operation, Outcome, Violation
+from raftkv.sim.history import Answer, InvariantViolation, OperationKind, Outcome, SimOperation, StoredItem
 from raftkv.sim.requests import (
     CloseSession,
     CreateLockKey,
@@ -32,10 +32,10 @@ from raftkv.sim.requests import (
     KeepAlive,
     Mutation,
     OpenSession,
-    Put,
     Request,
     RevokeLease,
     SessionCall,
+    SimPut,
 )
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import RefusalCode
@@ -44,14 +44,14 @@ if TYPE_CHECKING:
     from raftkv.sim.cluster import SimCluster
 
 CLOCK_RATE_ERROR = 0.01
-"""If the rate of each clock is wrong by at most this share, all guarantees about leases hold."""
+"""The maximum clock drift, as a fraction, under which the lease guarantees hold."""
 MARGIN_S, MARGIN_SHARE = 0.2, 0.05
-"""As in the SDK, a client considers its lease expired earlier than the server does: by MARGIN_S seconds, or by
-MARGIN_SHARE of the remaining time if that is more."""
+"""As in the SDK, a client stops relying on its lease a little before the lease expires. The safety margin is MARGIN_S
+seconds or the fraction MARGIN_SHARE of the remaining time, whichever is longer."""
 CALLS_MAX = 8
-"""While this many calls of a session have no answer, its client does not write the ledger."""
+"""A client stops writing its ledger while this many of its session calls are unanswered."""
 RETRY_TICKS_MAX = 80
-"""The longest pause between two attempts of a call."""
+"""The maximum backoff between two attempts of a call."""
 _LEDGER_KEY = b"ledger/%d"
 
 
@@ -68,19 +68,19 @@ class CoordinationConfig:
     ttls_ms: tuple[int, ...]
     """The TTLs that leases may have."""
     deadline_ticks: int
-    """After this time, the client takes the outcome of an attempt for unknown."""
+    """The timeout of one attempt, after which its outcome counts as unknown."""
     lost_answers: float
-    """Share of answers that do not reach the client."""
+    """Fraction of answers that do not reach the client."""
     repeated_calls: float
-    """Share of calls that are sent a second time before the first attempt is answered."""
+    """Fraction of calls that are sent a second time before the first attempt is answered."""
     paused_writes: float
-    """Share of guarded writes before which the lock holder is paused."""
+    """The probability that the lock holder pauses before a guarded write."""
     clock_rate_error: float
-    """By how much the rates of the nodes' clocks may be wrong, as a share; at most `CLOCK_RATE_ERROR`."""
+    """The maximum drift of the nodes' clocks, as a fraction; at most `CLOCK_RATE_ERROR`."""
 
     @classmethod
     def draw(cls, random: Random) -> CoordinationConfig:
-        """Draw the configuration of a run."""
+        """Return a random configuration."""
         return cls(
             clients=random.choice((2, 3, 4)),
             locks=random.choice((1, 1, 2)),
@@ -95,7 +95,7 @@ class CoordinationConfig:
 
 
 @dataclass(slots=True, eq=False)
-class _Session:
+class _ClientSession:
     id: int
     alive: bool = True  # as far as the client knows
     last_seq: int = 0
@@ -104,27 +104,28 @@ class _Session:
 
 @dataclass(slots=True, eq=False)
 class _PendingCall:
-    session: _Session
+    session: _ClientSession
     seq: int
-    mutation: Mutation
-    min_revision: int  # the newest revision that any client had seen when the call began; the answer may not be older
+    mutation: Mutation  # the write to perform
+    # The highest revision that any client had seen before the call. The answer must not be older.
+    min_revision: int
     on_complete: Callable[[Answer | None], None]
-    failures: int = 0  # attempts without an answer that reached the client
+    failures: int = 0  # attempts that failed or whose answer was lost
     complete: bool = False  # whether `on_complete` was called
 
 
 @dataclass(slots=True, eq=False)
-class _Lease:
+class _ClientLease:
     id: int
     ttl_ms: int
-    deadline_s: float  # the simulated time until which its client relies on the lease
-    keeps_alive: bool = True  # whether its client renews it
-    paused_until_s: float = 0.0  # the simulated time until which its client is paused and does not renew it
-    node: NodeId = 0  # the node that gets the renewals as long as it answers; 0: any node
-    lock: HeldLock | None = None  # the lock that the client holds by this lease
+    deadline_s: float  # the client relies on the lease until this simulated time
+    keeps_alive: bool = True  # whether the client renews the lease
+    paused_until_s: float = 0.0  # the client sends no renewals until this simulated time
+    node: NodeId = 0  # renewals go to this node until it fails to answer; 0 means any node
+    lock: HeldLock | None = None  # the lock that the client holds with this lease
 
     def extend(self, sent_s: float, remaining_s: float) -> None:
-        """A grant or renewal is acknowledged: the lease lasts for `remaining_s` from `sent_s`, when it was sent."""
+        """Extend the deadline after a grant or renewal that was sent at `sent_s` and returned `remaining_s`."""
         margin_s = max(MARGIN_S, MARGIN_SHARE * remaining_s)
         self.deadline_s = max(self.deadline_s, sent_s + remaining_s * (1 - CLOCK_RATE_ERROR) - margin_s)
 
@@ -133,19 +134,19 @@ class _ReadAll:
     """Yielded by a program that wants to read all keys."""
 
 
-Program = Generator["float | Mutation | _Lease | _ReadAll", Any, None]
+Program = Generator["float | Mutation | _ClientLease | _ReadAll", Any, None]
 """A program yields one of these values, and is then sent the result:
 
-    yields      that is                      result
-    float       a number of ticks to sleep   None
-    Mutation    a session call               the answer; None if the session has ended and the outcome is unknown
-    _Lease      a lease to renew             the remaining milliseconds; None if there was no answer
-    _ReadAll    a read of all keys           the items; None if there was no answer
+    yields        meaning                      result
+    float         a number of ticks to sleep   None
+    Mutation      a session call               the answer; None if the session has ended and the outcome is unknown
+    _ClientLease  a lease to renew             the remaining milliseconds; None if there was no answer
+    _ReadAll      a read of all keys           the items; None if there was no answer
 """
 
 
 class CoordinatingClients:
-    """All clients of this module, and what they share: the cluster, the random generator, the configuration."""
+    """The group of all simulated clients, with their shared cluster, random generator and configuration."""
 
     def __init__(self, cluster: SimCluster, random: Random, config: CoordinationConfig) -> None:
         self.cluster = cluster
@@ -160,6 +161,7 @@ class CoordinatingClients:
 
     @property
     def checker(self) -> CoordinationChecker:
+        """Checks the session, lease and lock guarantees. docs/invariants.md lists them by ids such as X2."""
         return self.cluster.coordination_checker
 
     def start(self) -> None:
@@ -169,11 +171,11 @@ class CoordinatingClients:
             client.connect()
 
     def stop(self) -> None:
-        """Start nothing new and renew no lease. Unanswered calls are still repeated until they are answered."""
+        """Start no new work, and stop renewing leases. Unanswered calls are still retried."""
         self.active = False
 
     def new_lease_id(self) -> int:
-        """A lease id that no other lease of this run has."""
+        """Return an unused lease id."""
         self._last_lease_id += 1
         return self._last_lease_id
 
@@ -182,15 +184,17 @@ class CoordinatingClients:
         self.cluster.scheduler.after(int(ticks * TICK), callback)
 
     def random_node(self) -> NodeId:
-        """Any node while the clients are active. After `stop` only a member, because removed nodes do not answer."""
+        """Return a random node. After `stop`, choose only among members, because removed nodes do not answer."""
         members = [] if self.active else [node.id for node in self.cluster.members()]
         return self.random.choice(members or sorted(self.cluster.nodes))
 
     def send(
-        self, kind: Kind, request: Request | None, on_return: Callable[[Operation], None], node: NodeId = 0
+        self, kind: OperationKind, request: Request | None, on_return: Callable[[SimOperation], None], node: NodeId = 0
     ) -> None:
-        """Send a request to a node; 0 means any. `on_return` gets the operation with its outcome, which is FAILED if
-        the node is down."""
+        """Send a request to `node`, or to a random node if `node` is 0.
+
+        `on_return` receives the completed operation. Its outcome is FAILED if the node is down.
+        """
         operation = self.cluster.workload.make(kind, b"")
         operation.request, operation.on_return = request, on_return
         if not self.cluster.workload.call(node or self.random_node(), operation, self.config.deadline_ticks):
@@ -206,7 +210,7 @@ class CoordinatingClients:
 
 
 class _Client:
-    """One client, which opens a new session whenever the previous one has ended."""
+    """One client. It opens a new session whenever its session has expired or been closed."""
 
     def __init__(self, shared: CoordinatingClients, number: int) -> None:
         self._shared = shared
@@ -225,40 +229,41 @@ class _Client:
         if not shared.active:
             return
 
-        def opened(operation: Operation) -> None:
+        def opened(operation: SimOperation) -> None:
             if operation.outcome is not Outcome.OK:
                 self.connect()
                 return
             assert operation.answer is not None
-            assert isinstance(operation.answer.result, tuple), f"a session is opened by {operation}"
-            session = _Session(operation.answer.result[0])
+            assert isinstance(operation.answer.result, tuple), f"expected a session id and a TTL from {operation}"
+            session = _ClientSession(operation.answer.result[0])
             self._resume(session, self._write_ledger(session))
             self._resume(session, self._take_locks(session))
             if shared.random.random() < 0.3:
                 shared.after(shared.random.uniform(20, 300), lambda: self._close(session))
 
-        shared.send(Kind.COMMAND, OpenSession(shared.random.choice((10_000, 20_000))), opened)
+        shared.send(OperationKind.COMMAND, OpenSession(shared.random.choice((10_000, 20_000))), opened)
 
-    def _close(self, session: _Session) -> None:
-        """Ask the cluster once to end a session, even if it has unanswered calls. The request may arrive much later, or
-        never."""
+    def _close(self, session: _ClientSession) -> None:
+        """Ask the cluster to close a session, even if calls are pending. The request is not retried if it is lost."""
         if session.alive and self._shared.active:
-            self._shared.send(Kind.COMMAND, CloseSession(session.id), lambda operation: None)
+            self._shared.send(OperationKind.COMMAND, CloseSession(session.id), lambda operation: None)
 
-    def _session_ended(self, session: _Session) -> None:
-        """The cluster says that the session has ended, so its unanswered calls will never be answered."""
+    def _session_ended(self, session: _ClientSession) -> None:
+        """Handle an expired session: complete its pending calls with an unknown outcome, and reconnect."""
         if not session.alive:
             return
         session.alive = False
         for call in list(session.incomplete.values()):
             self._complete(call, None)
-            self._send(call)  # a correct client would not do this; the cluster must not execute the call
+            self._send(call)  # resend on the dead session, to check that the cluster rejects the call
         self.connect()
 
     # Session calls.
 
-    def _mutate(self, session: _Session, mutation: Mutation, on_complete: Callable[[Answer | None], None]) -> None:
-        """Make a session call. `on_complete` gets the answer, or None if the session ended before there was one."""
+    def _mutate(
+        self, session: _ClientSession, mutation: Mutation, on_complete: Callable[[Answer | None], None]
+    ) -> None:
+        """Make a session call. `on_complete` gets the answer, or None if the session ended first."""
         session.last_seq += 1
         seq = session.last_seq
         self._shared.unanswered += 1
@@ -269,14 +274,15 @@ class _Client:
             self._shared.after(self._shared.random.uniform(0, 20), lambda: self._send(call))
 
     def _send(self, call: _PendingCall) -> None:
-        """Make one attempt of a session call, at any node."""
+        """Send one attempt of a session call to a random node."""
         session = call.session
+        # The cluster may discard its cached answers to all calls before `first_incomplete`.
         first_incomplete = min(session.incomplete, default=call.seq)
         request = SessionCall(session.id, call.seq, min(first_incomplete, call.seq), call.mutation)
-        self._shared.send(Kind.COMMAND, request, lambda operation: self._on_return(call, operation))
+        self._shared.send(OperationKind.COMMAND, request, lambda operation: self._on_return(call, operation))
 
-    def _on_return(self, call: _PendingCall, operation: Operation) -> None:
-        """One attempt of a session call has ended, with the outcome in `operation`."""
+    def _on_return(self, call: _PendingCall, operation: SimOperation) -> None:
+        """Handle the outcome of one attempt: retry the call, or check its answer and complete it."""
         shared = self._shared
         if call.complete:
             return
@@ -295,14 +301,16 @@ class _Client:
             RefusalCode.STALE_SEQUENCE,
             RefusalCode.SESSION_FULL,
         ):
-            raise Violation("X2", f"{answer}, though its client has no answer yet: {operation}")
+            raise InvariantViolation("X2", f"a call that is still unanswered was rejected with {answer}: {operation}")
         if answer.revision < call.min_revision:
-            raise Violation("K1", f"a client had seen revision {call.min_revision} before it began: {operation}")
+            raise InvariantViolation(
+                "K1", f"a client had seen revision {call.min_revision} before this call: {operation}"
+            )
         shared.checker.acknowledged(call.session.id, call.seq, answer)
         self._complete(call, answer)
 
     def _complete(self, call: _PendingCall, answer: Answer | None) -> None:
-        """Stop repeating a session call. `answer` is None if the session has ended without one."""
+        """Finish a session call. `answer` is None if the session ended before the call was answered."""
         call.complete = True
         self._shared.unanswered -= 1
         del call.session.incomplete[call.seq]
@@ -310,10 +318,10 @@ class _Client:
 
     # Programs.
 
-    def _resume(self, session: _Session, program: Program, result: object = None) -> None:
-        """Send a program the result it waits for, and run it until it waits for something else."""
+    def _resume(self, session: _ClientSession, program: Program, result: object = None) -> None:
+        """Send `result` into a program, and start the operation that the program yields next."""
         try:
-            wanted = program.send(result)
+            yielded_request = program.send(result)
         except StopIteration:
             return
         shared = self._shared
@@ -321,26 +329,26 @@ class _Client:
         def resume(result: object = None) -> None:
             self._resume(session, program, result)
 
-        def resume_with_answer(operation: Operation) -> None:
+        def resume_with_answer(operation: SimOperation) -> None:
             resume(operation.answer and operation.answer.result)
 
-        if isinstance(wanted, float):
-            shared.after(wanted, resume)
-        elif isinstance(wanted, _Lease):
-            shared.send(Kind.RENEW, KeepAlive(wanted.id), resume_with_answer, wanted.node)
-        elif isinstance(wanted, _ReadAll):
-            shared.send(Kind.SCAN, None, resume_with_answer)
+        if isinstance(yielded_request, float):
+            shared.after(yielded_request, resume)
+        elif isinstance(yielded_request, _ClientLease):
+            shared.send(OperationKind.RENEW, KeepAlive(yielded_request.id), resume_with_answer, yielded_request.node)
+        elif isinstance(yielded_request, _ReadAll):
+            shared.send(OperationKind.SCAN, None, resume_with_answer)
         elif session.alive:
-            self._mutate(session, wanted, resume)
+            self._mutate(session, yielded_request, resume)
         else:
             shared.after(0, resume)
 
-    def _is_working(self, session: _Session) -> bool:
-        """Whether the programs of this session continue."""
+    def _should_continue(self, session: _ClientSession) -> bool:
+        """Return whether the programs of this session continue."""
         return self._shared.active and session.alive
 
-    def _write_ledger(self, session: _Session) -> Program:
-        """Write the ledger again and again, without waiting for the answers."""
+    def _write_ledger(self, session: _ClientSession) -> Program:
+        """Write the ledger repeatedly, without waiting for the answers."""
         random = self._shared.random
 
         def count(answer: Answer | None) -> None:
@@ -349,23 +357,23 @@ class _Client:
             else:
                 self.acknowledged += 1
 
-        while self._is_working(session):
+        while self._should_continue(session):
             if len(session.incomplete) < CALLS_MAX:
                 self._ledger_writes += 1
-                self._mutate(session, Put(_LEDGER_KEY % self.number, b"%d" % self._ledger_writes), count)
+                self._mutate(session, SimPut(_LEDGER_KEY % self.number, b"%d" % self._ledger_writes), count)
             yield random.expovariate(1 / 15)
 
-    def _take_locks(self, session: _Session) -> Program:
+    def _take_locks(self, session: _ClientSession) -> Program:
         """Take one lock after another."""
-        while self._is_working(session):
+        while self._should_continue(session):
             yield from self._take_lock(session)
             yield self._shared.random.uniform(0, 20)
 
-    def _take_lock(self, session: _Session) -> Program:
+    def _take_lock(self, session: _ClientSession) -> Program:
         """Obtain a lease, take a lock with it and write under the lock. Then release both, or let the lease expire."""
         shared, random, cluster = self._shared, self._shared.random, self._shared.cluster
         prefix = b"lock/%d/" % random.randrange(shared.config.locks)
-        lease = _Lease(shared.new_lease_id(), random.choice(shared.config.ttls_ms), 0.0)
+        lease = _ClientLease(shared.new_lease_id(), random.choice(shared.config.ttls_ms), 0.0)
         sent_s, ttl_s = cluster.now_s, lease.ttl_ms / 1000
         answer = yield GrantLease(lease.id, lease.ttl_ms)
         if answer is None:
@@ -375,24 +383,24 @@ class _Client:
         self._resume(session, self._keep_alive(lease))
         key = prefix + b"%x" % lease.id
         answer = yield CreateLockKey(key, b"%d" % self.number, lease.id)
-        if answer is not None and answer.result is True:
-            token: int = answer.revision  # the fencing token, see `HeldLock`
-            is_oldest = yield from self._wait(prefix, key, lease)
+        if answer is not None and answer.result is True:  # True means that the key was created
+            token: int = answer.revision  # the fencing token is the revision that created the lock's key
+            is_oldest = yield from self._wait_for_lock(prefix, key, lease)
             if is_oldest and cluster.now_s < lease.deadline_s:
                 lease.lock = HeldLock(prefix, self.number, token)
                 shared.checker.lock_held(lease.lock, lease.deadline_s, cluster.now_s)
                 yield from self._write_guarded(prefix, key, token, lease)
-                lease.lock.deadline_s, lease.lock = 0.0, None
+                lease.lock.deadline_s, lease.lock = 0.0, None  # the client stops relying on the lock
                 if random.random() < 0.5:
                     yield DeleteLockKey(key, token)
         lease.keeps_alive = False
         if random.random() < 0.5:
             yield RevokeLease(lease.id)  # otherwise it expires
 
-    def _wait(self, prefix: bytes, key: bytes, lease: _Lease) -> Generator[float | _ReadAll, Any, bool]:
-        """Wait until `key` is the oldest with this prefix. Returns False if it is deleted or the client gives up."""
+    def _wait_for_lock(self, prefix: bytes, key: bytes, lease: _ClientLease) -> Generator[float | _ReadAll, Any, bool]:
+        """Wait until `key` is the oldest under `prefix`. Return False if the key is deleted or the client gives up."""
         while self._shared.active and lease.keeps_alive:
-            items: tuple[Item, ...] | None = yield _ReadAll()
+            items: tuple[StoredItem, ...] | None = yield _ReadAll()
             queue = [(item.create_revision, item.key) for item in items or () if item.key.startswith(prefix)]
             if queue and min(queue)[1] == key:
                 return True
@@ -401,20 +409,20 @@ class _Client:
             yield self._shared.random.uniform(2, 10)
         return False
 
-    def _write_guarded(self, prefix: bytes, key: bytes, token: int, lease: _Lease) -> Program:
-        """Write with the lock as guard. After a pause, the client writes even if its lease has ended."""
+    def _write_guarded(self, prefix: bytes, key: bytes, token: int, lease: _ClientLease) -> Program:
+        """Perform guarded writes under the lock. After a pause, the client writes even if its lease has expired."""
         shared, random = self._shared, self._shared.random
         for number in range(random.randint(1, 4)):
             if random.random() < shared.config.paused_writes:
                 pause_s = lease.ttl_ms / 1000 * random.uniform(0.3, 3)
                 lease.paused_until_s = shared.cluster.now_s + pause_s
                 yield pause_s / shared.config.tick_s
-            answer = yield Put(b"data/" + prefix, b"%d %d" % (token, number), (key, token))
+            answer = yield SimPut(b"data/" + prefix, b"%d %d" % (token, number), (key, token))
             if answer is None or answer.result is RefusalCode.GUARD_FAILED or not shared.active:
                 return
             yield random.uniform(0, 10)
 
-    def _keep_alive(self, lease: _Lease) -> Program:
+    def _keep_alive(self, lease: _ClientLease) -> Program:
         """Renew a lease after each third of its TTL, except while its client is paused."""
         shared, cluster = self._shared, self._shared.cluster
         while True:

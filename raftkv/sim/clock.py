@@ -1,7 +1,7 @@
 """Simulated time: one queue of events for the whole cluster, and a clock for each node.
 
-Time is an integer. `TICK` is the length of a tick on an exact clock. Events with the same time run in the order in
-which they were scheduled, so a run depends only on its seed.
+Time is a whole number of *units*. A node's clock ticks every `TICK` units, unless it runs fast or slow. Events with the
+same time run in the order in which they were scheduled, so a run depends only on its seed.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import heapq
 from collections.abc import Callable
 
 TICK = 100
-"""Units of time in a tick. If a tick is 10 ms, as on a real node, a unit is 0.1 ms."""
+"""Scheduler time units per tick. With 10 ms ticks, as on a real node, one unit is 0.1 ms."""
 
 
 class Scheduler:
@@ -20,16 +20,16 @@ class Scheduler:
         self.now = 0  # in units, see `TICK`
         self.events = 0
         """Number of events that have run."""
-        self._queue: list[tuple[int, int, Callable[[], None]]] = []  # a heap of (time, number, event)
-        self._scheduled = 0  # number of the event that was scheduled last
+        self._queue: list[tuple[int, int, Callable[[], None]]] = []  # a heap of (time, sequence number, event)
+        self._last_sequence = 0
 
     def after(self, delay: int, event: Callable[[], None]) -> None:
         """Schedule an event in `delay` units of time; a negative delay counts as 0."""
-        self._scheduled += 1
-        heapq.heappush(self._queue, (self.now + max(0, delay), self._scheduled, event))
+        self._last_sequence += 1
+        heapq.heappush(self._queue, (self.now + max(0, delay), self._last_sequence, event))
 
     def step(self, until: int) -> bool:
-        """Run the next event. If there is none before the time `until`, advance to that time and return False."""
+        """Run the next event and return True. If no event is due by `until`, advance to that time and return False."""
         if not self._queue or self._queue[0][0] > until:
             self.now = max(self.now, until)
             return False
@@ -40,12 +40,12 @@ class Scheduler:
 
 
 class NodeClock:
-    """Calls `tick` once for each tick of a node. With a `rate` of 2.0, the clock runs twice as fast as an exact one."""
+    """Calls `tick` once for each tick of a node. With a `rate` of 2.0, the clock runs twice as fast as true time."""
 
     def __init__(self, scheduler: Scheduler, tick: Callable[[], None], rate: float) -> None:
         self._scheduler = scheduler
         self._tick = tick
-        self._generation = 0  # how many starts and stops there were; a tick from an earlier generation is ignored
+        self._generation = 0  # `start` and `stop` increment this to invalidate scheduled ticks
         self.rate = rate
 
     def start(self) -> None:

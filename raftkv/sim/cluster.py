@@ -1,7 +1,13 @@
-"""A simulated cluster in one thread: its nodes, network and clients, the faults, and the checks of each step.
+"""`SimCluster`, which connects the simulated nodes, network, clients, faults and invariant checks.
 
-`SimConfig.draw` draws the configuration of a run from its seed. Each part of the simulator has a random generator of
-its own. So when a new choice is added to one part, the choices of a seed in all other parts stay as they were.
+`SimConfig.draw` derives a run's configuration from its seed. Each component has its own random generator. Adding a
+random choice to one component therefore does not change the random numbers of the others.
+
+The *model* is a minimal reference implementation of the state machine, whose answers count as correct. `node.store` is
+the id of a node's disk. `node.post(callback)` runs a callback as an event on that node. Violation ids such as K1
+refer to docs/invariants.md.
+
+The scheduler has its own unit of time. One Raft tick lasts `TICK` of these units.
 """
 
 from __future__ import annotations
@@ -26,7 +32,7 @@ from raftkv.sim.clients import CoordinatingClients, CoordinationConfig
 from raftkv.sim.clock import TICK, Scheduler
 from raftkv.sim.coordination import CoordinationChecker, CoordinationModel
 from raftkv.sim.faults import FaultMix, Faults
-from raftkv.sim.history import READS, Answer, History, Kind, Operation, Outcome, Violation
+from raftkv.sim.history import READS, Answer, InvariantViolation, OperationKind, Outcome, SimHistory, SimOperation
 from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.network import SNAPSHOT_TICKS, Network
 from raftkv.sim.node import NodeOptions, SimNode
@@ -52,19 +58,19 @@ class SimConfig:
     call_interval_ticks: float
     """Average time between two bursts of reads and writes."""
     keys: int
-    """Number of keys that these operations use."""
+    """Number of keys that the reads and writes use."""
     founded: bool
-    """Whether the cluster begins with founders, which record the voters' disks. If not, it begins as in older versions,
-    without such a record."""
+    """Whether the cluster starts with *founders*, a fixed majority of its initial members. The founders commit an entry
+    that records each voter's disk. Older versions of raftkv had no founders."""
     coordination: CoordinationConfig | None = None
     """Clients with sessions, leases and locks; None for a run without them."""
 
     @classmethod
     def draw(cls, seed: int, nodes: int = 0, *, coordination: bool = False) -> SimConfig:
-        """Draw the configuration that belongs to `seed`.
+        """Return the random configuration for `seed`.
 
         Args:
-            nodes: number of voters; 0: the seed decides.
+            nodes: the number of voters, or 0 to let the seed decide.
             coordination: include clients with sessions, leases and locks.
         """
         random = Random(f"{seed}/config")
@@ -81,13 +87,13 @@ class SimConfig:
             committed_bytes_max=random.choice((1, 300, 1 << 20)),
             cache_bytes_max=random.choice((0, 500, 1 << 20)),
             read_rounds_max=random.choice((1, 4)),
-            # This choice has a generator of its own: one more draw from `random` would change all choices below.
+            # Use a separate generator, because an extra draw from `random` would change all choices below.
             thrifty_bytes_max=Random(f"{seed}/thrift").choice((0, 100, 4096)),
             read_retry_ticks=5,
-            founding_ticks=30,
+            founding_ticks=30,  # how long the first leader waits for missing members
             record_entries=Random(f"{seed}/record").choice((5, 50, 10_000)),
         )
-        driver_random = Random(f"{seed}/driver")  # half of the seeds let the driver take no shortcuts
+        driver_random = Random(f"{seed}/driver")  # half of the seeds disable batched applies and synchronous writes
         unapplied_bytes_max, shortcut_chance = driver_random.choice(
             ((0, 0.0), (0, 0.0), (1 << 20, 0.2), (1 << 20, 0.9))
         )
@@ -98,13 +104,13 @@ class SimConfig:
             read_retry_ticks=20,
             batch_commands_min=random.choice((1, 1, 5, 256)),
             entry_bytes_max=random.choice((1, 200, 1 << 20)),
-            shares_turns=random.random() < 0.7,
+            shares_turns=random.random() < 0.7,  # whether a node handles several events before doing their I/O
             unapplied_bytes_max=unapplied_bytes_max,
-            shortcut_chance=shortcut_chance,
+            shortcut_chance=shortcut_chance,  # how often a node writes synchronously, or postpones remaining work
             commit_notice_chance=Random(f"{seed}/telling").choice((0.0, 0.5, 1.0)),
         )
         faults = FaultMix.draw(random)
-        faults.draw_newer_kinds(Random(f"{seed}/timing"))
+        faults.draw_newer_kinds(Random(f"{seed}/timing"))  # the fault kinds that `FaultMix.draw` leaves out
         faults.conditions.snapshot_ticks = Random(f"{seed}/snapshots").choice((SNAPSHOT_TICKS, SNAPSHOT_TICKS, 60, 200))
         config = cls(
             nodes=nodes or random.choice((1, 2, 3, 3, 3, 4, 5, 5)),
@@ -119,27 +125,26 @@ class SimConfig:
             config.coordination = CoordinationConfig.draw(random)
             config.options.tick_s = config.coordination.tick_s
             if raft.pre_vote and random.random() < 0.5:
-                # Without check-quorum, a deposed leader takes longer to notice that it is deposed. The guarantees about
-                # leases must hold nevertheless. Only runs with pre-votes may do without check-quorum: in other runs,
-                # removed nodes would disturb the cluster for ever.
+                # Leases must stay safe even without check-quorum, when a deposed leader is slower to step down.
+                # Such runs need pre-vote, or removed nodes would disrupt the cluster forever.
                 options.raft = replace(raft, check_quorum=False)
             config.call_interval_ticks = 30.0  # plain reads and writes are less important in such a run
-            config.faults.interval_ticks *= 2  # taking a lock needs several calls, and time for them to succeed
+            config.faults.interval_ticks *= 2  # leave enough time between faults to take a lock
         return config
 
 
-class _Expected(NamedTuple):
+class _ExpectedAnswer(NamedTuple):
     """What the state machine must answer to a command, according to the model."""
 
-    operation: Operation | None
-    """The client's operation; None: a leader proposed the command by itself."""
+    operation: SimOperation | None
+    """The client's operation, or None for a leader's internal command such as a lease expiry."""
     answer: Answer
     session_alive: bool
-    """For a session call: whether the session existed before the command."""
+    """For a `SessionCall` (a write within a client session): whether the session existed before the command."""
 
 
 class SimCluster:
-    """The simulated cluster. It is the `NodeHost` of its nodes and the `NetworkHost` of its network."""
+    """The simulated cluster. It receives the callbacks of its nodes and its network."""
 
     def __init__(self, seed: int, config: SimConfig, *, trace: bool = False) -> None:
         self.config = config
@@ -148,12 +153,12 @@ class SimCluster:
         """The last events, for the report of a failed seed."""
         self._tracing = trace
         voters = tuple(range(1, config.nodes + 1))
-        founding = ConfState(voters, founders=voters[: quorum_size(len(voters))])
-        conf = founding if config.founded else ConfState(voters)
+        founding_conf = ConfState(voters, founders=voters[: quorum_size(len(voters))])
+        conf = founding_conf if config.founded else ConfState(voters)
         self.invariants = Invariants(conf)
         self.model = CoordinationModel()
         self.coordination_checker = CoordinationChecker()
-        self.history = History(self.model)
+        self.history = SimHistory(self.model)
         clock_random = Random(f"{seed}/clocks")
         self.nodes: dict[NodeId, SimNode] = {}
         node_ids = range(1, config.nodes + config.spares + 1)
@@ -165,7 +170,7 @@ class SimCluster:
             initial_conf = conf if node_id in voters else ConfState(())
             node = SimNode(node_id, initial_conf, config.options, self.scheduler, node_random, self, rate)
             if node_id in voters:
-                node.conf = founding  # if its disk is replaced by an empty one, the node starts as a founder
+                node.conf = founding_conf  # the initial conf state to use if the node's disk is wiped
             self.nodes[node_id] = node
         self.network = Network(self.scheduler, Random(f"{seed}/network"), node_ids, self)
         self.network.conditions = config.faults.conditions
@@ -179,9 +184,10 @@ class SimCluster:
             for node in self.nodes.values():
                 node.lease_clock_rate = 1 + config.coordination.clock_rate_error * random.uniform(-1, 1)
                 node.lease_clock_offset_s = random.uniform(0, 1e6)
-        self._operation_of_payload: dict[bytes, Operation] = {}  # the writes of clients, by the payload of the command
-        self._expected: dict[Index, list[_Expected]] = {}  # by entry, until the first node has applied the entry
-        self._effects_count = 0  # how many `Effects` the nodes have carried out
+        self._operation_of_payload: dict[bytes, SimOperation] = {}  # command payload -> the client's write
+        # Log index -> the model's answers to that entry's commands. Removed once a node has applied the entry.
+        self._expected_answers: dict[Index, list[_ExpectedAnswer]] = {}
+        self._effects_count = 0  # how many batches of I/O (`Effects`) all nodes have executed
 
     # Running.
 
@@ -192,7 +198,7 @@ class SimCluster:
 
     @property
     def now_s(self) -> float:
-        """Simulated time in seconds, by which leases are checked."""
+        """Simulated time in seconds, used for checking leases."""
         return self.now_ticks * self.config.options.tick_s
 
     def start(self) -> None:
@@ -215,26 +221,26 @@ class SimCluster:
         return True
 
     def leader(self) -> NodeId:
-        """The node that leads the latest term; 0 if no node leads."""
+        """Return the leader with the highest term, or 0 if there is no leader."""
         leaders = [(node.raft.term, node.id) for node in self.nodes.values() if node.up and leads(node)]
         return max(leaders)[1] if leaders else 0
 
     def members(self) -> list[SimNode]:
-        """The members, according to the leader. Empty if there is no leader, or while the membership is changing."""
+        """Return the members according to the leader, or [] if there is no leader or the membership is changing."""
         leader = self.leader()
         if not leader:
             return []
         raft = self.nodes[leader].raft
         conf = raft.conf
         stores = {record.node: record.store for record in conf.stores}
-        changing = (
+        is_changing = (
             conf.joint
-            or conf.founders
-            or conf.joining
+            or conf.founders  # the cluster is still bootstrapping
+            or conf.joining  # learners that wait to be promoted
             or raft.pending_conf_index > raft.log.applied
             or any(stores.get(voter) != self.nodes[voter].store.id for voter in conf.voters)
         )
-        return [] if changing else [self.nodes[member] for member in raft.conf.members()]
+        return [] if is_changing else [self.nodes[member] for member in raft.conf.members()]
 
     def note(self, text: str) -> None:
         """Add a line to the trace."""
@@ -260,7 +266,7 @@ class SimCluster:
         self.network.node_down(node_id)
         self.faults.node_crashed(node_id)
 
-    # `NodeHost`: what the nodes do.
+    # The `NodeHost` interface: callbacks from the nodes.
 
     def send(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
         if self._tracing:
@@ -275,48 +281,51 @@ class SimCluster:
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
         self.note(f"{node.id} -> {receiver}  snapshot {meta.term}/{meta.index} begins")
-        term, other = node.raft.term, self.nodes[receiver]
-        generation, receiver_generation = node.generation, other.generation
+        term, receiver_node = node.raft.term, self.nodes[receiver]
+        # A node's `generation` counts its starts, so a changed value means that the node has restarted.
+        generation, receiver_generation = node.generation, receiver_node.generation
 
-        def sender_lives() -> bool:
+        def is_sender_alive() -> bool:
             return node.up and node.generation == generation
 
-        def receiver_lives() -> bool:
-            return other.up and other.generation == receiver_generation
+        def is_receiver_alive() -> bool:
+            return receiver_node.up and receiver_node.generation == receiver_generation
 
         def is_connected() -> bool:
-            return (node.id, receiver) not in self.network.cut and sender_lives() and receiver_lives()
+            return (node.id, receiver) not in self.network.cut and is_sender_alive() and is_receiver_alive()
 
-        def transferred() -> None:
-            # The time of the transfer is over. The transfer has failed if a node has stopped or the link is cut, and
-            # sometimes it fails without a reason.
+        def on_transfer_done() -> None:
+            # Even between connected nodes, 10% of transfers fail.
             if not is_connected() or self._random.random() >= 0.9:
                 report(False)
-            elif conditions.snapshot_ticks > SNAPSHOT_TICKS:
-                self.scheduler.after(self._random.randint(0, longest), install)
+            elif conditions.snapshot_ticks > SNAPSHOT_TICKS:  # in runs with slow transfers, installing is slow too
+                self.scheduler.after(self._random.randint(0, max_delay), install)
             else:
                 install()
 
         def install() -> None:
-            # The receiver has the whole snapshot. Since the transfer began, the sender may have crashed, and other
-            # nodes may have led.
-            if receiver_lives():
-                other.post(lambda: other.receive_snapshot(node.id, max(term, other.raft.term), meta, state))
+            # The receiver has the whole snapshot. Since the transfer began, the sender may have crashed, and leadership
+            # may have changed.
+            if is_receiver_alive():
+                receiver_node.post(
+                    lambda: receiver_node.receive_snapshot(node.id, max(term, receiver_node.raft.term), meta, state)
+                )
             report(is_connected())
 
         def report(ok: bool) -> None:
-            def tell_sender() -> None:
+            def notify_sender() -> None:
                 if node.generation == generation:
                     node.post(lambda: node.raft.snapshot_sent(receiver, meta.index, ok))
 
             if node.generation == generation:
-                self.scheduler.after(self._random.randint(0, 2 * TICK), tell_sender)
+                self.scheduler.after(self._random.randint(0, 2 * TICK), notify_sender)
 
         conditions = self.network.conditions
-        longest = conditions.snapshot_ticks * TICK
-        self.scheduler.after(self._random.randint(1, longest), transferred)
+        max_delay = conditions.snapshot_ticks * TICK
+        self.scheduler.after(self._random.randint(1, max_delay), on_transfer_done)
 
     def persisting(self, node: SimNode, persist: Persist) -> None:
+        """Check a disk write that the node is about to start."""
         if self._tracing:
             entries = f"{persist.entries[0].index}..{persist.entries[-1].index}" if persist.entries else "no entries"
             install = f" install {persist.install.index}" if persist.install else ""
@@ -327,41 +336,45 @@ class SimCluster:
         self.invariants.check_commit(node)
 
     def applying(self, node: SimNode, apply: Apply) -> None:
-        if not self.invariants.applying(node, apply.entry):
+        """Check an entry that the node is about to apply, and record the model's answers to its commands."""
+        if not self.invariants.applying(node, apply.entry):  # another node applied this entry first
             return
-        entry, expected = apply.entry, list[_Expected]()
-        for group in apply.groups:
+        entry, expected = apply.entry, list[_ExpectedAnswer]()
+        for group in apply.groups:  # a group holds the commands from the clients of one node
             for _, kind, payload in group.commands:
                 operation = self._operation_of_payload.get(payload)
                 session_alive = True
-                if operation is None:  # a leader proposed the command by itself
+                if operation is None:  # an internal command of the leader
                     answer = self.model.apply_leader_command(kind, payload, entry.term)
-                    stale = " of another term" if answer.result is not None else ""
-                    self.coordination_checker.count(f"{CommandKind(kind).name.lower()}{stale}")
+                    stale_suffix = " of another term" if answer.result is not None else ""
+                    self.coordination_checker.count(f"{CommandKind(kind).name.lower()}{stale_suffix}")
                 else:
                     if isinstance(operation.request, SessionCall):
                         session_alive = operation.request.session in self.model.sessions
                     self.history.applied(entry.index, [operation])
-                    assert operation.model_answer is not None, "the model answers every write"
+                    assert operation.model_answer is not None, "the model must answer every write"
                     answer = operation.model_answer
-                expected.append(_Expected(operation, answer, session_alive))
-        self._expected[entry.index] = expected
-        ended, self.model.ended = self.model.ended, []
-        for lease, expired in ended:
+                expected.append(_ExpectedAnswer(operation, answer, session_alive))
+        self._expected_answers[entry.index] = expected
+        ended_leases, self.model.ended = self.model.ended, []
+        for lease, expired in ended_leases:
             self.note(f"lease    {lease} {'expires' if expired else 'is revoked'} in entry {entry.index}")
             self.coordination_checker.lease_ended(lease, expired, self.now_s)
 
     def executed(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
-        expected = self._expected.pop(apply.entry.index, None)
+        """Compare the node's results for an entry with the model's answers."""
+        expected = self._expected_answers.pop(apply.entry.index, None)
         if not expected:
             return  # another node applied this entry first, or the entry has no commands
         answers = [operations.to_answer(result) for group in results for result in group]
-        for (operation, correct, session_alive), answer in zip(expected, answers, strict=True):
+        for (operation, expected_answer, session_alive), answer in zip(expected, answers, strict=True):
             if operation is not None and operation.request is not None:
                 self.coordination_checker.executed(operation.request, answer, session_alive)
-            if answer != correct:
-                what = operation or f"a command of a leader in entry {apply.entry.index}"
-                raise Violation("K1", f"the model answers {correct}, but node {node.id} {answer}: {what}")
+            if answer != expected_answer:
+                description = operation or f"a leader's internal command in entry {apply.entry.index}"
+                raise InvariantViolation(
+                    "K1", f"the model answers {expected_answer}, but node {node.id} answers {answer}: {description}"
+                )
 
     def applied(self, node: SimNode) -> None:
         self.invariants.applied(node)
@@ -370,26 +383,30 @@ class SimCluster:
         self.invariants.effects_done(node)
         self._effects_count += 1
         if self._effects_count % 16 == 0 and leads(node):
-            self.invariants.check_progress(node)
+            self.invariants.check_progress(node)  # the leader must not overestimate its followers' logs
 
-    def returned(self, operation: Operation, outcome: Outcome, answer: Answer | None) -> None:
+    def returned(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
+        """Deliver an operation's outcome to its client."""
         if operation.outcome is Outcome.UNKNOWN:
             return  # its deadline has passed, so the client no longer waits
-        if operation.kind is Kind.RENEW:
+        if operation.kind is OperationKind.RENEW:  # lease renewals are not part of the history
             operation.outcome, operation.answer = outcome, answer
         else:
             if operation.index > self.invariants.committed_max:
-                raise Violation("D1", f"answered before a leader committed its entry {operation.index}: {operation}")
+                raise InvariantViolation(
+                    "D1", f"answered before a leader committed its entry {operation.index}: {operation}"
+                )
             self.history.returned(operation, outcome, answer)
             self.workload.remember_version(operation)
         self.note(f"client   {operation}")
         if operation.on_return is not None:
             on_return = operation.on_return
-            self.scheduler.after(0, lambda: on_return(operation))  # not within the node's turn (see node.py)
+            # Defer the callback until the node has finished its current work.
+            self.scheduler.after(0, lambda: on_return(operation))
 
-    def called(self, operation: Operation) -> None:
-        """A client sends an operation to a node."""
-        if operation.kind is not Kind.RENEW:
+    def called(self, operation: SimOperation) -> None:
+        """Record that a client has sent an operation to a node."""
+        if operation.kind is not OperationKind.RENEW:
             if operation.kind not in READS:
                 self._operation_of_payload[operations.encode_command(operation)[1]] = operation
             self.history.called(operation)
@@ -398,14 +415,16 @@ class SimCluster:
     def raft_event(self, node: SimNode, event: RaftEvent) -> None:
         self.note(f"{node.id} event   {describe_event(event)}")
         if event.kind == "store_lost":
-            raise Violation("D8", f"node {node.id} believes that {event.by} has lost something: {event.detail}")
-        if event.kind == "leader_doubted":
+            raise InvariantViolation(
+                "D8", f"node {node.id} wrongly reports that node {event.by} has lost entries: {event.detail}"
+            )
+        if event.kind == "leader_doubted":  # Raft asks the node to check whether its leader is still running
             self.refused(node.id, node.raft.leader)
 
     def power_cut(self, node: SimNode) -> None:
         self.crash_node(node.id)
 
-    # `NetworkHost`: what the network reports.
+    # The `NetworkHost` interface: callbacks from the network.
 
     def is_up(self, node: NodeId) -> bool:
         return self.nodes[node].up
@@ -416,42 +435,48 @@ class SimCluster:
 
     def connected(self, node: NodeId, peer: NodeId) -> None:
         self.note(f"{node} connected to {peer}")
-        dialer, other = self.nodes[node], self.nodes[peer]
+        dialer, peer_node = self.nodes[node], self.nodes[peer]
         raft, store = dialer.raft, dialer.store
-        term, last, blank = raft.term, raft.log.durable, not raft.conf.members()
+        term, last_index, knows_no_members = raft.term, raft.log.durable, not raft.conf.members()
+        # `node` expects `peer` to have this disk, and a log that reaches this index.
         expected_store, expected_last = raft.expected_store(peer)
 
         def accept() -> None:
-            if expected_store == other.store.id and expected_last > other.raft.log.durable:
-                raise Violation("D8", f"{node} expects entry {expected_last} on {peer}, whose disk never lost anything")
-            other.raft.peer_connected(node, store, term, last, blank=blank)
+            if expected_store == peer_node.store.id and expected_last > peer_node.raft.log.durable:
+                raise InvariantViolation(
+                    "D8", f"node {node} wrongly expects entry {expected_last} on the intact disk of {peer}"
+                )
+            peer_node.raft.peer_connected(node, store, term, last_index, blank=knows_no_members)
 
-        other.post(accept)
+        peer_node.post(accept)
         dialer.post(lambda: dialer.connected(peer))
 
     def broken(self, node: NodeId, peer: NodeId) -> None:
+        """Notify `node` that its connection with `peer` has broken."""
         self.nodes[node].post(lambda: self.nodes[node].replica.disconnected(peer))
         self.refused(node, peer)
 
     def refused(self, node: NodeId, peer: NodeId) -> None:
-        # If `peer` is the leader of `node`, a refused connection may convince `node` that the leader's process is gone.
+        """Handle a connection that `peer` has refused. This may convince `node` that its leader's process is gone."""
         observer, network = self.nodes[node], self.network
         if peer == 0 or not observer.up or peer != observer.raft.leader:
             return
+        # A `firewalled` node refuses new connections although it is running.
         if self.nodes[peer].up and (peer not in network.firewalled or network.is_connected(node, peer)):
             return
+        # `evidence` is the probability that a refused connection convinces the node.
         if self._random.random() < self.config.faults.evidence:
             delay = self._random.randint(1, TICK)  # sometimes long enough for the peer to come back
             self.scheduler.after(delay, lambda: observer.post(lambda: observer.replica.gone(peer)))
 
 
 def leads(node: SimNode) -> bool:
-    """Whether a node believes that it leads."""
+    """Return whether a node believes that it leads."""
     return node.raft.role is Role.LEADER
 
 
 def describe_node(node: SimNode) -> str:
-    """One line about the state of a node, for the trace."""
+    """Return a one-line description of a node's state, for the trace."""
     raft = node.raft
     return (
         f"{raft.role.value} term={raft.term} leader={raft.leader} commit={raft.commit} "
@@ -461,8 +486,8 @@ def describe_node(node: SimNode) -> str:
 
 
 def describe_any_message(message: NodeMessage) -> str:
-    """One line about a message, for the trace."""
-    if isinstance(message, Forward):
+    """Return a one-line description of a message, for the trace."""
+    if isinstance(message, Forward):  # client commands that a node passes on to the leader
         numbers = ", ".join(str(command.seq) for command in message.commands)
         return f"Forward term={message.term} incarnation={message.incarnation & 0xFFFF:x} [{numbers}]"
     if isinstance(message, LeaseRequest | LeaseReply):

@@ -1,10 +1,10 @@
-"""The simulated disk of a node. It contains the log and the state, and loses unsynced writes in a crash.
+"""The simulated disk of a node. It contains the log and the state machine's data (the *state*).
 
-After a crash, the seed decides which of the unsynced writes are still there:
+The seed decides which unsynced writes survive a crash:
 
-    log      All synced writes survive, and a prefix of the others. Each write is atomic, like a LevelDB batch.
-    state    It goes back to its content at some moment since the last complete sync began. The log is compacted only up
-             to that sync, so all later entries can be applied again.
+    log      All synced writes survive, as does a prefix of the unsynced ones. Each write is atomic, as in LevelDB.
+    state    The state rolls back to a random point since its last completed sync. The log is never compacted beyond
+             the synced state, so the rolled-back entries can be applied again.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from random import Random
 
 from raftkv.raft.types import Compacted, ConfState, Entry, HardState, Index, SnapshotMeta, Term
-from raftkv.sim.clock import TICK, Scheduler
+from raftkv.sim.clock import TICK, Scheduler  # `TICK` is the number of scheduler time units per tick
 from raftkv.state.store import MemoryStore
 
 
@@ -24,33 +24,33 @@ class SimLog:
     def __init__(self, conf: ConfState) -> None:
         self.hard_state = HardState(0, 0, 0)
         self.state_name = "state-1"
-        """The name under which the node's disk has the state that belongs to this log."""
+        """The name of the on-disk state that belongs to this log. Installing a snapshot switches to a new name."""
         self._meta = SnapshotMeta(0, 0, conf)  # the end of the compacted prefix
         self._entries: list[Entry] = []
 
     def copy(self) -> SimLog:
-        """An independent copy."""
-        other = SimLog(self._meta.conf)
-        other.hard_state, other.state_name, other._meta = self.hard_state, self.state_name, self._meta
-        other._entries = list(self._entries)
-        return other
+        """Return an independent copy."""
+        clone = SimLog(self._meta.conf)
+        clone.hard_state, clone.state_name, clone._meta = self.hard_state, self.state_name, self._meta
+        clone._entries = list(self._entries)
+        return clone
 
     # Reading.
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """The hard state, and the conf state at the end of the compacted prefix."""
+        """Return the hard state, and the conf state at the end of the compacted prefix."""
         return self.hard_state, self._meta.conf
 
     def first_index(self) -> Index:
-        """The first index after the compacted prefix."""
+        """Return the first index after the compacted prefix."""
         return self._meta.index + 1
 
     def last_index(self) -> Index:
-        """The index of the last entry; the end of the compacted prefix if the log has no entries."""
+        """Return the index of the last entry. If the log is empty, return the last compacted index."""
         return self._meta.index + len(self._entries)
 
     def term(self, index: Index) -> Term:
-        """The term of an entry, or of the last compacted one.
+        """Return the term at `index`, which may also be the last compacted index.
 
         Raises:
             LookupError: the log does not have the entry.
@@ -60,7 +60,7 @@ class SimLog:
         return self._entries[self._position(index)].term
 
     def entries(self, low: Index, high: Index, bytes_max: int) -> list[Entry]:
-        """The entries in [low, high), but only as many as fit into `bytes_max` of data, and at least one.
+        """Return the entries in [low, high), up to `bytes_max` of data. The first entry is always included.
 
         Raises:
             LookupError: the log does not have `low`.
@@ -76,59 +76,64 @@ class SimLog:
         return result
 
     def snapshot(self) -> SnapshotMeta:
-        """Index, term and conf state at the end of the compacted prefix."""
+        """Return the index, term and conf state at the end of the compacted prefix."""
         return self._meta
 
     def _position(self, index: Index) -> int:
         position = index - self._meta.index - 1
         if position < 0:
-            raise Compacted(f"index {index} is compacted; the first is {self.first_index()}")
+            raise Compacted(f"index {index} is compacted; the log starts at {self.first_index()}")
         if position >= len(self._entries):
-            raise LookupError(f"index {index} does not exist yet; the last is {self.last_index()}")
+            raise LookupError(f"index {index} does not exist yet; the log ends at {self.last_index()}")
         return position
 
     # Writing.
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool = True) -> None:
-        """Write hard state and entries as one batch. The new entries replace all old ones from their first index on."""
+        """Write hard state and entries as one batch. Old entries at or after `entries[0].index` are discarded."""
         if entries:
-            assert sync, "entries are never written without sync"
-            first = entries[0].index
-            assert self.first_index() <= first <= self.last_index() + 1, f"{first} does not follow {self.last_index()}"
-            assert self.hard_state.commit < first, f"entry {first} is already committed"
-            prev = self.term(first - 1)
+            assert sync, "entries must be written with sync=True"
+            first_index = entries[0].index
+            assert self.first_index() <= first_index <= self.last_index() + 1, (
+                f"cannot append at index {first_index} to the log {self.first_index()}..{self.last_index()}"
+            )
+            assert self.hard_state.commit < first_index, f"entry {first_index} is already committed"
+            prev_term = self.term(first_index - 1)
             for offset, entry in enumerate(entries):
-                assert entry.index == first + offset, f"entry {entry.index} instead of {first + offset}"  # R6
-                assert entry.term >= prev, f"entry {entry.index} of term {entry.term} after term {prev}"  # R6
-                prev = entry.term
-            del self._entries[first - self._meta.index - 1 :]
+                assert entry.index == first_index + offset, f"expected index {first_index + offset}, got {entry.index}"
+                assert entry.term >= prev_term, (
+                    f"term decreases from {prev_term} to {entry.term} at entry {entry.index}"
+                )
+                prev_term = entry.term
+            del self._entries[first_index - self._meta.index - 1 :]
             self._entries.extend(entries)
-        self._set(hard_state)
+        self._set_hard_state(hard_state)
         assert self.hard_state.commit <= self.last_index(), "the commit index is beyond the end of the log"
 
     def compact(self, meta: SnapshotMeta) -> None:
-        """Delete the entries up to `meta.index`. A state with at least these entries must be durable."""
+        """Delete the entries up to `meta.index`. The state must already be synced up to that index."""
         if meta.index < self.first_index():
             return
-        assert meta.index <= self.last_index(), f"compaction at {meta.index} beyond the end {self.last_index()}"
-        assert meta.term == self.term(meta.index), f"compaction at {meta.index} with another term"
+        assert meta.index <= self.last_index(), f"cannot compact to {meta.index}: the log ends at {self.last_index()}"
+        assert meta.term == self.term(meta.index), f"cannot compact to {meta.index}: the entry has a different term"
         del self._entries[: meta.index - self._meta.index]
         self._meta = meta
         self._raise_commit(meta.index)
 
     def install(self, meta: SnapshotMeta, hard_state: HardState | None, state_name: str) -> None:
         """Install a received snapshot: `state_name` is now the current state. The log begins after `meta.index`."""
-        assert meta.index >= self._meta.index, f"snapshot {meta.index} is older than the prefix {self._meta.index}"
-        keeps_later = meta.index <= self.last_index() and self.term(meta.index) == meta.term
-        assert keeps_later or meta.index >= self.hard_state.commit, f"snapshot {meta.index} contradicts the log"
-        if keeps_later:
+        assert meta.index >= self._meta.index, f"snapshot {meta.index} is behind the compacted index {self._meta.index}"
+        keeps_later_entries = meta.index <= self.last_index() and self.term(meta.index) == meta.term
+        assert keeps_later_entries or meta.index >= self.hard_state.commit, f"snapshot {meta.index} contradicts the log"
+        if keeps_later_entries:
             del self._entries[: meta.index - self._meta.index]
         else:
             self._entries.clear()
         self._meta = meta
         self.state_name = state_name
-        self._set(hard_state)
-        # `hard_state.commit` may be beyond the last entry, because the caller appends the other entries next.
+        self._set_hard_state(hard_state)
+        # Cap the commit index at the end of the log. `hard_state.commit` may refer to entries after the snapshot, which
+        # the caller has yet to append.
         commit = min(max(self.hard_state.commit, meta.index), self.last_index())
         self.hard_state = HardState(self.hard_state.term, self.hard_state.vote, commit)
 
@@ -136,11 +141,11 @@ class SimLog:
         hard_state = self.hard_state
         self.hard_state = HardState(hard_state.term, hard_state.vote, max(hard_state.commit, index))
 
-    def _set(self, hard_state: HardState | None) -> None:
+    def _set_hard_state(self, hard_state: HardState | None) -> None:
         if hard_state is None:
             return
         old = self.hard_state
-        assert hard_state.term >= old.term, f"term falls from {old.term} to {hard_state.term}"
+        assert hard_state.term >= old.term, f"term decreases from {old.term} to {hard_state.term}"
         assert hard_state.term > old.term or old.vote in (0, hard_state.vote), f"second vote in term {old.term}"
         self.hard_state = hard_state
 
@@ -150,15 +155,14 @@ class Write:
     """One atomic write to the log."""
 
     change: Callable[[SimLog], None]
-    """Makes the change in the given log."""
+    """Applies the write to the given log."""
     sync: bool
-    """Whether the write is complete only when it, and all earlier writes, are synced."""
+    """If True, this write and all earlier writes are synced before `on_complete` is called."""
     on_complete: Callable[[], None]
 
 
 class SimDisk:
-    """The part of the disk that has the log. Writes complete after a delay and in order, sometimes several at once, as
-    in a group commit."""
+    """The disk that holds the log. Writes complete in order after a delay, sometimes batched as in a group commit."""
 
     def __init__(self, scheduler: Scheduler, random: Random, conf: ConfState) -> None:
         self._scheduler = scheduler
@@ -166,24 +170,24 @@ class SimDisk:
         self.visible = SimLog(conf)
         """The log with all complete writes, as readers see it."""
         self.durable = self.visible.copy()
-        """The log with all synced writes, as a crash at the worst moment would leave it."""
-        self._unsynced: list[Write] = []  # complete writes that no sync has followed yet
+        """The log with only the synced writes, which are guaranteed to survive a crash."""
+        self._unsynced: list[Write] = []  # writes that are complete but not synced
         self._queue: list[Write] = []  # writes that are not complete
         self._generation = 0  # number of crashes; writes from before the last crash do not complete
         self._busy = False  # whether the completion of some queued writes is scheduled
         self.delay_ticks = 0.1
         """Average duration of a write."""
         self.stalled = False
-        """Whether writes do not complete at present."""
+        """While True, no write completes."""
 
     def write(self, change: Callable[[SimLog], None], on_complete: Callable[[], None], *, sync: bool = True) -> None:
         """Queue a write. `on_complete` is called when it is complete."""
         self._queue.append(Write(change, sync, on_complete))
-        self._begin()
+        self._schedule_completion()
 
     def write_now(self, change: Callable[[SimLog], None]) -> None:
-        """Make a synced write at once. This is allowed only while no write is `pending`."""
-        assert not self._queue, "writes are made in order"
+        """Perform and sync a write synchronously. This is allowed only while no write is `pending`."""
+        assert not self._queue, "a synchronous write must not overtake queued writes"
         change(self.visible)
         for write in self._unsynced:
             write.change(self.durable)
@@ -198,22 +202,24 @@ class SimDisk:
     def set_stalled(self, stalled: bool) -> None:
         """Stop completing writes, or continue if `stalled` is false."""
         self.stalled = stalled
-        self._begin()
+        self._schedule_completion()
 
     def crash(self) -> None:
-        """Lose power. All synced writes survive, and a random prefix of the others."""
+        """Lose power. All synced writes survive, as does a random prefix of the unsynced writes."""
         self._generation += 1
         self._busy = False
-        rest = self._unsynced + self._queue
-        kept = self._random.choice((0, 0, len(rest), self._random.randint(0, len(rest))))
-        for write in rest[:kept]:
+        unsynced_writes = self._unsynced + self._queue
+        surviving_count = self._random.choice(
+            (0, 0, len(unsynced_writes), self._random.randint(0, len(unsynced_writes)))
+        )
+        for write in unsynced_writes[:surviving_count]:
             write.change(self.durable)
         self._unsynced.clear()
         self._queue.clear()
         self.visible = self.durable.copy()
 
-    def _begin(self) -> None:
-        """Schedule the completion of the next writes, unless it is scheduled already or the disk is stalled."""
+    def _schedule_completion(self) -> None:
+        """Schedule the completion of the next writes, unless it is already scheduled or the disk is stalled."""
         if self._queue and not self._busy and not self.stalled:
             self._busy = True
             generation, count = self._generation, self._random.randint(1, len(self._queue))
@@ -237,23 +243,23 @@ class SimDisk:
         for write in group:
             if generation == self._generation:  # a callback may crash the node
                 write.on_complete()
-        self._begin()
+        self._schedule_completion()
 
 
 class SimState:
     """The state on disk. Single writes are not synced, but from time to time the whole state is synced."""
 
     COPIES_MAX = 4
-    """How many copies of the unsynced state are kept. A crash may set the state back to any of them."""
+    """How many copies of the unsynced state are kept. A crash may roll the state back to any of them."""
 
     def __init__(self, random: Random, store: MemoryStore) -> None:
         self._random = random
         self.store = store
         self._synced = store.copy()
-        self._unsynced: list[MemoryStore] = []  # copies that were made after some of the writes since the last sync
+        self._unsynced: list[MemoryStore] = []  # copies taken since the last sync
 
     def written(self) -> None:
-        """An atomic write to `store` is complete."""
+        """Call this after each write to `store`. It randomly saves a rollback point for `crash`."""
         if self._random.random() < 0.2:
             self._unsynced.append(self.store.copy())
             del self._unsynced[: -self.COPIES_MAX]
@@ -263,7 +269,7 @@ class SimState:
         return self.store.copy()
 
     def synced(self, store: MemoryStore) -> None:
-        """A sync is complete: the state that `begin_sync` returned is durable."""
+        """Mark `store`, the copy returned by `begin_sync`, as durable."""
         self._synced = store
         self._unsynced.clear()
 

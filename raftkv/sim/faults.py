@@ -1,13 +1,13 @@
-"""The faults of a run: crashes, partitions, slow and lost disks, membership changes and more.
+"""Fault injection for the simulator: crashes, partitions, slow and lost disks, membership changes and more.
 
-Each run has a random subset of the kinds of fault, at random rates (swarm testing). If all kinds happened in every run,
-the cluster would seldom get far enough for a rare fault to matter.
+Each run enables a random subset of the fault kinds, at random rates (swarm testing). If all kinds happened in every
+run, the cluster would seldom get far enough for a rare fault to matter.
 
-A *store* is the identity of a disk. The conf state records the store of each voter, and that disk is then *on record*.
-Votes and acknowledgements from other disks do not count; `raftkv.raft.stores` has the exceptions.
+A *store* is the identity of a disk. The conf state (the membership) lists the store of each voter, and a listed disk is
+*on record*. Votes and acknowledgements from other disks do not count, except as described in `raftkv.raft.stores`.
 
-While a new cluster is being formed, some of its members are its *founders*: all of them must take part in every
-election and commit.
+A new cluster is *formed* by its first conf change. Until then, every election and every commit needs all *founders*,
+a fixed majority of the initial members.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
-from raftkv.sim.clock import TICK
-from raftkv.sim.network import Conditions, Link
+from raftkv.sim.clock import TICK  # the length of a Raft tick in the scheduler's time units
+from raftkv.sim.network import Link, NetworkConditions  # a `Link` is a (sender, receiver) pair
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import SimCluster
@@ -39,12 +39,11 @@ class FaultMix:
     power_loss: float = 0.0
     """All nodes lose power at the same time."""
     partition: float = 0.0
-    """Some links are cut: all between two halves of the nodes, or only those in one direction, or all links of one
-    node, or random ones."""
+    """Links are cut: between two groups of nodes (in one or both directions), around one node, or at random."""
     pause: float = 0.0
     """A process is paused, as by SIGSTOP."""
     slow_disk: float = 0.0
-    """For some time, the writes of one disk take longer than usual, or not as long."""
+    """One disk temporarily becomes slower or faster than usual."""
     stalled_disk: float = 0.0
     """A disk completes no writes for some time."""
     break_stream: float = 0.0
@@ -52,17 +51,17 @@ class FaultMix:
     transfer: float = 0.0
     """The leader is asked to transfer its leadership."""
     campaign: float = 0.0
-    """A node campaigns without a reason."""
+    """A node campaigns although its election timeout has not expired."""
     false_evidence: float = 0.0
-    """A node is told that the leader's process is gone, although this is wrong."""
+    """A node is falsely notified that the leader's process is dead."""
     membership: float = 0.0
     """The leader is asked to add, demote or remove some nodes."""
     lost_disk: float = 0.0
-    """A node restarts with an empty disk or an older copy of its disk, if the cluster tolerates this."""
+    """A node restarts with an empty disk or an older copy. The fault is skipped if the cluster cannot tolerate it."""
     moved_disks: float = 0.0
     """All nodes are stopped, and restarted on copies of their disks."""
     readmission: float = 0.0
-    """The leader is asked to accept the new disk of a member whose disk was replaced."""
+    """The leader is asked to put a voter's replacement disk on record."""
     slow_disks: float = 0.0
     """On all nodes, disk writes take about as long as an election timeout, or longer."""
     limited_link: float = 0.0
@@ -74,16 +73,16 @@ class FaultMix:
 
     interval_ticks: float = 25.0
     """Average time between two faults."""
-    conditions: Conditions = field(default_factory=Conditions)
+    conditions: NetworkConditions = field(default_factory=NetworkConditions)
     """How the network treats messages while faults happen."""
     clock_spread: float = 0.0
     """Each node's clock runs at a rate between 1 / (1 + clock_spread) and 1 + clock_spread."""
     evidence: float = 1.0
-    """Share of refused connections that a node takes as proof that the leader's process is gone."""
+    """The fraction of refused connections that a node treats as proof that the leader's process is dead."""
 
     @classmethod
     def draw(cls, random: Random) -> FaultMix:
-        """Draw the faults of a run, except the newer kinds."""
+        """Return a random mix. The kinds in `_NEWER_KINDS` stay disabled until `draw_newer_kinds` is called."""
         mix = cls()
         mix._draw_kinds([item.name for item in fields(cls) if item.name not in {*_SETTINGS, *_NEWER_KINDS}], random)
         mix.interval_ticks = random.choice((8.0, 20.0, 50.0))
@@ -100,8 +99,10 @@ class FaultMix:
         return mix
 
     def draw_newer_kinds(self, random: Random) -> None:
-        """Draw the kinds that were added later. `random` must not be the generator that `draw` got: further draws from
-        that one would change the runs of all seeds."""
+        """Choose random rates for `_NEWER_KINDS`, the fault kinds that were added to the simulator later.
+
+        Do not share `random` with `draw`. Sharing would change the runs of all existing seeds.
+        """
         self._draw_kinds(_NEWER_KINDS, random)
 
     def _draw_kinds(self, kinds: Iterable[str], random: Random) -> None:
@@ -115,10 +116,9 @@ _NEWER_KINDS = ("slow_disks", "limited_link", "firewall")
 
 
 class Faults:
-    """Makes the faults of a run happen, and ends them. For each kind of fault in `FaultMix` there is a method with the
-    same name after an underscore.
+    """Injects and heals faults. Each kind in `FaultMix` has a matching method, such as `_crash` for `crash`.
 
-    `SimCluster.invariants` knows what the nodes have applied so far, such as the latest conf state.
+    `cluster.invariants` is the checker that observes all nodes. It supplies the latest applied conf state.
     """
 
     def __init__(self, cluster: SimCluster, random: Random, mix: FaultMix) -> None:
@@ -132,7 +132,7 @@ class Faults:
         self._weights = [getattr(mix, kind) for kind in self._kinds]
         self._images: dict[NodeId, list[DiskImage]] = {}  # copies of data directories, taken while the node was down
         self._founding_losses = 0  # how many disks were replaced before the cluster was formed
-        self._absent: set[NodeId] = set()  # nodes that stay down until `_members_return`
+        self._absent_nodes: set[NodeId] = set()  # nodes that stay down until `_restart_minority`
 
     def start(self) -> None:
         """Schedule the first fault."""
@@ -140,18 +140,18 @@ class Faults:
             self._schedule_next()
         if self.mix.lost_disk and self._random.random() < 0.5:
             # The cluster must also form if some voters are down from the start, or go down before it has formed.
-            self._after(self._random.choice((0.0, self._random.uniform(5, 25))), self._members_leave)
+            self._after(self._random.choice((0.0, self._random.uniform(5, 25))), self._stop_minority)
 
     def stop(self) -> None:
-        """End all faults: repair the network and the disks, and start all nodes."""
+        """Heal all faults: repair the network and the disks, and start all nodes."""
         self._active = False
         cluster = self._cluster
-        cluster.network.conditions = Conditions()
+        cluster.network.conditions = NetworkConditions()
         cluster.network.set_cut(())
         cluster.network.append_delays.clear()
         cluster.network.firewalled.clear()
         for node in cluster.nodes.values():
-            node.steps_to_crash = 0
+            node.steps_to_crash = 0  # cancel any scheduled crash
             node.disk.delay_ticks = 0.1
             node.disk.set_stalled(False)
             node.clock.rate = 1.0
@@ -164,7 +164,7 @@ class Faults:
     def _readmit_all(self) -> None:
         """Have the leader accept the new disks of its members, one after another, as an operator would."""
         self._readmission()
-        if not self._cluster.members():  # there is no leader, or a change is not complete
+        if not self._cluster.members():  # there is no leader, or the membership is changing
             self._cluster.scheduler.after(10 * TICK, self._readmit_all)
 
     def _schedule_next(self) -> None:
@@ -175,7 +175,7 @@ class Faults:
         self._cluster.scheduler.after(int(ticks * TICK), lambda: callback() if self._active else None)
 
     def _inject(self) -> None:
-        """Make a random fault happen, and schedule the next one."""
+        """Inject a random fault, and schedule the next one."""
         (kind,) = self._random.choices(self._kinds, self._weights)
         self.counts[kind] = self.counts.get(kind, 0) + 1
         getattr(self, f"_{kind}")()
@@ -184,15 +184,15 @@ class Faults:
     def _random_node(self) -> NodeId:
         return self._random.choice(sorted(self._cluster.nodes))
 
-    def _leader(self) -> NodeId:
-        """The leader, or any node if there is none."""
+    def _leader_or_random_node(self) -> NodeId:
+        """Return the leader, or a random node if there is no leader."""
         return self._cluster.leader() or self._random_node()
 
-    def _duration(self) -> float:
-        """After how many ticks a fault ends."""
+    def _random_duration_ticks(self) -> float:
+        """Return a random fault duration in ticks."""
         return self._random.choice((1.0, 5.0, 20.0, 60.0)) * (0.5 + self._random.random())
 
-    def _note(self, text: str) -> None:
+    def _trace(self, text: str) -> None:
         self._cluster.note(f"fault    {text}")
 
     # The kinds of fault.
@@ -202,7 +202,7 @@ class Faults:
         if not node.up:
             return
         if self._random.random() < 0.5:
-            node.steps_to_crash = self._random.randint(1, 12)
+            node.steps_to_crash = self._random.randint(1, 12)  # crash after this many steps of the node's event loop
             return
         self._cluster.crash_node(node_id)
 
@@ -210,16 +210,16 @@ class Faults:
         self._crash_node(self._random_node())
 
     def _crash_leader(self) -> None:
-        self._crash_node(self._leader())
+        self._crash_node(self._leader_or_random_node())
 
     def _power_loss(self) -> None:
-        self._note("power loss everywhere")
+        self._trace("power loss everywhere")
         for node_id, node in self._cluster.nodes.items():
             if node.up:
                 self._cluster.crash_node(node_id)
 
     def node_crashed(self, node_id: NodeId) -> None:
-        """A node has gone down: schedule its restart."""
+        """Schedule the restart of a crashed node, and sometimes save a copy of its disk for a later restore."""
         node = self._cluster.nodes[node_id]
         if self.mix.lost_disk and self._random.random() < 0.5:
             images = self._images.setdefault(node_id, [])
@@ -227,32 +227,32 @@ class Faults:
             del images[:-3]
 
         def restart() -> None:
-            if not node.up and node_id not in self._absent:
+            if not node.up and node_id not in self._absent_nodes:
                 self._cluster.start_node(node_id)
 
-        self._after(self._duration(), restart)
+        self._after(self._random_duration_ticks(), restart)
 
     def _partition(self) -> None:
         cut = self._draw_cut()
-        self._note(f"cut {', '.join(f'{a}->{b}' for a, b in sorted(cut))}")
+        self._trace(f"cut {', '.join(f'{a}->{b}' for a, b in sorted(cut))}")
         network = self._cluster.network
         network.set_cut(cut)
 
         def heal() -> None:
             if network.cut == cut:
-                self._note("heal")
+                self._trace("heal")
                 network.set_cut(())
 
-        self._after(self._duration(), heal)
+        self._after(self._random_duration_ticks(), heal)
 
     def _draw_cut(self) -> set[Link]:
-        """Draw the links that a partition cuts."""
+        """Return a random set of links for a partition to cut."""
         random, nodes = self._random, sorted(self._cluster.nodes)
         links = [(a, b) for a in nodes for b in nodes if a != b]
         shape = random.choice(("halves", "one way", "alone", "leader alone", "bridge", "any"))
         if shape in ("alone", "leader alone"):
-            alone = self._leader() if shape == "leader alone" else random.choice(nodes)
-            return {link for link in links if alone in link}
+            isolated_node = self._leader_or_random_node() if shape == "leader alone" else random.choice(nodes)
+            return {link for link in links if isolated_node in link}
         if shape == "bridge":  # one node reaches all others, which are split into two halves
             bridge = random.choice(nodes)
             half = {node for node in nodes if random.random() < 0.5}
@@ -265,203 +265,221 @@ class Faults:
         return {(a, b) for a, b in links if a in half and b not in half}
 
     def _pause(self) -> None:
-        node = self._cluster.nodes[self._random.choice((self._leader(), self._random_node()))]
+        node = self._cluster.nodes[self._random.choice((self._leader_or_random_node(), self._random_node()))]
         if not node.up or node.paused:
             return
-        self._note(f"pause {node.id}")
+        self._trace(f"pause {node.id}")
         node.pause()
-        generation = node.generation
+        generation = node.generation  # each restart changes the generation
 
         def resume() -> None:
             if node.up and node.paused and node.generation == generation:
-                self._note(f"resume {node.id}")
+                self._trace(f"resume {node.id}")
                 node.resume()
 
-        self._after(self._duration(), resume)
+        self._after(self._random_duration_ticks(), resume)
 
     def _slow_disk(self) -> None:
         disk = self._cluster.nodes[self._random_node()].disk
         disk.delay_ticks = self._random.choice((0.01, 1.0, 5.0))
 
-        def end() -> None:
+        def heal() -> None:
             disk.delay_ticks = 0.1
 
-        self._after(self._duration(), end)
+        self._after(self._random_duration_ticks(), heal)
 
     def _slow_disks(self) -> None:
         delay_ticks = self._random.choice((1.0, 3.0)) * self._cluster.config.options.raft.election_ticks
-        self._note(f"every disk takes {delay_ticks:g} ticks for a write")
+        self._trace(f"every disk takes {delay_ticks:g} ticks per write")
         disks = [node.disk for node in self._cluster.nodes.values()]
         for disk in disks:
             disk.delay_ticks = delay_ticks
 
-        def end() -> None:
+        def heal() -> None:
             for disk in disks:
                 disk.delay_ticks = 0.1
 
-        self._after(self._duration(), end)
+        self._after(self._random_duration_ticks(), heal)
 
     def _limited_link(self) -> None:
-        leader, append_delays = self._leader(), self._cluster.network.append_delays
+        leader, append_delays = self._leader_or_random_node(), self._cluster.network.append_delays
         links = [(leader, other) for other in self._cluster.nodes if other != leader and self._random.random() < 0.7]
         ticks = self._random.choice((0.5, 3.0, 12.0))
-        self._note(f"entries take {ticks:g} ticks on {', '.join(f'{a}->{b}' for a, b in links) or 'no link'}")
+        self._trace(f"entries take {ticks:g} ticks on {', '.join(f'{a}->{b}' for a, b in links) or 'no link'}")
         append_delays.update({link: int(ticks * TICK) for link in links})
 
-        def end() -> None:
+        def heal() -> None:
             for link in links:
                 append_delays.pop(link, None)
 
-        self._after(self._duration(), end)
+        self._after(self._random_duration_ticks(), heal)
 
     def _firewall(self) -> None:
-        network, node = self._cluster.network, self._leader()
+        network, node = self._cluster.network, self._leader_or_random_node()
         others = [other for other in self._cluster.nodes if other != node and self._random.random() < 0.5]
-        self._note(f"new streams to {node} are refused, those of {others} are reset")
+        self._trace(f"new streams to {node} are refused, and streams from {others} are reset")
         network.firewalled.add(node)
         for other in others:
             network.break_stream(other, node)
             if self._random.random() < 0.5:
                 network.break_stream(node, other)
-        self._after(self._duration(), lambda: network.firewalled.discard(node))
+        self._after(self._random_duration_ticks(), lambda: network.firewalled.discard(node))
 
     def _stalled_disk(self) -> None:
-        node = self._cluster.nodes[self._random.choice((self._leader(), self._random_node()))]
-        self._note(f"stall the disk of {node.id}")
+        node = self._cluster.nodes[self._random.choice((self._leader_or_random_node(), self._random_node()))]
+        self._trace(f"stall the disk of {node.id}")
         node.disk.set_stalled(True)
-        self._after(self._duration(), lambda: node.disk.set_stalled(False))
+        self._after(self._random_duration_ticks(), lambda: node.disk.set_stalled(False))
 
     def _break_stream(self) -> None:
         nodes = sorted(self._cluster.nodes)
         if len(nodes) == 1:
             return
         sender, receiver = self._random.sample(nodes, 2)
-        self._note(f"break {sender}->{receiver}")
+        self._trace(f"break {sender}->{receiver}")
         self._cluster.network.break_stream(sender, receiver)
 
     def _transfer(self) -> None:
-        leader, target = self._leader(), self._random_node()
+        leader, target = self._leader_or_random_node(), self._random_node()
         node = self._cluster.nodes[leader]
 
         def transfer() -> None:
             with contextlib.suppress(RaftRefused):  # if the node no longer leads, this fault has no effect
                 node.raft.transfer_leadership(target)
-                self._note(f"transfer {leader} => {target}")
+                self._trace(f"transfer {leader} => {target}")
 
-        node.post(transfer)
+        node.post(transfer)  # the node's event loop runs `transfer`
 
     def _campaign(self) -> None:
         node = self._cluster.nodes[self._random_node()]
         node.post(lambda: node.raft.campaign())
 
     def _membership(self) -> None:
-        node, nodes, random = self._cluster.nodes[self._leader()], sorted(self._cluster.nodes), self._random
-        chosen = random.sample(nodes, min(len(nodes), random.choice((1, 1, 1, 2, 3))))
-        change = ConfChange(tuple((random.choice(list(ConfChangeKind)), other) for other in chosen))
+        node, nodes, random = (
+            self._cluster.nodes[self._leader_or_random_node()],
+            sorted(self._cluster.nodes),
+            self._random,
+        )
+        changed_nodes = random.sample(nodes, min(len(nodes), random.choice((1, 1, 1, 2, 3))))
+        change = ConfChange(tuple((random.choice(list(ConfChangeKind)), other) for other in changed_nodes))
 
         def propose() -> None:
-            with contextlib.suppress(RaftRefused):  # the change may be invalid, or another one may be under way
+            with contextlib.suppress(RaftRefused):  # the change may be invalid, or another change may be pending
                 node.raft.propose_conf_change(change)
-                self._note(f"change {describe_change(change)}")
+                self._trace(f"change {describe_change(change)}")
 
         node.post(propose)
 
     def _lost_disk(self) -> None:
         if self._random.random() < 0.5:
-            self._members_leave()
+            self._stop_minority()
         else:
-            self._replace_disk(self._random.choice((self._leader(), self._random_node())))
+            self._replace_disk(self._random.choice((self._leader_or_random_node(), self._random_node())))
 
-    def _members_leave(self) -> None:
-        """Stop a minority of the voters, and start it again later. Then one voter of the majority gets a new disk, and
-        the others of the majority go down.
+    def _stop_minority(self) -> None:
+        """Stop a minority of the voters, as the first half of a scenario that tests disk loss.
 
-        The entries that were committed while the minority was absent are then only on disks of nodes that are down. If
-        the node with the new disk could vote, it could join the minority in electing a leader without these entries.
+        Later, `_restart_minority` replaces the disk of one voter in the majority, crashes the rest of the majority, and
+        restarts the minority.
+
+        At that point, no running node has the entries that were committed while the minority was down. The minority and
+        the node with the new disk may together be a majority. If votes from the new disk counted, this majority could
+        elect a leader that lacks those entries.
         """
         voters = self._cluster.invariants.conf.voters
-        if self._absent or len(voters) < 3:
+        if self._absent_nodes or len(voters) < 3:
             return
-        self._absent = set(self._random.sample(voters, (len(voters) - 1) // 2))
-        self._note(f"{sorted(self._absent)} stay down")
-        for node_id in sorted(self._absent):
+        self._absent_nodes = set(self._random.sample(voters, (len(voters) - 1) // 2))
+        self._trace(f"{sorted(self._absent_nodes)} stay down")
+        for node_id in sorted(self._absent_nodes):
             if self._cluster.nodes[node_id].up:
                 self._cluster.crash_node(node_id)
-        self._after(self._random.choice((15.0, 50.0, 80.0)), self._members_return)
+        self._after(self._random.choice((15.0, 50.0, 80.0)), self._restart_minority)
 
-    def _members_return(self) -> None:
-        returning, self._absent = sorted(self._absent), set()
-        others = [voter for voter in self._cluster.invariants.conf.voters if voter not in returning]
-        with_new_disk = self._random.choice(others) if others else 0
-        if with_new_disk and self._replace_disk(with_new_disk):
-            returning.append(with_new_disk)
-            for node_id in others:
+    def _restart_minority(self) -> None:
+        returning_nodes, self._absent_nodes = sorted(self._absent_nodes), set()
+        majority_voters = [voter for voter in self._cluster.invariants.conf.voters if voter not in returning_nodes]
+        replaced_voter = self._random.choice(majority_voters) if majority_voters else 0
+        if replaced_voter and self._replace_disk(replaced_voter):
+            returning_nodes.append(replaced_voter)
+            for node_id in majority_voters:
                 if self._cluster.nodes[node_id].up:
                     self._cluster.crash_node(node_id)
-        for node_id in returning:
+        for node_id in returning_nodes:
             if not self._cluster.nodes[node_id].up:
                 self._cluster.start_node(node_id)
 
     def _replace_disk(self, node_id: NodeId) -> bool:
-        """Replace the disk of a node, unless the cluster would not tolerate it. Returns whether it was replaced."""
+        """Replace a node's disk if the cluster can tolerate the loss. Return whether the disk was replaced."""
         node = self._cluster.nodes[node_id]
-        if not self._can_lose(node.id):
+        if not self._can_lose_disk(node.id):
             return False
         if node.up:
             self._cluster.crash_node(node.id)
         images = self._images.get(node.id)
         image = self._random.choice(images) if images and self._random.random() < 0.5 else None
         content = f"a copy up to {image.log.last_index()}" if image else "nothing"
-        self._note(f"node {node.id} has a new disk with {content} on it")
+        self._trace(f"node {node.id} has a new disk with {content} on it")
+        # The checker keeps the old disk's synced log (`durable`).
         self._cluster.invariants.disk_lost(node.id, node.store.id, node.disk.durable)
         node.replace_disk(image)
         return True
 
-    def _can_lose(self, node_id: NodeId) -> bool:
-        """Whether the cluster tolerates the loss of this node's disk: a majority of the voters must keep disks that are
-        on record."""
+    def _can_lose_disk(self, node_id: NodeId) -> bool:
+        """Return whether the cluster can tolerate losing this node's disk.
+
+        After the loss, a majority of the voters must still have their recorded disks.
+
+        While the cluster is being formed, this method also counts the loss in `_founding_losses`.
+        """
         cluster, conf = self._cluster, self._cluster.invariants.conf
         if conf.founders:  # the cluster is still being formed
-            if self._is_changing():
+            if self._has_pending_conf_change():
                 return False  # the change may make this node the only voter
             self._founding_losses += 1
             return self._founding_losses <= (len(conf.voters) - 1) // 2
-        if conf.joint or not conf.stores or self._is_changing():
+        if conf.joint or not conf.stores or self._has_pending_conf_change():
             return False
         if node_id not in conf.voters:
             return self._remembers_founding(node_id) and all(self._knows_conf(voter) for voter in conf.voters)
         records = {record.node: record.store for record in conf.stores}
         if not all(self._has_record(voter) for voter in conf.voters) or not self._remembers_founding(node_id):
             return False
-        lost = {voter for voter in conf.voters if cluster.nodes[voter].store.id != records[voter]}
-        return len(lost | {node_id}) <= (len(conf.voters) - 1) // 2
+        voters_with_lost_disk = {voter for voter in conf.voters if cluster.nodes[voter].store.id != records[voter]}
+        return len(voters_with_lost_disk | {node_id}) <= (len(conf.voters) - 1) // 2
 
     def _has_record(self, voter: NodeId) -> bool:
-        """Whether a voter's log has the entry that first recorded the voters' stores. Without this entry, the voter
-        would count votes and acknowledgements from any disk."""
+        """Return whether a voter's synced log has the entry that first recorded the voters' stores.
+
+        Without this entry, the voter would count votes and acknowledgements from any disk.
+        """
         node = self._cluster.nodes[voter]
-        return node.disk.durable.last_index() >= self._cluster.invariants.first_record_index
+        return node.disk.durable.last_index() >= self._cluster.invariants.first_conf_with_stores_index
 
     def _knows_conf(self, voter: NodeId) -> bool:
-        """Whether a voter durably knows that the current conf state is committed. If not, it may still need the votes
-        of the previous voters."""
+        """Return whether the commit index on a voter's disk covers the latest conf change.
+
+        If not, the voter may restart with the previous conf state and need votes from former voters.
+        """
         log, index = self._cluster.nodes[voter].disk.durable, self._cluster.invariants.conf_index
         return max(log.hard_state.commit, log.first_index() - 1) >= index
 
-    def _remembers_founding(self, without: NodeId) -> bool:
-        """Whether a founder other than `without` knows that the cluster was formed. If none knew, the founders could
-        form the cluster again."""
-        founders = self._cluster.nodes[1].conf.founders
-        return any(self._has_record(founder) for founder in founders if founder != without)
+    def _remembers_founding(self, excluded_node: NodeId) -> bool:
+        """Return whether a founder other than `excluded_node` knows that the cluster was formed.
 
-    def _is_changing(self) -> bool:
-        """Whether any log has a conf change that no node has applied yet."""
-        applied = len(self._cluster.invariants.log)
+        Without such a founder, the founders could form the cluster a second time.
+        """
+        founders = self._cluster.nodes[1].conf.founders  # from the initial conf state
+        return any(self._has_record(founder) for founder in founders if founder != excluded_node)
+
+    def _has_pending_conf_change(self) -> bool:
+        """Return whether any log has a conf change that no node has applied yet."""
+        applied_index = len(self._cluster.invariants.log)  # all entries that any node has applied
         for node in self._cluster.nodes.values():
-            log = node.disk.visible  # with writes that are not synced yet
-            if node.up and node.raft.log.has_conf_change(applied + 1, node.raft.log.last + 1):
+            log = node.disk.visible  # this view includes unsynced writes
+            if node.up and node.raft.log.has_conf_change(applied_index + 1, node.raft.log.last + 1):
                 return True
-            entries = log.entries(max(applied + 1, log.first_index()), log.last_index() + 1, 1 << 40)
+            entries = log.entries(max(applied_index + 1, log.first_index()), log.last_index() + 1, 1 << 40)
             if any(entry.kind is EntryKind.CONF_CHANGE for entry in entries):
                 return True
         return False
@@ -470,23 +488,25 @@ class Faults:
         cluster, conf = self._cluster, self._cluster.invariants.conf
         records = {record.node: record.store for record in conf.stores}
         all_original = all(cluster.nodes[voter].store.id == records.get(voter) for voter in conf.voters)
-        if not all_original or conf.joint or self._is_changing():
+        if not all_original or conf.joint or self._has_pending_conf_change():
             return  # a disk on record is lost and cannot be copied, or the membership is changing
-        self._note("all disks are copied to new ones")
+        self._trace("all disks are copied to new ones")
         for node_id, node in cluster.nodes.items():
             if node.up:
                 cluster.crash_node(node_id)
             node.replace_disk(node.image())
 
     def _readmission(self) -> None:
-        node = self._cluster.nodes[self._leader()]
+        node = self._cluster.nodes[self._leader_or_random_node()]
 
         def propose() -> None:
             for peer, progress in node.raft.progress.items():
+                # `store.id` is 0 while the leader does not know which disk the peer uses.
                 if peer in node.raft.conf.voters and progress.store.id and not progress.on_record:
                     with contextlib.suppress(RaftRefused):
+                        # JOIN demotes the voter to a learner, which is promoted again once it has caught up.
                         node.raft.propose_conf_change(ConfChange(((ConfChangeKind.JOIN, peer),)))
-                        self._note(f"{peer} is taken back")
+                        self._trace(f"{peer} is readmitted")
                         return
 
         node.post(propose)
@@ -494,9 +514,9 @@ class Faults:
     def _false_evidence(self) -> None:
         node = self._cluster.nodes[self._random_node()]
 
-        def gone() -> None:
+        def report_leader_dead() -> None:
             if node.raft.leader and node.raft.role is not Role.LEADER:
-                self._note(f"{node.id} is told that {node.raft.leader} is gone")
+                self._trace(f"{node.id} is told that leader {node.raft.leader} is dead")
                 node.replica.gone(node.raft.leader)
 
-        node.post(gone)
+        node.post(report_leader_dead)

@@ -1,7 +1,7 @@
-"""Connects `LeaseManager` with a simulated node, as `raftkv.server.lease_host` does with a real one.
+"""The adapter between `LeaseManager` and a simulated node. `raftkv.server.lease_host` is its real counterpart.
 
-So the same code times leases and sessions in the simulator and in production. Only the clock, messages and proposals
-are simulated.
+`LeaseManager` is the production code that expires leases and client sessions. The simulator replaces only its clock,
+messages and proposals.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.reads import PendingRead
 from raftkv.sim.clock import TICK
-from raftkv.sim.history import Operation
+from raftkv.sim.history import SimOperation
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
@@ -30,7 +30,7 @@ NodeMessage = PeerMessage | LeaseRequest | LeaseReply
 
 
 class InternalCall:
-    """A proposal or a read of the node itself, not of a client."""
+    """A proposal or read issued by the node itself rather than by a client."""
 
     __slots__ = ("callback",)
 
@@ -38,7 +38,7 @@ class InternalCall:
         self.callback: ResultCallback | None = callback  # None once it has been called
 
     def end(self, result: Result | None) -> None:
-        """Call `callback` with the result, or with None if that is unknown. Only the first `end` has an effect."""
+        """Invoke the callback with `result` (None if the outcome is unknown), unless it was already invoked."""
         callback, self.callback = self.callback, None
         if callback is not None:
             callback(result)
@@ -48,11 +48,11 @@ class SimLeaseHost:
     """Implements `LeaseHost` for a simulated node. Each start of the node creates a new object."""
 
     TIMEOUT_TICKS = 200
-    """How long to wait for a result. A real node has such a limit, too."""
+    """The timeout for internal calls. Real nodes also time these calls out."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        self._generation = node.generation
+        self._generation = node.generation  # the node's start count, used to detect restarts
 
     @property
     def node_id(self) -> NodeId:
@@ -74,28 +74,32 @@ class SimLeaseHost:
         self._node.send_lease(peer, message)
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes, then: ResultCallback) -> None:
+        """Propose a command that is never forwarded to another leader, and call `then` with its result."""
         call = InternalCall(then)
-        self._limit(call, self._node.replica.propose(kind, payload, call, leader_only=True))
+        self._set_timeout(call, self._node.replica.propose(kind, payload, call, leader_only=True))
 
     def read_barrier(self, then: Callable[[], None]) -> None:
+        """Call `then` once the local state is recent enough for a linearizable read. Do nothing on a timeout."""
+
         def read_done(result: Result | None) -> None:
             if result is not None:
                 then()
 
         call = InternalCall(read_done)
-        self._limit(call, self._node.replica.read(call))
+        self._set_timeout(call, self._node.replica.read(call))
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
-        assert isinstance(waiter, Operation)
+        """Answer a client's pending renewal with the lease's remaining time."""
+        assert isinstance(waiter, SimOperation)
         self._node.renewed(waiter, time_left)
 
-    def _limit(self, call: InternalCall, pending: PendingCommand | PendingRead) -> None:
-        """End `call` without a result if it has none after `TIMEOUT_TICKS`."""
+    def _set_timeout(self, call: InternalCall, pending: PendingCommand | PendingRead) -> None:
+        """Complete `call` with an unknown outcome if it is still pending after `TIMEOUT_TICKS`."""
         node = self._node
 
-        def give_up() -> None:
+        def on_timeout() -> None:
             if node.generation == self._generation and call.callback is not None:
                 node.replica.abandon(pending)
                 call.end(None)
 
-        node.after(self.TIMEOUT_TICKS * TICK, give_up)
+        node.after(self.TIMEOUT_TICKS * TICK, on_timeout)

@@ -1,11 +1,11 @@
-"""A simulated network. A *link* leads from one node to another, and has one stream. Links can be cut.
+"""A simulated network. A *link* is a one-way path between two nodes. It carries one stream and can be cut.
 
-Messages on a stream arrive in order. When a stream breaks, the last of its undelivered messages are lost. The others
-may still arrive, even after messages of the next stream. The two nodes notice the break at different times. The sender
-opens a new stream once both directions work again. A cut link holds messages back until it works again or its stream
-breaks.
+Messages on a stream arrive in order. When a stream breaks, a random suffix of its undelivered messages is lost. The
+earlier messages may still arrive, even after messages of the next stream. The two nodes notice the break at different
+times. The sender opens a new stream once both directions work again. A cut link buffers messages until the link is
+healed or its stream breaks.
 
-Consensus does not rely on streams (rule R16 of docs/invariants.md). To test this, some of its messages travel outside
+Raft does not rely on ordered delivery (rule R16 of docs/invariants.md). To test this, some Raft messages travel outside
 the stream, and may arrive late, twice, or never.
 """
 
@@ -25,10 +25,11 @@ from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.sim.clock import TICK, Scheduler
 from raftkv.sim.lease_host import NodeMessage
 
-_STREAM_ONLY = (Forward, LeaseRequest, LeaseReply)  # their receivers may rely on the order of a stream
+# A `Forward` carries client commands from a follower to the leader.
+_STREAM_ONLY = (Forward, LeaseRequest, LeaseReply)  # the receivers of these types may rely on ordered delivery
 
 SNAPSHOT_TICKS = 10
-"""The longest transfer of a snapshot, unless `Conditions` say otherwise."""
+"""The default maximum duration of a snapshot transfer."""
 
 Link = tuple[NodeId, NodeId]
 """Sender and receiver."""
@@ -42,59 +43,60 @@ class Envelope(NamedTuple):
 
 
 class NetworkHost(Protocol):
-    """What the network needs of the nodes."""
+    """The interface through which the network queries and notifies the nodes."""
 
     def is_up(self, node: NodeId) -> bool:
-        """Whether the node's process accepts connections."""
+        """Return whether the node's process accepts connections."""
 
     def arrived(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
-        """A message has arrived; `store` is the identity of its sender's disk."""
+        """Deliver a message. `store` is the identity of the sender's disk."""
 
     def connected(self, node: NodeId, peer: NodeId) -> None:
-        """`node` has opened a new stream to `peer`."""
+        """Notify `node` that its new stream to `peer` is open."""
 
     def broken(self, node: NodeId, peer: NodeId) -> None:
-        """`node` notices that a stream to or from `peer` is broken."""
+        """Notify `node` that a stream to or from `peer` has broken."""
 
     def refused(self, node: NodeId, peer: NodeId) -> None:
-        """`node` has tried to reconnect to `peer`, and its connection was refused."""
+        """Notify `node` that `peer` has refused its attempt to reconnect."""
 
 
 @dataclass(slots=True)
-class Conditions:
+class NetworkConditions:
     """How the network treats messages."""
 
     delay: int = TICK // 10
-    """Average delay, in scheduler units."""
+    """Average delay, in scheduler units. One Raft tick is `TICK` units."""
     outside_stream: float = 0.0
-    """Share of consensus messages that travel outside the stream."""
+    """Fraction of Raft messages that travel outside the stream."""
     lost: float = 0.0
-    """Share of the messages outside the stream that never arrives."""
+    """Fraction of the out-of-stream messages that are lost."""
     duplicated: float = 0.0
-    """Share of the messages outside the stream, and of forwarded commands on a stream, that arrives twice."""
+    """The probability of duplicating an out-of-stream message or a `Forward`."""
     late_ticks: int = 1
     """Longest delay of a message outside the stream."""
     snapshot_ticks: int = SNAPSHOT_TICKS
-    """Longest transfer of a snapshot. If the value is at most `SNAPSHOT_TICKS`, the receiver installs the snapshot at
-    once after the transfer. Otherwise it begins to install the snapshot up to `snapshot_ticks` later."""
+    """Maximum duration of a snapshot transfer. In runs with a value above the default, the installation can take this
+    long too."""
 
 
 @dataclass(slots=True, eq=False)
-class _InFlight:
+class _InFlightMessage:
     """A message that was sent on a stream."""
 
     envelope: Envelope
-    done: bool = False  # whether the message is delivered, lost, or sent on outside the stream
+    done: bool = False  # whether the message was delivered, lost, or rescheduled after a break
 
 
 @dataclass(slots=True, eq=False)
-class _Stream:
+class _LinkStream:
     link: Link
     open: bool = False
     generation: int = 0  # changes whenever the stream breaks or its sender starts
-    last_arrival: int = 0  # the time at which the message that was sent last will arrive
-    in_flight: deque[_InFlight] = field(default_factory=deque)  # in the order in which they were sent
-    held_back: list[_InFlight] = field(default_factory=list)  # the part of `in_flight` that a cut link holds back
+    last_arrival: int = 0  # the arrival time of the newest message
+    in_flight: deque[_InFlightMessage] = field(default_factory=deque)  # oldest first
+    # The messages in `in_flight` that are buffered because the link is cut.
+    held_back: list[_InFlightMessage] = field(default_factory=list)
 
 
 class Network:
@@ -105,27 +107,27 @@ class Network:
     RECONNECT_TICKS_MAX = 3
     """The longest time between two attempts to open a stream."""
     REPEAT_TICKS_MAX = 60
-    """The longest delay of a forwarded command that arrives a second time."""
+    """A duplicated `Forward` arrives at most this long after the original."""
 
     def __init__(self, scheduler: Scheduler, random: Random, nodes: Sequence[NodeId], host: NetworkHost) -> None:
         self._scheduler = scheduler
         self._random = random
         self._host = host
-        self.conditions = Conditions()
+        self.conditions = NetworkConditions()
         self.cut: set[Link] = set()
         self.append_delays: dict[Link, int] = {}
         """For slow links: how long each append with entries occupies the link, in scheduler units."""
         self.firewalled: set[NodeId] = set()
         """Nodes whose firewall refuses new streams. Their open streams continue."""
-        self._streams = {(a, b): _Stream((a, b)) for a in nodes for b in nodes if a != b}
+        self._streams = {(a, b): _LinkStream((a, b)) for a in nodes for b in nodes if a != b}
 
     # Sending.
 
     def send(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store = UNKNOWN_STORE) -> None:
-        """Send a message. If it travels on the stream and the stream is not open, it is lost.
+        """Send a message. Messages sent on a closed stream are lost.
 
-        When the host is told that a new stream is open (`NetworkHost.connected`), the sender repeats the forwarded
-        commands, reads and lease requests that the leader has not answered.
+        Once a new stream is open (`NetworkHost.connected`), the sender resends the forwarded commands, reads and lease
+        requests that the leader has not answered.
         """
         stream = self._streams.get((sender, receiver))
         if stream is None:
@@ -141,13 +143,13 @@ class Network:
             return
         if not stream.open:
             return
-        sent = _InFlight(envelope)
-        stream.in_flight.append(sent)
+        sent_message = _InFlightMessage(envelope)
+        stream.in_flight.append(sent_message)
         delay = 1 + int(random.random() * 2 * conditions.delay)
         stream.last_arrival = max(stream.last_arrival, self._scheduler.now + delay)
         if self.append_delays and isinstance(message, Append) and message.entries:
             stream.last_arrival += self.append_delays.get((sender, receiver), 0)
-        self._arrive_after(stream, sent, stream.last_arrival - self._scheduler.now)
+        self._arrive_after(stream, sent_message, stream.last_arrival - self._scheduler.now)
 
     def _send_outside_stream(self, link: Link, envelope: Envelope) -> None:
         conditions, random = self.conditions, self._random
@@ -161,71 +163,73 @@ class Network:
         if link not in self.cut:
             self._host.arrived(*link, *envelope)
 
-    def _arrive_after(self, stream: _Stream, sent: _InFlight, delay: int) -> None:
-        self._scheduler.after(delay, lambda: self._arrive(stream, sent))
+    def _arrive_after(self, stream: _LinkStream, sent_message: _InFlightMessage, delay: int) -> None:
+        self._scheduler.after(delay, lambda: self._arrive(stream, sent_message))
 
-    def _arrive(self, stream: _Stream, sent: _InFlight) -> None:
-        """The delay of a message is over: deliver it, or hold it back if its link is cut."""
-        if sent.done:
+    def _arrive(self, stream: _LinkStream, sent_message: _InFlightMessage) -> None:
+        """Deliver a message whose delay has elapsed, or buffer it if its link is cut."""
+        if sent_message.done:
             return
         if stream.link in self.cut or stream.held_back:
-            stream.held_back.append(sent)
+            stream.held_back.append(sent_message)
             return
-        while not sent.done:  # deliver earlier messages first, even those that a cut link has just released
-            first = stream.in_flight.popleft()
-            if not first.done:
-                first.done = True
-                self._deliver(stream, first.envelope)
+        # Earlier messages may still be pending if the link has just healed. Deliver them first.
+        while not sent_message.done:
+            oldest_message = stream.in_flight.popleft()
+            if not oldest_message.done:
+                oldest_message.done = True
+                self._deliver(stream, oldest_message.envelope)
 
-    def _deliver(self, stream: _Stream, envelope: Envelope) -> None:
+    def _deliver(self, stream: _LinkStream, envelope: Envelope) -> None:
         self._host.arrived(*stream.link, *envelope)
         random, duplicated = self._random, self.conditions.duplicated
         if isinstance(envelope.message, Forward) and duplicated and random.random() < duplicated:
-            # The command arrives a second time, so late that the receiver may lead a later term by then.
+            # Deliver a late duplicate. By then, the receiver may lead a later term.
             delay = random.randint(1, self.REPEAT_TICKS_MAX * TICK)
             self._scheduler.after(delay, lambda: self._arrive_outside_stream(stream.link, envelope))
 
     # Streams.
 
     def is_connected(self, one: NodeId, other: NodeId) -> bool:
-        """Whether there is an open stream between the two nodes in either direction."""
+        """Return whether there is an open stream between the two nodes in either direction."""
         return self._streams[one, other].open or self._streams[other, one].open
 
     def break_stream(self, sender: NodeId, receiver: NodeId) -> None:
-        """Break a stream. Its last messages are lost, and the others may arrive late."""
+        """Break a stream. A random suffix of its in-flight messages is lost, and the earlier messages may arrive
+        late."""
         stream = self._streams[sender, receiver]
         if not stream.open:
             return
         random = self._random
         stream.open = False
         stream.generation += 1
-        undelivered = [sent for sent in stream.in_flight if not sent.done]
-        kept = 0 if stream.held_back else random.randint(0, len(undelivered))
+        undelivered = [sent_message for sent_message in stream.in_flight if not sent_message.done]
+        surviving_count = 0 if stream.held_back else random.randint(0, len(undelivered))
         extra_delay_max = random.choice((0, TICK // 2, 10 * TICK, 50 * TICK))
         self._drop_messages(stream)
         delay = 0
-        for sent in undelivered[:kept]:
+        for sent_message in undelivered[:surviving_count]:
             delay = max(delay, random.randint(1, TICK // 2 + extra_delay_max))
-            self._scheduler.after(delay, partial(self._arrive_outside_stream, stream.link, sent.envelope))
+            self._scheduler.after(delay, partial(self._arrive_outside_stream, stream.link, sent_message.envelope))
         for node, peer in ((sender, receiver), (receiver, sender)):
             delay = random.randint(0, TICK)
             self._scheduler.after(delay, partial(self._host.broken, node, peer))
         self._reconnect_later(stream)
 
     @staticmethod
-    def _drop_messages(stream: _Stream) -> None:
-        for sent in stream.in_flight:
-            sent.done = True
+    def _drop_messages(stream: _LinkStream) -> None:
+        for sent_message in stream.in_flight:
+            sent_message.done = True
         stream.in_flight.clear()
         stream.held_back.clear()
         stream.last_arrival = 0
 
-    def _reconnect_later(self, stream: _Stream) -> None:
+    def _reconnect_later(self, stream: _LinkStream) -> None:
         generation = stream.generation
         delay = self._random.randint(1, self.RECONNECT_TICKS_MAX * TICK)
         self._scheduler.after(delay, lambda: self._reconnect(stream, generation))
 
-    def _reconnect(self, stream: _Stream, generation: int) -> None:
+    def _reconnect(self, stream: _LinkStream, generation: int) -> None:
         sender, receiver = stream.link
         if stream.open or stream.generation != generation or not self._host.is_up(sender):
             return  # `node_up` will open the stream if its sender starts again
@@ -241,14 +245,14 @@ class Network:
     # Faults.
 
     def node_up(self, node: NodeId) -> None:
-        """A node has started, and opens its streams to all others."""
+        """Schedule connections from a newly started node to all other nodes."""
         for (sender, _), stream in self._streams.items():
             if sender == node:
                 stream.generation += 1
                 self._reconnect_later(stream)
 
     def node_down(self, node: NodeId) -> None:
-        """A node has crashed, so its streams break. Messages from it may still arrive, messages to it are lost."""
+        """Break all streams of a crashed node. Its outgoing messages may still arrive; incoming messages are lost."""
         for (sender, receiver), stream in self._streams.items():
             if node in (sender, receiver):
                 if receiver == node:
@@ -256,7 +260,7 @@ class Network:
                 self.break_stream(sender, receiver)
 
     def set_cut(self, cut: Iterable[Link]) -> None:
-        """Cut these links, and let all others work."""
+        """Cut the given links and heal all other links."""
         self.cut = set(cut)
         for link in sorted(self.cut):
             stream = self._streams[link]
@@ -265,10 +269,10 @@ class Network:
         for link, stream in self._streams.items():
             if link not in self.cut and stream.held_back:
                 held_back, stream.held_back = stream.held_back, []
-                for sent in held_back:
-                    self._arrive_after(stream, sent, 1)
+                for sent_message in held_back:
+                    self._arrive_after(stream, sent_message, 1)
 
-    def _break_if_cut(self, stream: _Stream, generation: int) -> None:
+    def _break_if_cut(self, stream: _LinkStream, generation: int) -> None:
         link = stream.link
         if stream.generation == generation and (link in self.cut or link[::-1] in self.cut):
             self.break_stream(*link)

@@ -1,8 +1,13 @@
 """One simulated node: the real `Replica`, `Raft`, `StateMachine` and `Driver` on a simulated disk and network.
 
-Every event of the process (a tick, a message, a completed write, a request) is handled when it arrives. After the event
-comes a *turn*, which is one run of the driver; several events may share a turn. A crash can come between any two steps
-of a turn. While the process is paused, its events wait in `_inbox`, but its disk continues to work.
+`Replica` wraps `Raft`, and tracks the node's pending proposals and reads. The node handles each event (a tick, a
+message, a completed write, a request) when it arrives. Events produce `Effects`: writes, messages and entries to apply.
+
+A *turn* is one call of `Driver.run`, which executes the `Effects`. Several events may share a turn. A crash can occur
+between any two steps of a turn. A paused node queues its events in `_inbox`, but its disk continues to work.
+
+A `Persist` is one atomic write to the log. An `Apply` is one committed entry, with its commands in `groups`. A `Store`
+is the identity of a disk. The unrelated `MemoryStore` holds a state machine's data.
 """
 
 from __future__ import annotations
@@ -27,7 +32,7 @@ from raftkv.replica.replica import Replica
 from raftkv.sim import operations
 from raftkv.sim.clock import TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
-from raftkv.sim.history import READS, Answer, Kind, Operation, Outcome
+from raftkv.sim.history import READS, Answer, OperationKind, Outcome, SimOperation
 from raftkv.sim.lease_host import InternalCall, NodeMessage, SimLeaseHost
 from raftkv.sim.requests import KeepAlive
 from raftkv.state.machine import StateMachine
@@ -37,40 +42,41 @@ from raftkv.state.store import MemoryStore
 MISSED_TICKS_MAX = 5
 """After a pause, a process catches up on at most this many ticks, like the server's runtime."""
 LEASE_WORK_S = 0.1
-"""How often the leader looks for expired leases, like the server's runtime."""
+"""How often the leader checks for expired leases, like the server's runtime."""
 
 
 class PowerCut(Exception):
-    """The power of the node is cut between two steps of a turn."""
+    """Raised to simulate a power failure between two steps of a turn."""
 
 
 @dataclass(slots=True)
 class NodeOptions:
-    """The configuration that all nodes of a run have."""
+    """The configuration shared by all nodes of a run."""
 
     raft: RaftConfig
     compact_entries: int
-    """The log is compacted once it has this many applied entries more than `keep_entries`."""
+    """The log is compacted once it holds `keep_entries + compact_entries` applied entries."""
     keep_entries: int
     """Number of applied entries that a compaction keeps, for followers that are slightly behind."""
     read_retry_ticks: int
-    """See `Replica`."""
+    """The timeout after which a read index request is retried."""
     batch_commands_min: int
-    """See `Replica`. 1: commands are proposed at once, even while earlier entries are not committed."""
+    """The minimum batch size while earlier entries are uncommitted. 1 means that commands are proposed immediately."""
     entry_bytes_max: int
-    """See `Replica`."""
+    """The maximum size of an entry that holds several commands."""
     shares_turns: bool
     """Whether events that arrive shortly after one another share a turn."""
     tick_s: float = 0.01
-    """Length of a tick for leases and sessions. The longer it is, the more elections happen during one TTL."""
+    """Length of a tick on the clock for leases and sessions. With longer ticks, a lease expires after fewer ticks."""
     unapplied_bytes_max: int = 0
-    """See `Driver`; 0: committed entries are applied before the replica is asked for its next `Effects`."""
+    """How many bytes of committed entries the driver may buffer before applying them. 0 disables buffering."""
     shortcut_chance: float = 0.0
-    """Probability of two things: that a write to an idle disk is complete within the turn, and that a turn ends after
-    one `Effects`, although the replica may have more."""
+    """The probability of taking a *shortcut* when one is possible. One shortcut is to write synchronously to an idle
+    disk. The other is to finish a turn early, and leave the remaining `Effects` to the next turn."""
     commit_notice_chance: float = 0.0
-    """Probability that a leader, after it has applied entries, tells all followers the new commit index at once. At
-    each tick, with a tenth of this probability, a node decides again whether it wants such notices."""
+    """The probability that a leader broadcasts its commit index right after applying entries. A follower can also
+    subscribe to such commit notices. On each tick, the follower randomly subscribes or unsubscribes with probability
+    `commit_notice_chance / 10`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,13 +84,13 @@ class DiskImage:
     """A copy of a node's data directory."""
 
     store: Store
-    """The identity of the disk, which no other disk has."""
+    """The unique identity of the disk."""
     log: SimLog
     state: MemoryStore
 
 
 class NodeHost(Protocol):
-    """What a node needs of the simulator: a network, the clients, and checks of each step."""
+    """What a node needs from the simulator: a network, the clients, and checks of each step."""
 
     def send(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
         """Send a message to another node."""
@@ -93,40 +99,40 @@ class NodeHost(Protocol):
         """Begin to send a snapshot to another node."""
 
     def persisting(self, node: SimNode, persist: Persist) -> None:
-        """The node is about to make a write."""
+        """Check a write that the node is about to start."""
 
     def check_commit(self, node: SimNode) -> None:
-        """The node may have a new commit index, which is to be checked before it has any effect."""
+        """Check the node's commit index, before a new value has any effect."""
 
     def applying(self, node: SimNode, apply: Apply) -> None:
-        """The node is about to apply a committed entry."""
+        """Check a committed entry that the node is about to apply."""
 
     def executed(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
-        """The node has executed the commands of an entry. `results` has one list for each group of commands."""
+        """Check the results of an entry's commands. `results` groups them by the node that they came from."""
 
     def applied(self, node: SimNode) -> None:
-        """The node's state has changed, by committed entries or a snapshot."""
+        """Check the node's state after it has applied entries or installed a snapshot."""
 
     def effects_done(self, node: SimNode) -> None:
-        """The node has carried out one `Effects`."""
+        """Check the node after it has executed one `Effects`."""
 
-    def returned(self, operation: Operation, outcome: Outcome, answer: Answer | None) -> None:
-        """A client learns the outcome of its operation."""
+    def returned(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
+        """Deliver an operation's outcome to its client."""
 
     def raft_event(self, node: SimNode, event: RaftEvent) -> None:
-        """Something happened in the node's `Raft`."""
+        """Handle an event reported by the node's `Raft`."""
 
     def power_cut(self, node: SimNode) -> None:
-        """The node has lost power within a turn."""
+        """Crash a node that has lost power during a turn."""
 
 
 class SimNode:
-    """A node that can crash and start again on the same disk. It is the `DriverHost` of its driver.
+    """A node that can crash and start again on the same disk. It performs the I/O for its `Driver`.
 
     Args:
-        conf: the conf state with which the node starts for the first time.
-        random: makes the choices of this node and its disk.
-        clock_rate: the rate of the clock that makes the ticks; 1.0 is exact.
+        conf: the membership with which the node starts for the first time.
+        random: the random generator for this node and its disk.
+        clock_rate: how fast the node ticks, relative to true time.
     """
 
     def __init__(
@@ -146,38 +152,39 @@ class SimNode:
         self._host = host
         self.clock = NodeClock(scheduler, self._tick, clock_rate)
         self.conf = conf
-        """The conf state with which the node starts after its disk was replaced by an empty one."""
+        """The membership that an empty disk starts with."""
         self.store = Store(random.getrandbits(63) | 1)
         """The identity of the node's disk."""
         self.disk = SimDisk(scheduler, random, conf)
         self._received_states: dict[str, MemoryStore] = {}  # name -> state of a snapshot that is not in use yet
-        self._state = SimState(random, MemoryStore())
-        self._state_name = self.disk.durable.state_name  # the name of `_state`, as in `SimLog.state_name`
+        self._state = SimState(random, MemoryStore())  # the state machine's data on disk
+        self._state_name = self.disk.durable.state_name  # the name by which the log refers to `_state`
         self.machine = StateMachine(self._state.store)
         self.up = False
         self.paused = False
         self.generation = 0
         """Number of starts. Most events that were scheduled in an earlier generation are ignored."""
         self.steps_to_crash = 0
-        """The power is cut after this many further steps of turns; 0: never."""
+        """The number of steps until a simulated power failure; 0 if none is scheduled."""
         self._inbox: list[Callable[[], None]] = []  # events that arrived during a pause
-        self._turn_due = False  # whether a turn is scheduled
-        self.calls: dict[Operation, PendingCommand | None] = {}
-        """Operations whose clients wait here for an answer. Writes have a `PendingCommand` in the replica."""
-        # Both dicts have names of received states, by the index of their snapshot. When the installation of a snapshot
-        # begins, its name moves to the second dict.
-        self._received: dict[Index, str] = {}
-        self._installing: dict[Index, str] = {}
-        self._names_used = 1  # number in the name of the newest state, as in "state-1"
-        self._compacting = False  # whether the sync before a compaction is under way
+        self._turn_scheduled = False
+        self.calls: dict[SimOperation, PendingCommand | None] = {}
+        """The operations that this node has yet to answer. Writes map to their `PendingCommand`, others to None."""
+        # Both dicts map the index of a received snapshot to its key in `_received_states`. A snapshot moves from
+        # `_received_names` to `_installing_names` when its installation starts.
+        self._received_names: dict[Index, str] = {}
+        self._installing_names: dict[Index, str] = {}
+        self._last_state_number = 1  # number in the name of the newest state, as in "state-1"
+        self._compacting = False  # whether the sync before a compaction is in progress
         self._ticks = 0
-        # These generators are separate, because more draws from `_random` would change the other choices of a seed.
+        # These generators are separate, because more draws from `_random` would change the runs of existing seeds.
         self._notice_random = Random(node_id)
         self._shortcut_random = Random(node_id)
         self.lease_clock_rate = 1.0
-        """Rate of the clock that measures leases, relative to true time. It is close to 1.0, unlike that of `clock`."""
+        """The rate of the lease clock relative to true time. It stays close to 1.0, whereas `clock` may drift
+        widely."""
         self.lease_clock_offset_s = 0.0
-        """The time that the clock for leases shows at the beginning of the run."""
+        """The reading of the lease clock at the start of the run."""
         self.replica: Replica
         self.raft: Raft
         self.leases: LeaseManager
@@ -185,7 +192,7 @@ class SimNode:
 
     @property
     def durable(self) -> SimLog:
-        """The log as a crash at the worst moment would leave it."""
+        """The part of the log that is guaranteed to survive a crash."""
         return self.disk.durable
 
     # The process: start, crash, pause.
@@ -195,7 +202,7 @@ class SimNode:
         assert not self.up
         self.up, self.paused = True, False
         self.generation += 1
-        log = self.disk.visible
+        log = self.disk.visible  # the log with all completed writes
         self.machine = StateMachine(self._state.store)
         random = Random(self._random.getrandbits(64))
         self.raft = Raft(self.id, self.options.raft, log, self.machine.applied_index, random, self.store)
@@ -208,13 +215,14 @@ class SimNode:
             batch_commands_min=options.batch_commands_min,
             entry_bytes_max=options.entry_bytes_max,
         )
+        # The lambda returns whether a client has stopped waiting.
         self.leases = LeaseManager(
             SimLeaseHost(self), self._lease_clock, incarnation, lambda waiter: waiter not in self.calls
         )
         self.driver = Driver(self.replica, self.leases, self, unapplied_bytes_max=options.unapplied_bytes_max)
-        self._turn_due = self._compacting = False
-        self._received.clear()
-        self._installing.clear()
+        self._turn_scheduled = self._compacting = False
+        self._received_names.clear()
+        self._installing_names.clear()
         self.clock.start()
 
     def crash(self) -> None:
@@ -228,7 +236,7 @@ class SimNode:
         name = self.disk.durable.state_name
         if name == self._state_name:
             self._state = self._state.crash()
-        else:  # the log already belongs to a received snapshot, whose state was not in use yet
+        else:  # a snapshot was durably installed, but the node had not switched to it yet
             self._switch_state(name)
         calls, self.calls = self.calls, {}
         for operation in calls:
@@ -240,9 +248,10 @@ class SimNode:
         return DiskImage(self.store, self.disk.durable.copy(), self._state.store.copy())
 
     def replace_disk(self, image: DiskImage | None) -> None:
-        """Replace the disk by a new one, which is empty or has an earlier copy on it. The node must be down."""
+        """Install a new disk, which holds `image` or is empty. The node must be down."""
         assert not self.up
         store_id = self._random.getrandbits(63) | 1
+        # A copied disk gets a new id, and remembers the original's id.
         self.store = image.store.renewed(store_id) if image else Store(store_id)
         self.disk = SimDisk(self._scheduler, self._random, self.conf)
         state = MemoryStore()
@@ -260,7 +269,7 @@ class SimNode:
         self.clock.stop()
 
     def resume(self) -> None:
-        """Continue a paused process: it handles the events that have waited, and some of the ticks that it missed."""
+        """Resume a paused process, and handle its queued events and some of its missed ticks."""
         self.paused = False
         for _ in range(self._random.randint(0, MISSED_TICKS_MAX)):
             self._inbox.insert(self._random.choice((0, len(self._inbox))), self._tick)
@@ -276,8 +285,7 @@ class SimNode:
     # Events and turns.
 
     def post(self, handle_event: Callable[[], None], *, at_once: bool = False) -> None:
-        """Give the process an event to handle. A turn follows, either `at_once` or soon. If the node is down, the event
-        is lost."""
+        """Handle an event, and then run or schedule a turn. A node that is down drops the event."""
         if not self.up:
             return
         if self.paused:
@@ -290,7 +298,7 @@ class SimNode:
             self.schedule_turn()
 
     def after(self, delay: int, handle_event: Callable[[], None]) -> None:
-        """Post an event after `delay`, even if the node has restarted by then."""
+        """Post an event after `delay` time units (`TICK` per tick), even if the node has restarted by then."""
         self._scheduler.after(delay, lambda: self.post(handle_event))
 
     def _lease_clock(self) -> float:
@@ -308,45 +316,46 @@ class SimNode:
             self.leases.work()
 
     def schedule_turn(self) -> None:
-        """Schedule a turn, which comes soon. All events that arrive before it share it."""
-        if self._turn_due:
+        """Schedule a turn unless one is pending. All events that arrive until then share that turn."""
+        if self._turn_scheduled:
             return
-        self._turn_due = True
+        self._turn_scheduled = True
         delay = self._random.choice((0, 0, 1, 5)) if self.options.shares_turns else 0
         generation = self.generation
-        self._scheduler.after(delay, lambda: self._run_due_turn(generation))
+        self._scheduler.after(delay, lambda: self._run_scheduled_turn(generation))
 
-    def _run_due_turn(self, generation: int) -> None:
-        if self.up and self.generation == generation and self._turn_due:
+    def _run_scheduled_turn(self, generation: int) -> None:
+        if self.up and self.generation == generation and self._turn_scheduled:
             if self.paused:
                 self._inbox.append(self.run_turn)
             else:
                 self.run_turn()
 
     def run_turn(self) -> None:
-        """Let the driver carry out what the replica asks for."""
-        self._turn_due = False
+        """Run the driver, and crash the node if a power failure interrupts it."""
+        self._turn_scheduled = False
         try:
             self.driver.run()
-            assert self._turn_due or not self.raft.has_ready(), "the driver has left work undone"
+            assert self._turn_scheduled or not self.raft.has_ready(), "the driver has left work undone"
         except PowerCut:
             if self.raft.role is Role.LEADER:
                 self._host.check_commit(self)  # followers may already have received the new commit index
             self._host.power_cut(self)
 
-    def _step(self) -> None:
-        """A step of the turn is done. Raises PowerCut if the power is to be cut here, see `steps_to_crash`."""
+    def _crash_point(self) -> None:
+        """Count one step of the turn, and raise `PowerCut` if `steps_to_crash` reaches zero."""
         if self.steps_to_crash:
             self.steps_to_crash -= 1
             if self.steps_to_crash == 0:
                 raise PowerCut
 
-    # `DriverHost`: how this node carries out the `Effects` of its replica. `Driver` decides in which order.
+    # The `DriverHost` interface: the I/O operations that `Driver` calls.
 
     def begin_write(self, persist: Persist) -> bool:
-        """Begin a write, which completes later. Returns False if the driver should make it at once with `write`."""
-        self._step()
+        """Start a background write, or return False to make the driver call `write` instead."""
+        self._crash_point()
         self._host.persisting(self, persist)
+        # `persist.install` describes a received snapshot that this write installs, if any.
         if persist.install is None and not (self.disk.pending or self.disk.stalled) and self._draw_shortcut():
             return False
         number, generation = persist.number, self.generation
@@ -359,7 +368,7 @@ class SimNode:
         if meta is None:
             self.disk.write(lambda log: log.append(hard_state, entries), done)
             return True
-        name = self._installing[meta.index] = self._received.pop(meta.index)
+        name = self._installing_names[meta.index] = self._received_names.pop(meta.index)
 
         def install(log: SimLog) -> None:
             log.install(meta, hard_state, name)
@@ -370,20 +379,20 @@ class SimNode:
         return True
 
     def write(self, persist: Persist) -> None:
-        """Make a small write within the turn."""
+        """Perform a small write synchronously."""
         self.disk.write_now(lambda log: log.append(persist.hard_state, persist.entries))
-        self._step()
+        self._crash_point()
 
     def send(self, messages: Sequence[tuple[NodeId, PeerMessage]]) -> None:
         """Send messages to peers. The power may be cut after each of them."""
-        self._step()
+        self._crash_point()
         self._host.check_commit(self)
         for receiver, message in messages:
             self._host.send(self, receiver, message)
-            self._step()
+            self._crash_point()
 
     def flush(self) -> None:
-        """Nothing to do: the simulated network takes each message at once."""
+        """Do nothing, because simulated nodes do not buffer messages."""
 
     def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
         """Apply committed entries in one write of the state."""
@@ -393,11 +402,11 @@ class SimNode:
                 self.raft.apply_conf_change(apply.entry)
         results = self.machine.apply_many([(apply.entry.index, apply.entry.term, apply.groups) for apply in applies])
         self._state.written()
-        for apply, by_group in zip(applies, results, strict=True):
-            self._host.executed(self, apply, by_group)
+        for apply, results_by_group in zip(applies, results, strict=True):
+            self._host.executed(self, apply, results_by_group)
         self._host.applied(self)
         self._compact_if_due()
-        self._step()
+        self._crash_point()
         return results
 
     def applied(self) -> None:
@@ -407,7 +416,7 @@ class SimNode:
 
     def installed(self, meta: SnapshotMeta) -> None:
         """Use the state of a received snapshot from now on."""
-        self._switch_state(self._installing.pop(meta.index))
+        self._switch_state(self._installing_names.pop(meta.index))
         self.machine = StateMachine(self._state.store)
         assert (self.machine.applied_index, self.machine.applied_term) == (meta.index, meta.term)
         self._host.applied(self)
@@ -421,11 +430,11 @@ class SimNode:
         self._host.send_snapshot(self, peer, meta, self._state.store.copy())
 
     def report(self, event: RaftEvent) -> None:
-        """Pass on an event of consensus."""
+        """Forward a Raft event to the simulator."""
         self._host.raft_event(self, event)
 
     def must_pause(self) -> bool:
-        """Have the invariants checked after each `Effects`, and sometimes make the driver continue in another turn."""
+        """Check the invariants after each `Effects`. Sometimes return True to end the turn early."""
         self._host.effects_done(self)
         if not self._draw_shortcut():
             return False
@@ -433,12 +442,12 @@ class SimNode:
         return True
 
     def _draw_shortcut(self) -> bool:
-        """Whether to take a shortcut this time: see `NodeOptions.shortcut_chance`."""
+        """Return whether to take a shortcut this time: see `NodeOptions.shortcut_chance`."""
         return self.options.shortcut_chance > 0 and self._shortcut_random.random() < self.options.shortcut_chance
 
     @property
-    def is_awaited(self) -> bool:
-        """Whether a client waits for an answer of this node."""
+    def has_waiting_clients(self) -> bool:
+        """Whether a client waits for an answer from this node."""
         return bool(self.calls)
 
     def _switch_state(self, name: str) -> None:
@@ -447,12 +456,12 @@ class SimNode:
 
     # Clients and messages.
 
-    def call(self, operation: Operation) -> None:
+    def call(self, operation: SimOperation) -> None:
         """Receive an operation from a client."""
         if operation.kind in READS:
             self.calls[operation] = None
             self.replica.read(operation)
-        elif operation.kind is Kind.RENEW:
+        elif operation.kind is OperationKind.RENEW:
             assert isinstance(operation.request, KeepAlive)
             self.calls[operation] = None
             self.leases.ask(operation.request.lease, operation, renew=True)
@@ -460,44 +469,44 @@ class SimNode:
             kind, payload = operations.encode_command(operation)
             self.calls[operation] = self.replica.propose(kind, payload, operation)
 
-    def time_out(self, operation: Operation) -> None:
-        """End an operation whose deadline has passed.
+    def time_out(self, operation: SimOperation) -> None:
+        """Complete an operation whose deadline has passed.
 
-        The outcome is FAILED for a read, and for a write that was neither proposed nor forwarded. Otherwise it is
-        UNKNOWN.
+        The outcome is UNKNOWN for a write that was already proposed or forwarded, because it may still be applied. For
+        any other operation, the outcome is FAILED.
         """
         if operation not in self.calls:
             return
         pending = self.calls.pop(operation)
-        failed = pending is None or pending.term == 0
+        definitely_failed = pending is None or pending.term == 0  # term 0: not yet proposed or forwarded
         if pending is not None:
             self.replica.abandon(pending)
-        self._host.returned(operation, Outcome.FAILED if failed else Outcome.UNKNOWN, None)
+        self._host.returned(operation, Outcome.FAILED if definitely_failed else Outcome.UNKNOWN, None)
 
     def answer(self, answers: Answers) -> None:
         """Answer the clients, and the internal calls of the `LeaseManager`."""
-        for waiter, result in answers.results:
+        for waiter, result in answers.results:  # commands that were applied
             if isinstance(waiter, InternalCall):
                 waiter.end(result)  # type: ignore[arg-type]  # an `InternalCall` gets a `Result`
                 continue
-            assert isinstance(waiter, Operation)
-            self._return(waiter, Outcome.OK, operations.to_answer(result))
-        for waiter in answers.reads:
+            assert isinstance(waiter, SimOperation)
+            self._complete_operation(waiter, Outcome.OK, operations.to_answer(result))
+        for waiter in answers.reads:  # reads that may be served now
             if isinstance(waiter, InternalCall):
                 waiter.end(Done(self.machine.revision))
                 continue
-            assert isinstance(waiter, Operation)
+            assert isinstance(waiter, SimOperation)
             if waiter in self.calls:  # the replica also serves reads whose clients have given up
-                self._return(waiter, Outcome.OK, operations.serve_read(self.machine, waiter))
-        for waiter in answers.unknown:
+                self._complete_operation(waiter, Outcome.OK, operations.serve_read(self.machine, waiter))
+        for waiter in answers.unknown:  # commands whose outcome is unknown
             if isinstance(waiter, InternalCall):
                 waiter.end(None)
                 continue
-            assert isinstance(waiter, Operation)
-            self._return(waiter, Outcome.UNKNOWN, None)
+            assert isinstance(waiter, SimOperation)
+            self._complete_operation(waiter, Outcome.UNKNOWN, None)
 
     def send_lease(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
-        """Send a message about leases. Such messages do not come from the replica."""
+        """Send a message about leases."""
         self._host.send(self, peer, message)
 
     def receive(self, sender: NodeId, message: NodeMessage, store: Store) -> None:
@@ -510,16 +519,19 @@ class SimNode:
             self.replica.receive(sender, message, store)
 
     def connected(self, peer: NodeId) -> None:
-        """A new stream to a peer is open."""
+        """Handle a newly opened stream to `peer`."""
         self.replica.connected(peer)
         self.leases.connected(peer)
 
-    def renewed(self, operation: Operation, left: LeaseTimeLeft) -> None:
-        """Answer a client that renews a lease with the time that is left, according to the leader."""
+    def renewed(self, operation: SimOperation, time_left: LeaseTimeLeft) -> None:
+        """Answer a client's lease renewal with the remaining time that the leader reported."""
         if operation in self.calls:
-            self._return(operation, Outcome.OK, Answer(0, left.remaining_ms if left.granted_ms else 0))
+            # `Answer` takes (revision, result). `granted_ms` is the full TTL, or 0 if the lease does not exist.
+            self._complete_operation(
+                operation, Outcome.OK, Answer(0, time_left.remaining_ms if time_left.granted_ms else 0)
+            )
 
-    def _return(self, operation: Operation, outcome: Outcome, answer: Answer | None) -> None:
+    def _complete_operation(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
         if self.calls.pop(operation, False) is not False:
             self._host.returned(operation, outcome, answer)
         elif outcome is Outcome.OK:
@@ -529,18 +541,18 @@ class SimNode:
 
     def _compact_if_due(self) -> None:
         options, log = self.options, self.disk.visible
-        applied = self.machine.applied_index
-        if self._compacting or applied - log.first_index() + 1 < options.compact_entries + options.keep_entries:
+        applied_index = self.machine.applied_index
+        if self._compacting or applied_index - log.first_index() + 1 < options.compact_entries + options.keep_entries:
             return
         self._compacting = True
-        state, generation, copy = self._state, self.generation, self._state.begin_sync()
+        state, generation, state_copy = self._state, self.generation, self._state.begin_sync()
         delay = self._random.randint(1, 3 * TICK)
 
         def synced() -> None:
             if generation != self.generation:
                 return
-            state.synced(copy)
-            self.post(lambda: self._compact(state, applied - options.keep_entries))
+            state.synced(state_copy)
+            self.post(lambda: self._compact(state, applied_index - options.keep_entries))
 
         self._scheduler.after(delay, synced)
 
@@ -558,9 +570,9 @@ class SimNode:
         self.disk.write(lambda log: log.compact(meta), done)
 
     def receive_snapshot(self, sender: NodeId, term: Term, meta: SnapshotMeta, store: MemoryStore) -> None:
-        """Tell the replica of a snapshot from `sender` that is complete and durable on this node's disk."""
-        self._names_used += 1
-        name = f"state-{self._names_used}"
+        """Save a fully received snapshot on this node's disk, and notify the replica."""
+        self._last_state_number += 1
+        name = f"state-{self._last_state_number}"
         self._received_states[name] = store
-        self._received[meta.index] = name
+        self._received_names[meta.index] = name
         self.replica.receive(sender, InstallSnapshot(term, meta))

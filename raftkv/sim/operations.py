@@ -1,4 +1,7 @@
-"""Encodes operations of clients as commands, and converts the results to answers that can be compared."""
+"""Encodes simulated client operations as commands, and converts their results to comparable `Answer` tuples.
+
+An `Answer` holds the revision from a response's header, and the rest of the response in a simplified form.
+"""
 
 from __future__ import annotations
 
@@ -16,33 +19,37 @@ from raftkv._pb.kv_pb2 import (
 )
 from raftkv._pb.lease_pb2 import LeaseGrantResponse, LeaseRevokeResponse
 from raftkv._pb.state_pb2 import SessionOpened
-from raftkv.sim.history import Answer, Item, Kind, Operation
+from raftkv.sim.history import Answer, OperationKind, SimOperation, StoredItem
 from raftkv.sim.requests import encode
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Done, PutDone, Refusal
 
-_COMMAND_KINDS = {Kind.PUT: CommandKind.PUT, Kind.DELETE: CommandKind.DELETE_RANGE, Kind.SWAP: CommandKind.TXN}
+_COMMAND_KINDS = {
+    OperationKind.PUT: CommandKind.PUT,
+    OperationKind.DELETE: CommandKind.DELETE_RANGE,
+    OperationKind.SWAP: CommandKind.TXN,  # compare-and-swap
+}
 
 
-def encode_command(operation: Operation) -> tuple[CommandKind, bytes]:
-    """The kind and the payload of the command for a write.
+def encode_command(operation: SimOperation) -> tuple[CommandKind, bytes]:
+    """Return the command kind and payload for a write.
 
-    The payload contains the operation's id, in a field that the state machine ignores, so no two payloads are equal.
+    An extra field holds the operation's id, so each payload is unique. The state machine ignores that field.
     """
-    if operation.request is not None:
+    if operation.request is not None:  # a session request
         kind, data = encode(operation.request)
     else:
-        kind, data = _COMMAND_KINDS[operation.kind], _payload(operation)
+        kind, data = _COMMAND_KINDS[operation.kind], _encode_payload(operation)
     return kind, data + _varint(1000 << 3) + _varint(operation.id)  # the tag of field 1000, and its value
 
 
-def _payload(operation: Operation) -> bytes:
+def _encode_payload(operation: SimOperation) -> bytes:
     key, value = operation.key, operation.value
     request: PutRequest | DeleteRangeRequest | TxnRequest
-    if operation.kind is Kind.PUT:
+    if operation.kind is OperationKind.PUT:
         request = PutRequest(key=key, value=value, prev_kv=operation.wants_previous)
-    elif operation.kind is Kind.DELETE:
+    elif operation.kind is OperationKind.DELETE:
         request = DeleteRangeRequest(key=key, prev_kv=True)
     else:
         request = TxnRequest(
@@ -56,37 +63,37 @@ def _payload(operation: Operation) -> bytes:
 
 
 def _varint(number: int) -> bytes:
-    """A number as protobuf encodes it, with 7 bits in each byte."""
-    out = bytearray()
+    """Encode a number as a protobuf varint."""
+    encoded = bytearray()
     while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
+        encoded.append(number & 0x7F | 0x80)
         number >>= 7
-    out.append(number)
-    return bytes(out)
+    encoded.append(number)
+    return bytes(encoded)
 
 
-def _item(kv: KeyValue) -> Item:
-    return Item(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
+def _to_item(kv: KeyValue) -> StoredItem:
+    return StoredItem(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version)
 
 
 def to_answer(result: object) -> Answer:
-    """The answer that a client gets when its write has this result."""
-    if isinstance(result, PutDone):
+    """Convert a state machine result to the `Answer` that the client receives."""
+    if isinstance(result, PutDone):  # a put without `prev_kv`
         return Answer(result.revision, None)
     if isinstance(result, PutResponse):
-        return Answer(result.header.revision, _item(result.prev_kv) if result.HasField("prev_kv") else None)
+        return Answer(result.header.revision, _to_item(result.prev_kv) if result.HasField("prev_kv") else None)
     if isinstance(result, DeleteRangeResponse):
-        assert result.deleted == len(result.prev_kvs), "a deleted key comes with its value"
-        return Answer(result.header.revision, _item(result.prev_kvs[0]) if result.prev_kvs else None)
+        assert result.deleted == len(result.prev_kvs), "each deleted key must be returned with its previous value"
+        return Answer(result.header.revision, _to_item(result.prev_kvs[0]) if result.prev_kvs else None)
     if not isinstance(result, TxnResponse):
-        return _answer_about_leases_and_sessions(result)
-    if result.succeeded:
+        return _to_lease_or_session_answer(result)
+    if result.succeeded:  # the compare-and-swap matched
         return Answer(result.header.revision, True)
     kvs = result.responses[0].response_range.kvs
-    return Answer(result.header.revision, _item(kvs[0]) if kvs else None)
+    return Answer(result.header.revision, _to_item(kvs[0]) if kvs else None)
 
 
-def _answer_about_leases_and_sessions(result: object) -> Answer:
+def _to_lease_or_session_answer(result: object) -> Answer:
     if isinstance(result, Refusal):
         return Answer(result.revision, result.code)
     if isinstance(result, SessionOpened):
@@ -99,10 +106,10 @@ def _answer_about_leases_and_sessions(result: object) -> Answer:
     return Answer(result.revision, None)
 
 
-def serve_read(machine: StateMachine, operation: Operation) -> Answer:
-    """Execute a read and return its answer."""
-    if operation.kind is Kind.READ:
+def serve_read(machine: StateMachine, operation: SimOperation) -> Answer:
+    """Execute a read of one key (READ) or of all keys (SCAN), and return its answer."""
+    if operation.kind is OperationKind.READ:
         response = machine.range(RangeRequest(key=operation.key))
-        return Answer(response.header.revision, _item(response.kvs[0]) if response.kvs else None)
+        return Answer(response.header.revision, _to_item(response.kvs[0]) if response.kvs else None)
     response = machine.range(RangeRequest(key=b"\0", range_end=b"\0"))
-    return Answer(response.header.revision, tuple(map(_item, response.kvs)))
+    return Answer(response.header.revision, tuple(map(_to_item, response.kvs)))

@@ -1,4 +1,4 @@
-"""The requests of clients that use sessions, leases, locks and guarded writes, and how commands encode them."""
+"""Defines the simulated session, lease and lock requests, and encodes them as log commands."""
 
 from __future__ import annotations
 
@@ -19,8 +19,12 @@ from raftkv.state.commands import CommandKind, encode_session_call
 
 
 @dataclass(frozen=True, slots=True)
-class Put:
-    """Write a key. `guard` is a lock's key and its fencing token: the revision at which that key was created."""
+class SimPut:
+    """Write a key.
+
+    `guard` is an optional (lock key, fencing token) pair. If given, the write succeeds only if the lock key exists and
+    its create revision equals the token.
+    """
 
     key: bytes
     value: bytes
@@ -29,7 +33,7 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class CreateLockKey:
-    """Create a key that is attached to a lease: the client's position in the queue for a lock."""
+    """Join the queue for a lock, by creating a key that is attached to a lease."""
 
     key: bytes
     value: bytes
@@ -54,19 +58,20 @@ class GrantLease:
 
 @dataclass(frozen=True, slots=True)
 class RevokeLease:
-    """End a lease."""
+    """Revoke a lease."""
 
     lease: int
 
 
-Mutation = Put | CreateLockKey | DeleteLockKey | GrantLease | RevokeLease
+Mutation = SimPut | CreateLockKey | DeleteLockKey | GrantLease | RevokeLease
 
 
 @dataclass(frozen=True, slots=True)
 class SessionCall:
-    """One attempt of a mutation within a session. All attempts have the same `seq`, so that only one is executed.
+    """One attempt of a mutation within a client session.
 
-    The client has the answers to all calls before `first_incomplete`, so the cluster can forget them.
+    All attempts have the same sequence number, `seq`, so that only one is executed. The client has the answers to all
+    calls numbered below `first_incomplete`, so the cluster can forget those answers.
     """
 
     session: int
@@ -84,7 +89,7 @@ class OpenSession:
 
 @dataclass(frozen=True, slots=True)
 class CloseSession:
-    """End a session."""
+    """Close a session."""
 
     session: int
 
@@ -100,14 +105,14 @@ Request = SessionCall | OpenSession | CloseSession | KeepAlive
 
 
 def encode(request: Request) -> tuple[CommandKind, bytes]:
-    """The kind and the payload of the command for a request, which must not be a `KeepAlive`."""
+    """Return the kind and the payload of the command for a request, which must not be a `KeepAlive`."""
     if isinstance(request, SessionCall):
         kind, payload = _encode_mutation(request.mutation)
         call = encode_session_call(request.session, request.seq, request.first_incomplete, kind, payload)
         return CommandKind.SESSION_CALL, call
     if isinstance(request, OpenSession):
         return CommandKind.SESSION_OPEN, SessionOpen(ttl_ms=request.ttl_ms).SerializeToString()
-    assert isinstance(request, CloseSession), f"{request} is no command"
+    assert isinstance(request, CloseSession), f"{request} is not a log command"
     return CommandKind.SESSION_EXPIRE, SessionExpire(sessions=[request.session]).SerializeToString()
 
 
@@ -116,7 +121,7 @@ def _encode_mutation(mutation: Mutation) -> tuple[CommandKind, bytes]:
         return CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=mutation.lease, ttl_ms=mutation.ttl_ms).SerializeToString()
     if isinstance(mutation, RevokeLease):
         return CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=mutation.lease).SerializeToString()
-    if isinstance(mutation, Put):
+    if isinstance(mutation, SimPut):
         guards = [Guard(key=mutation.guard[0], token=mutation.guard[1])] if mutation.guard else []
         return CommandKind.PUT, PutRequest(key=mutation.key, value=mutation.value, guards=guards).SerializeToString()
     if isinstance(mutation, CreateLockKey):

@@ -1,7 +1,8 @@
-"""Runs one seed from the first event to the result.
+"""Runs the simulation for one seed and checks the result.
 
-Safety is checked after each step, while faults happen. Then the faults end, and the cluster must make progress. At the
-end, all nodes must have the same state.
+The first phase injects faults and checks safety after each step. The second phase heals all faults and checks that the
+cluster makes progress. Finally, all nodes must have the same state. Violation ids such as V1 refer to
+docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from raftkv.raft.types import EntryKind
 from raftkv.sim.clients import RETRY_TICKS_MAX, CoordinatingClients
 from raftkv.sim.clock import TICK
 from raftkv.sim.cluster import SimCluster, SimConfig, describe_node
-from raftkv.sim.history import Kind, Outcome, Violation
+from raftkv.sim.history import InvariantViolation, OperationKind, Outcome
 from raftkv.sim.network import SNAPSHOT_TICKS
 from raftkv.state.commands import decode_batch
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 
 RECOVERY_TICKS = 300
-"""Within this time after the last fault, every member must serve a write and a read, and every client must get its
-answer. `_recovery_ticks` adds time for unfinished work. (Election timeouts are 10 to 20 ticks.)"""
+"""Within this many ticks after the last fault, every member must serve a write and a read, and every client must get
+its answer. `_recovery_ticks` adds time for unfinished work. For scale, an election timeout is 10 to 20 ticks."""
 LEASE_END_TTLS = 2
-"""A lease that is not renewed must end within RECOVERY_TICKS and this many times its TTL. The second TTL is for the
-leader's grace period, and for a new leader that counts again from the last checkpoint."""
+"""An unrenewed lease must expire within RECOVERY_TICKS plus this many TTLs. The second TTL covers the leader's grace
+period and a leader change, which resets the lease to its last checkpoint."""
 
 
 class SeedFailed(AssertionError):
@@ -33,29 +34,29 @@ class SeedFailed(AssertionError):
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What happened in a run. The numbers show whether the run has tested anything."""
+    """Statistics of a run, which show how much the run has exercised."""
 
     seed: int
     nodes: int
-    """Number of nodes, with those that were no members at the start."""
+    """Number of nodes, including spare nodes that were not members at the start."""
     ticks: float
     """Simulated time that has passed."""
     events: int
-    """Events of the scheduler."""
+    """Number of scheduler events."""
     entries: int
     """Log entries that were applied."""
     acknowledged: int
-    """Operations of clients with outcome OK."""
+    """Client operations with outcome OK."""
     unknown: int
-    """Operations of clients with outcome UNKNOWN."""
+    """Client operations with outcome UNKNOWN."""
     failed: int
-    """Operations of clients with outcome FAILED."""
+    """Client operations with outcome FAILED."""
     terms: int
     """The highest term of any node."""
     faults: dict[str, int]
     """How often each kind of fault happened."""
     coordination: dict[str, int] = field(default_factory=dict)
-    """How often each event of sessions, leases and locks happened."""
+    """Counts of session, lease and lock events, by kind."""
 
 
 def run_seed(
@@ -65,8 +66,8 @@ def run_seed(
 
     Args:
         seed: decides everything that happens.
-        ticks: how long faults happen.
-        nodes: number of voters; 0: the seed decides.
+        ticks: how long to inject faults.
+        nodes: the number of voters, or 0 to let the seed decide.
         coordination: include clients with sessions, leases and locks.
         trace: include the last events in the text of `SeedFailed`.
     Raises:
@@ -75,15 +76,17 @@ def run_seed(
     cluster = SimCluster(seed, SimConfig.draw(seed, nodes, coordination=coordination), trace=trace)
     try:
         drive(cluster, ticks)
-    except Exception as fault:
-        replay = f"python -m raftkv.sim --seed {seed} --ticks {ticks:g}" + (f" --nodes {nodes}" if nodes else "")
-        replay += " --coordination" if coordination else ""
+    except Exception as error:
+        replay_command = f"python -m raftkv.sim --seed {seed} --ticks {ticks:g}" + (
+            f" --nodes {nodes}" if nodes else ""
+        )
+        replay_command += " --coordination" if coordination else ""
         status = "\n".join(f"    node {node.id}: {describe_node(node)}" for node in cluster.nodes.values())
         events = "".join(f"\n{line}" for line in cluster.trace)
         raise SeedFailed(
-            f"{type(fault).__name__}: {fault}\n  at tick {cluster.now_ticks:.2f} of seed {seed}; replay it by\n"
-            f"    {replay} --trace\n{status}{events}"
-        ) from fault
+            f"{type(error).__name__}: {error}\n  at tick {cluster.now_ticks:.2f} of seed {seed}; replay it with\n"
+            f"    {replay_command} --trace\n{status}{events}"
+        ) from error
     history = cluster.history
     return Report(
         seed=seed,
@@ -104,7 +107,7 @@ def drive(cluster: SimCluster, ticks: float) -> None:
     """Run the cluster with faults for this many ticks, then without faults until all checks are done."""
     clients = cluster.coordinating_clients
     cluster.start()
-    cluster.workload.start()
+    cluster.workload.start()  # the clients that send plain reads and writes
     if clients is not None:
         clients.start()
     cluster.faults.start()
@@ -119,79 +122,89 @@ def drive(cluster: SimCluster, ticks: float) -> None:
     check_progress(cluster)
     check_agreement(cluster)
     if clients is not None:
+        # A *ledger* is a key that only one client writes. Its version counts the executed writes.
         clients.check_ledgers(cluster.members()[0].machine)
 
 
 def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> None:
-    """Check after the last fault that every session call is answered and every lease ends."""
+    """Check after the last fault that every session call is answered and every lease expires."""
     # A call may need several attempts: some nodes are no longer members, and some answers are lost.
-    calls_ticks = _recovery_ticks(cluster) + 10 * (clients.config.deadline_ticks + RETRY_TICKS_MAX)
-    if not cluster.run_until(lambda: not clients.unanswered, calls_ticks):
-        raise Violation("V1", f"{clients.unanswered} calls are not answered long after the last fault")
-    longest_s = LEASE_END_TTLS * max(clients.config.ttls_ms) / 1000
-    if not cluster.run_until(lambda: not cluster.model.leases, RECOVERY_TICKS + longest_s / clients.config.tick_s):
-        raise Violation("L4", f"leases {sorted(cluster.model.leases)} have not ended long after their last renewal")
+    call_timeout_ticks = _recovery_ticks(cluster) + 10 * (clients.config.deadline_ticks + RETRY_TICKS_MAX)
+    if not cluster.run_until(lambda: not clients.unanswered, call_timeout_ticks):
+        raise InvariantViolation("V1", f"{clients.unanswered} calls are still unanswered long after the last fault")
+    lease_timeout_s = LEASE_END_TTLS * max(clients.config.ttls_ms) / 1000
+    # `cluster.model` is the reference implementation of the state machine. It has applied the same log as the nodes.
+    if not cluster.run_until(
+        lambda: not cluster.model.leases, RECOVERY_TICKS + lease_timeout_s / clients.config.tick_s
+    ):
+        raise InvariantViolation(
+            "L4", f"leases {sorted(cluster.model.leases)} still exist long after their last renewal"
+        )
 
 
 def _recovery_ticks(cluster: SimCluster) -> float:
-    """How long the cluster may take after the last fault until it serves every operation again.
+    """Return the time limit for recovery after the last fault.
 
     The cluster first executes unfinished operations and log entries. In some runs, the flow-control windows are so
-    small that it executes them one by one, and each takes a tick. A member may also wait for a snapshot whose
-    transfer began during the faults, if transfers are slow in this run.
+    small that this backlog shrinks by only one item per tick. In runs with slow snapshot transfers, a member may also
+    still be waiting for a snapshot.
     """
     nodes = cluster.nodes.values()
+    # `node.calls` holds the operations that the node has yet to answer.
     backlog = sum(len(node.calls) for node in nodes) + max(node.raft.log.last - node.raft.commit for node in nodes)
-    slow_ticks = cluster.config.faults.conditions.snapshot_ticks - SNAPSHOT_TICKS
-    return RECOVERY_TICKS + backlog + 2 * slow_ticks
+    extra_snapshot_ticks = cluster.config.faults.conditions.snapshot_ticks - SNAPSHOT_TICKS
+    return RECOVERY_TICKS + backlog + 2 * extra_snapshot_ticks
 
 
 def check_progress(cluster: SimCluster) -> None:
     """Check after the last fault that every member serves a write and a read, and every client gets its answer."""
-    limit = cluster.scheduler.now + _recovery_ticks(cluster) * TICK
+    deadline = cluster.scheduler.now + _recovery_ticks(cluster) * TICK  # `TICK` is one tick in scheduler time units
 
     def remaining_ticks() -> float:
-        return (limit - cluster.scheduler.now) / TICK
+        return (deadline - cluster.scheduler.now) / TICK
 
+    # `members()` is empty until there is a leader and the membership is stable.
     if not cluster.run_until(lambda: bool(cluster.members()), remaining_ticks()):
-        raise Violation("V1", "no leader, or members still change, long after the last fault")
+        raise InvariantViolation(
+            "V1", "long after the last fault, there is no leader or the membership is still changing"
+        )
     for node in cluster.members():
-        for kind in (Kind.PUT, Kind.READ):
+        for kind in (OperationKind.PUT, OperationKind.READ):
             _check_served(cluster, node.id, kind, remaining_ticks)
 
     def settled() -> bool:
         nodes = cluster.members()
-        answered = not any(node.calls for node in nodes)
-        return answered and len({node.machine.applied_index for node in nodes}) == 1
+        all_answered = not any(node.calls for node in nodes)
+        return all_answered and len({node.machine.applied_index for node in nodes}) == 1
 
     if not cluster.run_until(settled, remaining_ticks()):
         calls = [str(operation) for node in cluster.members() for operation in node.calls]
-        raise Violation("V1", f"not settled long after the last fault; unanswered: {calls}")
+        raise InvariantViolation("V1", f"still not settled long after the last fault; unanswered: {calls}")
 
 
-def _check_served(cluster: SimCluster, node_id: int, kind: Kind, remaining_ticks: Callable[[], float]) -> None:
+def _check_served(cluster: SimCluster, node_id: int, kind: OperationKind, remaining_ticks: Callable[[], float]) -> None:
     while True:
         operation = cluster.workload.make(kind, b"last")
         assert cluster.workload.call(node_id, operation, 10 * RECOVERY_TICKS), f"node {node_id} is not up"
         if not cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, remaining_ticks()):  # noqa: B023
-            raise Violation("V1", f"no progress long after the last fault; waiting: {operation}")
+            raise InvariantViolation("V1", f"no progress long after the last fault; waiting: {operation}")
         if operation.outcome is Outcome.OK:
             return
         # If the node has received a snapshot that includes the write, it cannot know the result. So try again.
-        if operation.outcome is not Outcome.UNKNOWN or kind is Kind.READ:
-            raise Violation("V1", f"failed although the faults have ended: {operation}")
+        if operation.outcome is not Outcome.UNKNOWN or kind is OperationKind.READ:
+            raise InvariantViolation("V1", f"failed although the faults have ended: {operation}")
 
 
 def check_agreement(cluster: SimCluster) -> None:
-    """Check that all members have the same state, and that a new state machine has it after replaying the log (S1)."""
-    replayed = StateMachine(MemoryStore())
-    for entry in cluster.invariants.log:
+    """Check that each member's state equals the result of replaying the log on a new state machine (S1)."""
+    replayed_machine = StateMachine(MemoryStore())
+    for entry in cluster.invariants.log:  # all entries that any node has applied
         groups = decode_batch(entry.data) if entry.kind is EntryKind.NORMAL else []
-        replayed.apply(entry.index, entry.term, groups)
-    expected = list(replayed.dump())
+        replayed_machine.apply(entry.index, entry.term, groups)
+    expected = list(replayed_machine.dump())
     for node in cluster.members():
         if list(node.machine.dump()) != expected:
-            raise Violation("S1", f"the state of node {node.id} differs from that of a replay of the log")
+            raise InvariantViolation("S1", f"the state of node {node.id} differs from the result of replaying the log")
         model, machine = cluster.model, node.machine
         if (machine.leases.keys(), machine.sessions.keys()) != (model.leases.keys(), model.sessions.keys()):
-            raise Violation("S1", f"the leases or sessions of node {node.id} differ from those of the model")
+            raise InvariantViolation("S1", f"the leases or sessions of node {node.id} differ from those of the model")

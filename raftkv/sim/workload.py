@@ -5,18 +5,19 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftkv.sim.clock import TICK
-from raftkv.sim.history import Item, Kind, Operation, Outcome
+from raftkv.sim.clock import TICK  # scheduler time units per tick
+from raftkv.sim.history import OperationKind, Outcome, SimOperation, StoredItem
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import SimCluster
 
 
-_KINDS = (Kind.PUT, Kind.DELETE, Kind.SWAP, Kind.READ, Kind.SCAN)
+# SWAP is a compare-and-swap.
+_KINDS = (OperationKind.PUT, OperationKind.DELETE, OperationKind.SWAP, OperationKind.READ, OperationKind.SCAN)
 
 
 class Workload:
-    """Sends random operations to random nodes, and ends each at its deadline.
+    """Sends random operations to random nodes, and times out each operation at its deadline.
 
     Args:
         interval_ticks: average time between two bursts of operations.
@@ -40,7 +41,7 @@ class Workload:
         self._schedule_next()
 
     def stop(self) -> None:
-        """Send no further operations. Those under way continue."""
+        """Stop sending operations. In-flight operations continue."""
         self._active = False
 
     def _schedule_next(self) -> None:
@@ -55,33 +56,33 @@ class Workload:
             self.call(self._random.choice(nodes), self._draw_operation(), self._deadline_ticks)
         self._schedule_next()
 
-    def _draw_operation(self) -> Operation:
+    def _draw_operation(self) -> SimOperation:
         kind = self._random.choices(_KINDS, (5, 1, 3, 3, 1))[0]
         return self.make(kind, self._random.choice(self._keys))
 
-    def make(self, kind: Kind, key: bytes) -> Operation:
-        """Make an operation of this kind. No two writes put the same value, so a read tells which write it saw."""
-        operation = Operation(self._next_id, kind, key)
+    def make(self, kind: OperationKind, key: bytes) -> SimOperation:
+        """Create an operation. Each write has a unique value, so that a read's result identifies the write."""
+        operation = SimOperation(self._next_id, kind, key)
         self._next_id += 1
-        if kind in (Kind.PUT, Kind.SWAP):
+        if kind in (OperationKind.PUT, OperationKind.SWAP):
             operation.value = b"v%d" % operation.id + b"." * self._random.choice((0, 0, 0, 50))
-        if kind is Kind.PUT:
-            operation.wants_previous = self._random.random() < 0.5
-        if kind is Kind.SWAP:
+        if kind is OperationKind.PUT:
+            operation.wants_previous = self._random.random() < 0.5  # like etcd's `prev_kv`
+        if kind is OperationKind.SWAP:
             operation.expected_version = self._versions.get(key, 0)
         return operation
 
-    def call(self, node_id: int, operation: Operation, deadline_ticks: int) -> bool:
+    def call(self, node_id: int, operation: SimOperation, deadline_ticks: int) -> bool:
         """Send an operation to a node. Returns False, and sends nothing, if the node is down."""
         node = self._cluster.nodes[node_id]
         if not node.up:
             return False
         operation.node = node_id
-        self._cluster.called(operation)
-        generation = node.generation
+        self._cluster.called(operation)  # record the start of the operation
+        generation = node.generation  # changes if the node restarts
 
         def call() -> None:
-            # If the process was paused, the deadline may have passed before it reads the request.
+            # A paused node may read the request after its deadline.
             if operation.outcome is Outcome.PENDING:
                 node.call(operation)
 
@@ -91,19 +92,19 @@ class Workload:
             if node.generation == generation and node.up and not node.paused and operation in node.calls:
                 node.post(lambda: node.time_out(operation), at_once=True)
             else:  # the node cannot answer, and may have executed the operation before it stopped
-                self._cluster.returned(operation, Outcome.UNKNOWN, None)
+                self._cluster.returned(operation, Outcome.UNKNOWN, None)  # record the end of the operation
 
         node.post(call)
         jitter = 0.5 + self._random.random()
         self._cluster.scheduler.after(int(deadline_ticks * TICK * jitter), expire)
         return True
 
-    def remember_version(self, operation: Operation) -> None:
-        """Remember the version in an answer, so that later transactions on this key can expect it."""
-        if operation.answer is None or operation.kind not in (Kind.READ, Kind.SWAP):
+    def remember_version(self, operation: SimOperation) -> None:
+        """Remember the key version in an answer, for use in later compare-and-swap operations on that key."""
+        if operation.answer is None or operation.kind not in (OperationKind.READ, OperationKind.SWAP):
             return
         result = operation.answer.result
-        if result is True:
+        if result is True:  # the compare-and-swap succeeded
             self._versions[operation.key] = operation.expected_version + 1
         else:
-            self._versions[operation.key] = result.version if isinstance(result, Item) else 0
+            self._versions[operation.key] = result.version if isinstance(result, StoredItem) else 0

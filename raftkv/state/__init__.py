@@ -2,6 +2,6 @@
 
 It is deterministic: the same log gives the same state and the same hash on every replica. Nothing here reads a clock,
 draws a random number or waits, and nothing depends on Python's hash seed, the locale or the time zone. Data is kept in
-a `KeyValueStore` that the caller provides: LevelDB in a node, where the data may be larger than memory, and a
-dictionary in the simulator.
+a `KeyValueStore` that the caller provides. A real node uses LevelDB, so its data need not fit in memory. The test
+simulator uses a dictionary.
 """

@@ -1,11 +1,11 @@
-"""Users, roles, and whether authentication is on. All of it is replicated, and all of it is in memory too.
+"""The replicated authentication state: users, roles, and whether authentication is enabled.
 
-Each change raises the *auth revision* by one. An *identity* says for whom a command is applied: the id of a user, and
-the auth revision at which the user logged in. It holds no rights. They are looked up when the command is applied, so a
-change of rights takes effect with the next command of the log, on every replica alike.
+Each change increments the *auth revision*. A command in the Raft log carries the *identity* of its caller: the user id,
+and the auth revision at which the user logged in. Each replica looks up the user's rights when it applies the command.
+A change of rights therefore takes effect with the next command.
 
-An identity ends when its user is deleted or gets a new password, and when authentication is turned off and on again.
-See A1 to A4 in docs/invariants.md.
+An identity becomes invalid when its user is deleted or gets a new password, or when authentication is disabled and
+enabled again. docs/invariants.md lists the authentication guarantees (A1 to A4).
 """
 
 from __future__ import annotations
@@ -22,16 +22,22 @@ from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
 from raftkv.state.store import KeyValueStore
 
 ROOT: Final = "root"
-"""The role that has all rights, and the user that must have this role while authentication is on."""
+"""The role with all rights. While authentication is on, the user "root" must have this role."""
 IDENTITY: Final = struct.Struct("<QQ")  # user id, auth revision of the login
 WITHOUT_LOGIN: Final = (1 << 64) - 1
-"""In place of the revision, if a certificate names the user. Such an identity ends only with its user."""
+"""The login revision of a caller that presents a client certificate instead of logging in. It is higher than any real
+auth revision, so the identity stays valid until its user is deleted.
+"""
 NODE_IDENTITY: Final = IDENTITY.pack(0, 0)
-"""For a write that a node makes on its own account. No user has the id 0."""
+"""The identity for writes that a node initiates itself. No user has the id 0."""
 
 
 class AuthState:
-    """Users and roles of one replica. A refused change returns the code of its refusal and has changed nothing."""
+    """The users and roles of one replica, loaded into memory.
+
+    Changes are saved with `Overlay.set_meta`, which buffers a write to the *store*, the replica's database. A refused
+    change has no effect and returns a `RefusalCode`.
+    """
 
     def __init__(self, store: KeyValueStore) -> None:
         head = store.get(AUTH_HEAD_KEY)
@@ -47,7 +53,7 @@ class AuthState:
         self._rights: dict[int, Rights] = {}  # a cache, by user id
 
     def rights_of(self, identity: bytes) -> Rights | None:
-        """The present rights of an identity; None if it has ended."""
+        """Return the current rights of an identity, or None if the identity is no longer valid."""
         if not self.enabled or identity == NODE_IDENTITY:
             return ALL_RIGHTS
         user_id, revision = IDENTITY.unpack(identity)
@@ -62,15 +68,19 @@ class AuthState:
     def _merged_rights(self, user: StoredUser) -> Rights:
         if ROOT in user.roles:
             return Rights(user.id, ALL_KEYS, ALL_KEYS, is_root=True)
-        granted = [each for role in user.roles for each in self.roles[role].keyPermission]
+        permissions = [perm for role in user.roles for perm in self.roles[role].keyPermission]
         return Rights(
             user.id,
-            read=KeyRanges(span(each.key, each.range_end) for each in granted if each.permType != pb.Permission.WRITE),
-            write=KeyRanges(span(each.key, each.range_end) for each in granted if each.permType != pb.Permission.READ),
+            read=KeyRanges(
+                span(perm.key, perm.range_end) for perm in permissions if perm.permType != pb.Permission.WRITE
+            ),
+            write=KeyRanges(
+                span(perm.key, perm.range_end) for perm in permissions if perm.permType != pb.Permission.READ
+            ),
         )
 
     def apply(self, overlay: Overlay, change: AuthChange) -> RefusalCode | None:
-        """Apply one change. Each field of `AuthChange` has a method of the same name below."""
+        """Apply one change. Each field of `AuthChange` is handled by a method below: `user_add` by `_user_add`, etc."""
         name = change.WhichOneof("change")
         if name is None:
             return RefusalCode.MALFORMED
@@ -106,12 +116,13 @@ class AuthState:
         user = self.users.get(request.name)
         if user is None:
             return RefusalCode.USER_NOT_FOUND
-        if not user.password_hash:  # the user was added for certificates only
+        if not user.password_hash:  # this user can only authenticate with a certificate
             return RefusalCode.INVALID_AUTH_MANAGEMENT
         self._set_password(overlay, user, request)
         return None
 
     def _set_password(self, overlay: Overlay, user: StoredUser, request: StoredUser) -> None:
+        # `token_key` signs the user's simple (non-JWT) auth tokens. A new password comes with a new key.
         user.password_hash, user.token_key = request.password_hash, request.token_key
         user.password_revision = self.revision + 1
         _store_user(overlay, user)
@@ -122,14 +133,14 @@ class AuthState:
         if request.name not in self.users:
             return RefusalCode.USER_NOT_FOUND
         del self.users_by_id[self.users.pop(request.name).id]
-        overlay.set_meta(USER + request.name.encode(), None)
+        overlay.set_meta(USER + request.name.encode(), None)  # None deletes the store entry
         return None
 
     def _user_grant_role(self, overlay: Overlay, request: pb.AuthUserGrantRoleRequest) -> RefusalCode | None:
         user = self.users.get(request.user)
         if user is None:
             return RefusalCode.USER_NOT_FOUND
-        if request.role != ROOT and request.role not in self.roles:  # the role root need not be added
+        if request.role != ROOT and request.role not in self.roles:  # the root role exists implicitly
             return RefusalCode.ROLE_NOT_FOUND
         user.roles[:] = sorted({*user.roles, request.role})
         _store_user(overlay, user)
@@ -159,7 +170,8 @@ class AuthState:
         if self.roles.pop(request.role, None) is None:
             return RefusalCode.ROLE_NOT_FOUND
         overlay.set_meta(ROLE + request.role.encode(), None)
-        for _, user in sorted(self.users.items()):  # the order enters the rolling hash
+        # The write order affects the hash that replicas compare.
+        for _, user in sorted(self.users.items()):
             if request.role in user.roles:
                 user.roles.remove(request.role)
                 _store_user(overlay, user)
@@ -171,8 +183,8 @@ class AuthState:
         if request.name not in self.roles:
             return RefusalCode.ROLE_NOT_FOUND
         key, range_end = request.perm.key, request.perm.range_end
-        is_empty = range_end != b"\0" and key >= range_end if range_end else not key
-        if is_empty or request.perm.permType not in pb.Permission.Type.values():
+        is_empty_range = range_end != b"\0" and key >= range_end if range_end else not key
+        if is_empty_range or request.perm.permType not in pb.Permission.Type.values():
             return RefusalCode.INVALID_AUTH_MANAGEMENT
         self._store_role(overlay, request.name, [*self._other_permissions(request.name, key, range_end), request.perm])
         return None
@@ -182,18 +194,18 @@ class AuthState:
     ) -> RefusalCode | None:
         if request.role not in self.roles:
             return RefusalCode.ROLE_NOT_FOUND
-        others = self._other_permissions(request.role, request.key, request.range_end)
-        if len(others) == len(self.roles[request.role].keyPermission):
+        remaining_permissions = self._other_permissions(request.role, request.key, request.range_end)
+        if len(remaining_permissions) == len(self.roles[request.role].keyPermission):
             return RefusalCode.PERMISSION_NOT_GRANTED
-        self._store_role(overlay, request.role, others)
+        self._store_role(overlay, request.role, remaining_permissions)
         return None
 
     def _other_permissions(self, role: str, key: bytes, range_end: bytes) -> list[pb.Permission]:
-        """The permissions of a role without the one for exactly this range."""
-        return [each for each in self.roles[role].keyPermission if (each.key, each.range_end) != (key, range_end)]
+        """Return the permissions of a role, except the permission for exactly this range."""
+        return [perm for perm in self.roles[role].keyPermission if (perm.key, perm.range_end) != (key, range_end)]
 
     def _store_role(self, overlay: Overlay, name: str, permissions: list[pb.Permission]) -> None:
-        role = pb.Role(name=name.encode(), keyPermission=sorted(permissions, key=lambda each: each.key))
+        role = pb.Role(name=name.encode(), keyPermission=sorted(permissions, key=lambda perm: perm.key))
         self.roles[name] = role
         overlay.set_meta(ROLE + role.name, role.SerializeToString(deterministic=True))
 

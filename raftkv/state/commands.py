@@ -1,27 +1,31 @@
-"""Commands, and the encoding of a batch of them in a log entry.
+"""State machine commands, and the encoding of a batch of commands in a log entry.
 
-All commands that wait at the leader, from its own clients and from other nodes, go into one entry, or into several if
-they are large. An entry holds one batch. A batch consists of groups, and each group holds commands of one node. The
-payload of a command is the client's protobuf message as it was sent; each node parses it once, when it applies the
-command. Layout, little-endian:
+The leader queues commands from its own clients and from other nodes. It writes all queued commands to one log entry as
+a *batch*. If the commands are too large for one entry, it writes several batches. A batch consists of groups, and each
+group holds the commands that came from one node. The payload of a command is the client's serialized protobuf message.
+Each node parses the payload once, when it applies the command. The layout is little-endian:
 
-    batch    version u8 (1), number of groups u32, then each group:
+    batch    version u8 (1), number of groups u32, each group
     group    origin u64, incarnation u64, number of commands u32, header of each command, payload of each command
     header   seq u64, kind u8, payload length u32
 
-The headers of a group stand together because one `iter_unpack` over all of them takes half the time of unpacking each.
+`origin` is the id of the node that the commands came from. `incarnation` changes with each start of that node.
 
-A command within a session (see `sessions`) is wrapped in a SESSION_CALL. Every node decodes every SESSION_CALL, so its
-payload has a fixed layout; decoding a protobuf message would take four times as long:
+The headers of a group are contiguous, because a single `iter_unpack` is twice as fast as unpacking them one by one.
+
+A *session* ensures that a retried command executes only once. A SESSION_CALL wraps each command of a session. Every
+node decodes every call, so calls use a fixed layout, which decodes four times as fast as protobuf:
 
     call     session u64, seq u64, first incomplete u64, kind of the command u8, payload of the command
 
-This `seq` is the client's number for the command in its session, not the `seq` of the header. `First incomplete` is the
-lowest such number whose answer the client does not have yet.
+Here, `seq` is the client's sequence number within the session, and is unrelated to the `seq` in the header. `first
+incomplete` is the lowest sequence number for which the client has not received a response yet.
 
-While authentication is on, each command of a client, also a SESSION_CALL, is wrapped in an AS_USER:
+While authentication is on, every client command (including a SESSION_CALL) is wrapped in an AS_USER:
 
-    as user  identity (see `auth`), kind of the command u8, payload of the command
+    as user  user id u64, auth revision at login u64, kind of the command u8, payload of the command
+
+The *auth revision* increases with each change to users, roles or permissions.
 """
 
 from __future__ import annotations
@@ -41,14 +45,16 @@ CALL_LAYOUT = "<QQQB"
 """The fields of a SESSION_CALL before the payload of its command, as a `struct` format."""
 _CALL = struct.Struct(CALL_LAYOUT)
 _CALL_BYTES = _CALL.size
-IDENTITY_BYTES = 16
+IDENTITY_BYTES = 16  # an *identity* is the first two fields of an AS_USER; see `auth`
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 
 
 class CommandKind(enum.IntEnum):
-    """What a command does. The number of a kind is on disk and on the wire, so it never changes.
+    """What a command does. These numbers are used on disk and on the wire, so never change them.
 
     8 to 15 are for leases, 16 to 23 for sessions, 24 to 31 for authentication, and 40 to 47 for quotas.
+
+    The protobuf messages named below are the payloads.
     """
 
     PUT = 1
@@ -56,44 +62,51 @@ class CommandKind(enum.IntEnum):
     TXN = 3
     COMPACT = 4
     ALARM = 5
-    """Activates or deactivates an alarm: an `AlarmRequest`."""
+    """An `AlarmRequest`, which activates or deactivates an alarm."""
     LEASE_GRANT = 8
     """A `LeaseGrantRequest` whose ID the proposing node has filled in."""
     LEASE_REVOKE = 9
     LEASE_EXPIRE = 10
-    """Proposed by the leader: a `LeaseExpire`."""
+    """A `LeaseExpire`, proposed by the leader."""
     LEASE_CHECKPOINT = 11
-    """Proposed by the leader: a `LeaseCheckpoints`."""
+    """A `LeaseCheckpoints`, proposed by the leader."""
     SESSION_OPEN = 16
     SESSION_EXPIRE = 17
-    """Proposed by the leader, or by a client that ends its own session: a `SessionExpire`."""
-    SESSION_CALL = 19  # 18 was the same in another encoding, before the first release
-    """A command within a session. It is executed once, however often the client sends it: see `encode_session_call`."""
+    """A `SessionExpire`, proposed by the leader or by a client that closes its own session."""
+    SESSION_CALL = 19  # 18 was used for an older encoding before the first release
+    """A command within a session. It is executed only once, even if it is retried. See `encode_session_call`."""
     AS_USER = 24
-    """Another command, which is applied with the rights of a user: see `encode_as_user`."""
+    """Wraps a command that is applied with the rights of a user. See `encode_as_user`."""
     AUTH_CHANGE = 25
     MEMBER_ATTR = 32
-    """Sets name and URLs of a member: a `MemberAttributes`. Sent when a member is added, is updated, or starts."""
+    """A `MemberAttributes` that sets a member's name and URLs. Sent when the member is added, updated or started."""
     MEMBER_GONE = 33
-    """Deletes the attributes of a removed member: a `MemberAttributes` with its id. It only comes in the context of the
-    conf change that removes the member."""
+    """Deletes the attributes of a removed member. The payload is a `MemberAttributes` with the member's id. This
+    command only appears in the `context` field of the conf change that removes the member.
+    """
     QUOTA_SET = 40
     QUOTA_DELETE = 41
     QUOTA_COUNT = 42
-    """Does nothing but cause an entry, because each entry counts some keys of a new quota."""
+    """A no-op that forces a new log entry. After a quota is set, a node counts a few existing keys per applied entry.
+    Without new entries, the count would stall.
+    """
 
 
 class Command(NamedTuple):
-    """One operation. `kind` is a plain int, so an unknown kind passes the decoder, and the state machine refuses it."""
+    """One operation.
 
-    seq: int  # the number that the node of origin gave this command, to find the waiting caller by it
+    `kind` is a plain int, so that an unknown kind can be decoded. The state machine then refuses the command.
+    """
+
+    seq: int  # the originating node uses this number to find the waiting caller
     kind: int
     payload: bytes
 
 
 CommandFields = tuple[int, int, bytes]
-"""A `Command`, or a plain tuple with the same fields. Commands from the log are plain tuples: creating a `Command` for
-each would take longer than the rest of the decoding."""
+"""A `Command`, or a plain tuple with the same fields. `decode_batch` returns plain tuples, because creating `Command`
+objects would more than double the decoding time.
+"""
 
 
 class Group(NamedTuple):
@@ -105,21 +118,21 @@ class Group(NamedTuple):
 
 
 def context_with_command(kind: CommandKind, payload: bytes) -> bytes:
-    """The context for a conf change: one command about the changed member, which is applied with the change."""
+    """Encode a command as the `context` field of a conf change, to apply it together with that change."""
     return bytes((kind,)) + payload
 
 
 def groups_in_context(context: bytes) -> tuple[Group, ...]:
-    """The command in a context from `context_with_command`. Its group has origin 0, because no caller waits for it."""
+    """Decode the output of `context_with_command`. The group has origin 0, because no caller waits for the result."""
     return (Group(0, 0, ((0, context[0], context[1:]),)),)
 
 
 class MalformedBatch(ValueError):
-    """The bytes are not a batch. All replicas come to the same result for the same bytes."""
+    """The bytes are not a valid batch. Decoding is deterministic, so all replicas reject the same bytes."""
 
 
 class MalformedCall(ValueError):
-    """The payload is no SESSION_CALL or AS_USER. All replicas come to the same result for the same bytes."""
+    """The payload is not a valid SESSION_CALL or AS_USER. All replicas reject the same bytes."""
 
 
 def encode_batch(groups: Sequence[Group]) -> bytes:
@@ -141,35 +154,35 @@ def decode_batch(data: bytes) -> list[Group]:
     if not data:
         return []
     try:
-        version, count = _BATCH.unpack_from(data)
+        version, group_count = _BATCH.unpack_from(data)
         if version != _VERSION:
-            raise MalformedBatch(f"batch of version {version}; this node knows {_VERSION}")
+            raise MalformedBatch(f"batch has version {version}; this node supports version {_VERSION}")
         groups = []
         offset = _BATCH.size
-        for _ in range(count):
+        for _ in range(group_count):
             origin, incarnation, commands_count = _GROUP.unpack_from(data, offset)
             offset += _GROUP.size
             headers = data[offset : offset + commands_count * _HEADER.size]
             offset += commands_count * _HEADER.size
             if offset > len(data):
-                raise MalformedBatch("batch is cut off inside the headers of a group")
+                raise MalformedBatch("batch is truncated in a group's headers")
             commands = []
             for seq, kind, length in _HEADER.iter_unpack(headers):
                 end = offset + length
                 commands.append((seq, kind, data[offset:end]))
                 offset = end
             if offset > len(data):
-                raise MalformedBatch("batch is cut off inside the payloads of a group")
+                raise MalformedBatch("batch is truncated in a group's payloads")
             groups.append(Group(origin, incarnation, tuple(commands)))
     except struct.error as error:
-        raise MalformedBatch(f"batch is cut off: {error}") from error
+        raise MalformedBatch(f"batch is truncated: {error}") from error
     if offset != len(data):
-        raise MalformedBatch(f"{len(data) - offset} bytes after the end of the batch")
+        raise MalformedBatch(f"{len(data) - offset} unexpected bytes after the end of the batch")
     return groups
 
 
-def groups_in(data: bytes) -> Sequence[Group]:
-    """The groups of an entry as a replica applies them. A malformed batch counts as empty, on all replicas alike."""
+def decode_batch_or_empty(data: bytes) -> Sequence[Group]:
+    """Decode the groups of an entry, treating a malformed batch as empty. All replicas apply entries this way."""
     try:
         return decode_batch(data)
     except MalformedBatch:
@@ -177,11 +190,11 @@ def groups_in(data: bytes) -> Sequence[Group]:
 
 
 def encode_session_call(session: int, seq: int, first_incomplete: int, kind: int, payload: bytes) -> bytes:
-    """The payload of a SESSION_CALL: one mutation, which is executed once, however often the client sends it.
+    """Return the payload of a SESSION_CALL: a mutation that is executed only once, even if it is retried.
 
     Args:
         session: the id of the session.
-        seq: the number of the mutation in its session. Numbers rise from 1, and each belongs to one mutation for ever.
+        seq: the sequence number of the mutation in its session. Numbers start at 1 and are never reused.
         first_incomplete: the lowest `seq` whose answer the client does not have yet.
         kind: the `CommandKind` of `payload`, as in a command without a session.
     """
@@ -197,12 +210,12 @@ def decode_session_call(data: bytes) -> tuple[int, int, int, int, bytes]:
     try:
         session, seq, first_incomplete, kind = _CALL.unpack_from(data)
     except struct.error as error:
-        raise MalformedCall(f"a call of a session in {len(data)} bytes") from error
+        raise MalformedCall(f"a SESSION_CALL of {len(data)} bytes is too short") from error
     return session, seq, first_incomplete, kind, data[_CALL_BYTES:]
 
 
 def encode_as_user(identity: bytes, kind: int, payload: bytes) -> bytes:
-    """The payload of an AS_USER."""
+    """Return the payload of an AS_USER."""
     return _AS_USER.pack(identity, kind) + payload
 
 
@@ -213,5 +226,5 @@ def decode_as_user(data: bytes) -> tuple[bytes, int, bytes]:
         MalformedCall: the data ends before the payload.
     """
     if len(data) < _AS_USER.size:
-        raise MalformedCall(f"a command of a user in {len(data)} bytes")
+        raise MalformedCall(f"an AS_USER command of {len(data)} bytes is too short")
     return data[:IDENTITY_BYTES], data[IDENTITY_BYTES], data[_AS_USER.size :]

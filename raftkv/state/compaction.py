@@ -1,17 +1,19 @@
-"""Physical compaction: the sweep that removes data which no read can reach, in small steps.
+"""Physical compaction: the incremental *sweep* that deletes compacted data from the store.
 
-A compaction to revision C raises the compact revision, which is part of the replicated state and forbids reads below C
-at once. The sweep that follows is not replicated: it changes no answer, and each replica does it while idle. After a
-restart, the sweep continues from the *change id* stored under `SWEEP_KEY`: a revision, and the number of the change in
-that revision.
+A compaction to revision C sets the replicated compact revision, which immediately forbids reads below C. The sweep that
+follows is not replicated, because it does not affect the result of any read. Each replica sweeps while it is idle.
 
-The sweep visits the changes from the previous compact revision to C, both included. For each of them it removes:
+A *change id* consists of a revision and a position within that revision. After a restart, the sweep resumes from the
+change id stored under `SWEEP_KEY`.
 
-- the record of the value that the change replaced, unless that record is of C itself, because a watch may start at C;
-- the change's history entry (`h`, see `keys`), which only reads before the change need;
-- the change's own record, if it is a tombstone from before C.
+Each change (a put or a delete) is stored as a *record*. The sweep visits the changes from the previous compact revision
+to C, inclusive. For each change, it deletes:
 
-So the sweep leaves some records of C. The next sweep begins at C and removes them.
+- the key's previous record, if its revision is below C (a watch may still start at C);
+- the *history entry*, which holds the key's previous metadata. Only reads at earlier revisions need this entry;
+- the change's own record, if the change is a delete (a *tombstone*) and its revision is below C.
+
+Some obsolete records of revision C therefore remain. The next sweep starts at C and deletes them.
 """
 
 from __future__ import annotations
@@ -20,10 +22,10 @@ from typing import NamedTuple
 
 from raftkv.state.keys import (
     CHANGE_ID,
-    KEY_META_BYTES,
+    KEY_META_BYTES,  # the size of a history entry's value
     NO_CHANGE,
-    RECORD,
-    RECORD_HEAD,
+    RECORD,  # a record's store key is this one-byte prefix plus the change id
+    RECORD_HEAD,  # the struct of a record's header, which precedes the user's key
     RECORD_HEAD_BYTES,
     TOMBSTONE,
     history_prefix,
@@ -31,11 +33,11 @@ from raftkv.state.keys import (
 from raftkv.state.store import KeyValueStore, KeyValueView
 
 _STEP_BYTES_MAX = 1 << 20
-"""A step also ends after reading this many bytes of records, so that large values do not make it long."""
+"""`sweep_step` stops early after reading this many bytes of records, so that large values cannot make it slow."""
 
 
 def sweep_start(previous: bytes | None, compact_revision: int) -> bytes:
-    """Where the sweep of a new compaction begins.
+    """Return the change id at which the sweep for a new compaction starts.
 
     Args:
         previous: the change id at which an unfinished sweep would continue, or None.
@@ -45,22 +47,22 @@ def sweep_start(previous: bytes | None, compact_revision: int) -> bytes:
     return change_id if previous is None else min(previous, change_id)
 
 
-class Swept(NamedTuple):
-    """What one step of the sweep found; the caller deletes it."""
+class SweepStep(NamedTuple):
+    """The result of one sweep step. The caller performs the deletes."""
 
     next_change: bytes | None
     """The change id at which to continue; None if the sweep is done."""
     deletes: list[bytes]
-    """Keys of the store."""
+    """The store keys to delete."""
     bytes: int
-    """The size of these keys with their values."""
+    """The number of bytes that the deletes free, counting both keys and values."""
 
 
-def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revision: int, budget: int) -> Swept:
-    """Find what can be removed among the next `budget` changes from the change id `start` on."""
-    compacted = CHANGE_ID.pack(compact_revision, 0)
+def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revision: int, budget: int) -> SweepStep:
+    """Find the obsolete data of up to `budget` changes, starting at the change id `start`."""
+    first_uncompacted_id = CHANGE_ID.pack(compact_revision, 0)
     deletes: list[bytes] = []
-    sizes: dict[bytes, int] = {}  # the records read in this step: their sizes by change id
+    record_sizes: dict[bytes, int] = {}  # change id -> size, for the records read in this step
     read_bytes = freed_bytes = 0
     next_change: bytes | None = None
     for record_key, record in view.iterate(RECORD + start, RECORD + CHANGE_ID.pack(compact_revision + 1, 0)):
@@ -70,30 +72,30 @@ def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revisio
         budget -= 1
         read_bytes += len(record)
         change_id = record_key[1:]
-        sizes[change_id] = size = len(record_key) + len(record)
-        flags, replaced, _, _, _, key_bytes, _ = RECORD_HEAD.unpack_from(record)
-        if replaced != NO_CHANGE:
-            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_bytes]
+        record_sizes[change_id] = size = len(record_key) + len(record)
+        flags, replaced_id, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
+        if replaced_id != NO_CHANGE:  # NO_CHANGE means that this change created the key
+            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             history_key = history_prefix(key) + change_id
             deletes.append(history_key)
             history_exists = True
-            if replaced < compacted:
-                replaced_key = RECORD + replaced
+            if replaced_id < first_uncompacted_id:
+                replaced_key = RECORD + replaced_id
                 deletes.append(replaced_key)
-                replaced_size = sizes.get(replaced)
+                replaced_size = record_sizes.get(replaced_id)
                 if replaced_size is None:
                     replaced_record = view.get(replaced_key)
-                    # The previous sweep has visited the changes at its compact revision, too. If it has removed the
-                    # replaced record, it has also removed the history entry.
+                    # The replaced record may already be gone, because consecutive sweeps overlap by one revision. In
+                    # that case, the previous sweep has deleted the history entry too.
                     history_exists = replaced_record is not None
                     replaced_size = 0 if replaced_record is None else len(replaced_key) + len(replaced_record)
                     read_bytes += replaced_size
                 freed_bytes += replaced_size
-            # If the replaced record is of the same revision, the previous sweep may have kept it and removed only the
-            # history entry. Only then, a look-up is needed.
-            if history_exists and (replaced[:8] != change_id[:8] or view.get(history_key) is not None):
+            # If one revision changed a key twice, the previous sweep may have kept the replaced record but deleted the
+            # history entry. Look the entry up, so that it is not counted twice. An id's first 8 bytes are the revision.
+            if history_exists and (replaced_id[:8] != change_id[:8] or view.get(history_key) is not None):
                 freed_bytes += len(history_key) + KEY_META_BYTES
-        if flags & TOMBSTONE and change_id < compacted:
+        if flags & TOMBSTONE and change_id < first_uncompacted_id:
             deletes.append(record_key)
             freed_bytes += size
-    return Swept(next_change, deletes, freed_bytes)
+    return SweepStep(next_change, deletes, freed_bytes)

@@ -1,14 +1,14 @@
-"""What replicas compare: the rolling hash, HashKV, and the canonical dump.
+"""Three ways to compare the states of replicas: the rolling hash, HashKV, and the canonical dump.
 
-The hashes are truncated BLAKE2b. They cannot equal etcd's, which depend on its file format.
+The hashes are truncated BLAKE2b. They differ from etcd's hashes, which depend on etcd's file format.
 
-- The *rolling hash* is chained over the changes of each entry, in the order of the log. Replicas with equal applied
-  index have equal rolling hashes, however entries were grouped into writes. Once two replicas have differed, their
-  rolling hashes stay different.
-- *HashKV* covers everything that can be read at a revision and before: the keys as of that revision, and all records up
-  to that revision with their values. A *sweep* removes compacted data from one replica's store (see `compaction`).
-  HashKV leaves compacted data out, so replicas with equal revision and compact revision have equal HashKV, however far
-  their sweeps are. During a sweep, that takes an extra lookup for each record from before the compact revision.
+- The *rolling hash* is chained over the changes of each entry, in log order. Replicas with the same applied index have
+  the same rolling hash, regardless of how they batched entries into writes. Once two replicas diverge, their rolling
+  hashes stay different.
+- *HashKV* covers the keys as of a given revision, and the records (stored changes) up to that revision. It excludes
+  compacted data, even if the background *sweep* has not deleted that data yet. Replicas with the same revision and
+  compact revision therefore have the same HashKV. During a sweep, HashKV needs an extra lookup for each record older
+  than the compact revision.
 - The *dump* is the whole replicated state in a canonical order.
 """
 
@@ -22,16 +22,18 @@ from hashlib import blake2b
 from raftkv.state.mvcc import Reader
 from raftkv.state.results import HashKVResult, RefusalCode, Refused
 
-_LINK = struct.Struct(">QQQ")  # rolling hash before the entry, index and term of the entry
+_CHAIN_HEADER = struct.Struct(">QQQ")  # rolling hash before the entry, index and term of the entry
 _LENGTH = struct.Struct(">I")
 
 
 HASH_FORMAT = 1
-"""Nodes compare their rolling hashes only if this number is equal. Raise it whenever equal entries may lead to another
-rolling hash than in the previous version of raftkv."""
-REMEMBERED_MAX = 4096
-"""For how many of the latest entries the rolling hash is remembered. Another replica asks for the hash at an index that
-was just applied, and fewer entries than this are applied before its request arrives."""
+"""The version of the rolling hash. Nodes only compare hashes of the same version. Increment the version whenever a code
+change may alter the hash of the same log entries.
+"""
+RECENT_HASHES_MAX = 4096
+"""The number of recent entries whose rolling hash is kept. Peers ask only about indexes that they have just applied, so
+older hashes are not needed.
+"""
 
 
 class RecentHashes:
@@ -40,22 +42,22 @@ class RecentHashes:
     __slots__ = ("_hashes", "add")
 
     def __init__(self, index: int, rolling_hash: int) -> None:
-        """Begin with the index and the rolling hash of a state."""
-        self._hashes: deque[tuple[int, int]] = deque(((index, rolling_hash),), REMEMBERED_MAX)
+        """Start with the state's current applied index and rolling hash."""
+        self._hashes: deque[tuple[int, int]] = deque(((index, rolling_hash),), RECENT_HASHES_MAX)
         self.add = self._hashes.append
-        """Add (index, hash) after an entry; indexes must rise."""
+        """Record (index, hash) after applying an entry. Indexes must increase."""
 
     def at(self, index: int) -> int | None:
-        """The rolling hash as of `index`; None if it is not remembered, or if `index` is not applied yet."""
-        for known, rolling_hash in reversed(self._hashes):
-            if known <= index:
-                return rolling_hash if known == index else None
+        """Return the rolling hash as of `index`, or None if that hash is not kept or `index` is not applied yet."""
+        for entry_index, rolling_hash in reversed(self._hashes):
+            if entry_index <= index:
+                return rolling_hash if entry_index == index else None
         return None
 
 
 def chain(rolling_hash: int, index: int, term: int, hash_input: Iterable[bytes]) -> int:
-    """The rolling hash (64 bits) after an entry whose changes are `hash_input`."""
-    data = _LINK.pack(rolling_hash, index, term) + b"".join(hash_input)
+    """Return the rolling hash (64 bits) after an entry whose changes are encoded in `hash_input`."""
+    data = _CHAIN_HEADER.pack(rolling_hash, index, term) + b"".join(hash_input)
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
 
 
@@ -63,17 +65,18 @@ def hash_kv_steps(reader: Reader, revision: int, step: int = 1000) -> Generator[
     """Compute HashKV. Yields after each `step` keys or records, so that other work can run in between.
 
     Args:
-        reader: must read a view if anything is written between the steps.
+        reader: reads the key space. It must use a point-in-time view if the store changes between steps.
         revision: 0 means the latest revision of the reader.
     Raises:
         Refused: FUTURE_REVISION or COMPACTED, before the first yield.
     """
-    revision = _check(reader, revision)
+    revision = _resolve_revision(reader, revision)
     digest = blake2b(digest_size=4)
     for number, (key, key_meta) in enumerate(reader.walk(b"", None, revision), 1):
         digest.update(_LENGTH.pack(len(key)) + key + key_meta)
         if not number % step:
             yield
+    # A change id is a revision and the position of the change within that revision.
     for number, (change_id, record) in enumerate(reader.records(revision), 1):
         digest.update(change_id + record)
         if not number % step:
@@ -82,23 +85,23 @@ def hash_kv_steps(reader: Reader, revision: int, step: int = 1000) -> Generator[
 
 
 def hash_kv(reader: Reader, revision: int) -> HashKVResult:
-    """Compute HashKV without pauses. Raises the same errors as `hash_kv_steps`."""
+    """Compute HashKV in a single step. Raises the same errors as `hash_kv_steps`."""
     steps = hash_kv_steps(reader, revision, step=1 << 62)
     try:
         next(steps)
     except StopIteration as stop:
         result: HashKVResult = stop.value
         return result
-    raise AssertionError("the steps did not end")
+    raise AssertionError("hash_kv_steps yielded instead of finishing in one step")
 
 
 def dump(reader: Reader, head: bytes, members: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
-    """The head, the members and the key space as canonical bytes. They do not depend on how far the sweep is.
+    """Yield `head`, `members` and the key space as canonical bytes, independent of the sweep's progress.
 
     `StateMachine.dump` adds the rest of the replicated state.
 
     Args:
-        head: the value of `m/state` (see `keys`).
+        head: the encoded applied index and term, revisions and rolling hash.
         members: pairs of a member's id and its encoded `MemberAttributes`, in the order of the ids.
     """
     yield b"state " + head
@@ -110,8 +113,8 @@ def dump(reader: Reader, head: bytes, members: Iterable[tuple[int, bytes]]) -> I
         yield b"record " + change_id + record
 
 
-def _check(reader: Reader, revision: int) -> int:
-    # `check_revision` would take a negative revision for the latest one.
+def _resolve_revision(reader: Reader, revision: int) -> int:
+    # `check_revision` would interpret a negative revision as the latest revision.
     if revision < 0:
         raise Refused(reader.refusal(RefusalCode.COMPACTED))
     return reader.check_revision(revision)

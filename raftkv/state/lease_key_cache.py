@@ -1,20 +1,20 @@
-"""Remembers in memory which keys are attached to recently granted leases.
+"""An in-memory cache of the keys attached to recently granted leases.
 
-When a lease ends, its keys are deleted, so they have to be found. LevelDB keeps deleted entries until it compacts them,
-and a search in the store steps over each of them. On a cluster that hands out locks all day, these steps take longer
-than all other work for the end of a lease.
+When a lease expires or is revoked, its keys must be found and deleted. Without the cache, that takes a LevelDB scan.
+The scan must step over every uncompacted tombstone. Locks leave many tombstones, so the scan could dominate the cost of
+removing a lease.
 
-This is only a cache: it always agrees with the store plus the changes that are not written yet.
+The cache is never stale. It even reflects changes that are applied but not yet written to the store.
 """
 
 from __future__ import annotations
 
 LEASES_MAX = 10_000
-"""How many leases the cache has at most. A new one replaces the oldest."""
+"""The maximum number of cached leases. A new lease evicts the oldest."""
 KEYS_MAX = 64
-"""How many keys of a lease are cached. If it has more, all are read from the store."""
+"""The maximum number of cached keys per lease. A lease with more keys is evicted from the cache."""
 KEY_BYTES_MAX = 1024
-"""The longest key that is cached. If a lease has a longer one, all its keys are read from the store."""
+"""The maximum length of a cached key. A lease with a longer key is evicted from the cache."""
 
 
 class LeaseKeyCache:
@@ -23,20 +23,20 @@ class LeaseKeyCache:
     __slots__ = ("_keys",)
 
     def __init__(self) -> None:
-        self._keys: dict[int, dict[bytes, None]] = {}  # lease -> its keys; the oldest lease first
+        self._keys: dict[int, dict[bytes, None]] = {}  # keys by lease id, oldest lease first
 
-    def granted(self, lease: int) -> None:
-        """Note a new lease, which has no keys yet."""
+    def add_lease(self, lease: int) -> None:
+        """Start tracking a new lease, which has no keys yet."""
         if len(self._keys) >= LEASES_MAX:
             del self._keys[next(iter(self._keys))]
         self._keys[lease] = {}
 
-    def ended(self, lease: int) -> None:
-        """Note the end of a lease."""
+    def remove_lease(self, lease: int) -> None:
+        """Stop tracking a lease that has expired or was revoked."""
         self._keys.pop(lease, None)
 
     def attach(self, lease: int, key: bytes) -> None:
-        """Note that a key is attached to the lease."""
+        """Record that a key is attached to the lease."""
         keys = self._keys.get(lease)
         if keys is not None:
             keys[key] = None
@@ -44,16 +44,16 @@ class LeaseKeyCache:
                 del self._keys[lease]
 
     def detach(self, lease: int, key: bytes) -> None:
-        """Note that a key is no longer attached to the lease."""
+        """Record that a key is no longer attached to the lease."""
         keys = self._keys.get(lease)
         if keys is not None:
             keys.pop(key, None)
 
     def keys_of(self, lease: int) -> list[bytes] | None:
-        """The keys of the lease, in order; None if they are not cached."""
+        """Return the sorted keys of the lease, or None if they are not cached."""
         keys = self._keys.get(lease)
         return None if keys is None else sorted(keys)
 
     def forget(self) -> None:
-        """Empty the cache, because changes were rolled back."""
+        """Clear the cache. Call this after rolling back changes."""
         self._keys.clear()

@@ -1,12 +1,16 @@
 """Leases: the keys attached to a lease are deleted together when it is revoked or expires.
 
-Leases are replicated, but their deadlines are not: the leader has the deadlines in memory, and proposes LEASE_EXPIRE.
-A deposed leader can do no harm with outdated deadlines, because LEASE_EXPIRE has no effect unless the term of its entry
-is the term in which it was proposed (rule Z7 in docs/invariants.md). Checkpoints tell the next leader how much time was
-left.
+Leases are replicated, but their deadlines are not. The leader tracks the deadlines in memory and proposes LEASE_EXPIRE.
+Replicas ignore that command if the proposer's term differs from the log entry's term. A deposed leader
+therefore cannot expire a lease based on an outdated deadline. The leader also replicates *checkpoints*, which record
+the remaining time of leases for the next leader.
 
-The metadata of a key names its lease, and `l/k` (see `keys`) lists the keys of each lease. The overlay writes both
-together. Invariants: they agree (rule S6), and every lease that a key names exists.
+Leases are stored under the prefix `LEASE`. The metadata of a key names its lease, and a reverse index under the prefix
+`LEASE_KEY` lists the keys of each lease. The metadata and the index always agree, and every lease that a key refers to
+exists. `LEASE_ID` and `LEASE_RECORD` are the `struct.Struct` formats of a stored id and a stored `LeaseRecord`.
+
+An `Overlay` holds unflushed writes in its `pending` dict.
+`overlay.commit()` completes the current revision, and is unrelated to Raft's commit.
 """
 
 from __future__ import annotations
@@ -19,20 +23,21 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRev
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire
 from raftkv.state.keys import EXPIRED, LEASE, LEASE_END, LEASE_ID, LEASE_KEY, LEASE_RECORD, TOMBSTONE
 from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.mvcc import Source
+from raftkv.state.mvcc import ReadableStore  # anything readable: the store, a view of it, or an `Overlay`
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, KeyRanges
 from raftkv.state.store import KeyValueStore
 
 TTL_MS_MIN = 2_000
-"""etcd's minimum with its default settings. A node with a longer election timeout has a higher minimum, and raises a
-shorter time to live before it proposes the grant."""
+"""etcd's minimum with its default settings. A node with a longer election timeout applies a higher minimum before it
+proposes a grant.
+"""
 TTL_S_MAX = 9_000_000_000
-"""etcd's maximum. The node that receives a request with a longer time to live refuses it."""
+"""etcd's maximum. Nodes refuse requests for a longer TTL."""
 TTL_MS_MAX = TTL_S_MAX * 1000
 
-_LEASE_KEY_HEAD = len(LEASE_KEY) + LEASE_ID.size  # where the user's key begins in an entry of `l/k`
+_USER_KEY_OFFSET = len(LEASE_KEY) + LEASE_ID.size  # where the user's key begins in an entry of the reverse index
 
 
 class LeaseRecord(NamedTuple):
@@ -40,13 +45,13 @@ class LeaseRecord(NamedTuple):
 
     ttl_ms: int
     remaining_ms: int
-    """The time left at the last checkpoint. 0 means all of `ttl_ms`: the lease was renewed since then, or it never had
-    a checkpoint."""
+    """The time left at the last checkpoint. 0 stands for the full `ttl_ms`: either the lease has no checkpoint, or it
+    has been renewed since the last checkpoint.
+    """
 
 
 class LeaseChange(enum.Enum):
-    """What happened to a lease. CHECKPOINTED also means that a checkpoint was removed, because the lease was
-    renewed."""
+    """What happened to a lease. CHECKPOINTED is also reported when a renewal clears a checkpoint."""
 
     GRANTED = enum.auto()
     REVOKED = enum.auto()
@@ -59,30 +64,30 @@ LeaseEvent = tuple[LeaseChange, int]
 
 
 def granted_ttl_ms(request: LeaseGrantRequest, ttl_ms_min: int = TTL_MS_MIN) -> int:
-    """The granted time to live: the requested one, within limits. A request for 0 or less gets the minimum, as in etcd.
+    """Return the requested time to live, clamped to the limits. A request for 0 or less gets the minimum, as in etcd.
 
     Args:
-        ttl_ms_min: the minimum of this node, if it is greater than TTL_MS_MIN.
+        ttl_ms_min: this node's minimum. It only has an effect if it is greater than TTL_MS_MIN.
     """
-    asked = request.ttl_ms or request.TTL * 1000
-    return min(max(asked, ttl_ms_min, TTL_MS_MIN), TTL_MS_MAX)
+    requested_ms = request.ttl_ms or request.TTL * 1000
+    return min(max(requested_ms, ttl_ms_min, TTL_MS_MIN), TTL_MS_MAX)
 
 
-def keys_of(source: Source, lease: int) -> list[bytes]:
-    """The keys attached to a lease, in order."""
+def keys_of(source: ReadableStore, lease: int) -> list[bytes]:
+    """Return the keys attached to a lease, in order."""
     if not lease:
         return []
     return list(_keys_from(source, lease, b""))
 
 
-def _keys_from(source: Source, lease: int, start: bytes) -> Iterator[bytes]:
+def _keys_from(source: ReadableStore, lease: int, start: bytes) -> Iterator[bytes]:
     prefix = LEASE_KEY + LEASE_ID.pack(lease)
     end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
-    return (stored[_LEASE_KEY_HEAD:] for stored, _ in source.iterate(prefix + start, end))
+    return (store_key[_USER_KEY_OFFSET:] for store_key, _ in source.iterate(prefix + start, end))
 
 
 class Leases:
-    """All leases of one replica. A refused command returns the code of its refusal and has changed nothing."""
+    """All leases of one replica. A refused command has no effect and returns a `RefusalCode`."""
 
     def __init__(self, store: KeyValueStore, lease_keys: LeaseKeyCache) -> None:
         self.records: dict[int, LeaseRecord] = {
@@ -90,31 +95,31 @@ class Leases:
             for key, value in store.iterate(LEASE, LEASE_END)
         }
         """The leases as of the applied index, by id."""
-        self._lease_keys = lease_keys
+        self._lease_keys = lease_keys  # caches which keys are attached to recent leases
         self._events: list[LeaseEvent] | None = None  # None until `take_events` is first called
 
-    def keys_of(self, source: Source, lease: int) -> list[bytes]:
-        """The keys attached to a lease, in order: from the cache if they are there, otherwise from `source`."""
-        known = self._lease_keys.keys_of(lease)
-        return keys_of(source, lease) if known is None else known
+    def keys_of(self, source: ReadableStore, lease: int) -> list[bytes]:
+        """Return the keys attached to a lease, in order. On a cache miss, read them from `source`."""
+        cached_keys = self._lease_keys.keys_of(lease)
+        return keys_of(source, lease) if cached_keys is None else cached_keys
 
-    def is_within(self, source: Source, lease: int, ranges: KeyRanges) -> bool:
-        """Whether all keys of a lease are in `ranges`. That takes one seek for each range, however many keys it has."""
+    def is_within(self, source: ReadableStore, lease: int, ranges: KeyRanges) -> bool:
+        """Return whether all keys of a lease are in `ranges`. This costs one seek per range, not one per key."""
         if ranges is ALL_KEYS:
             return True
-        known = self._lease_keys.keys_of(lease)
-        if known is not None:
-            return all(map(ranges.around, known))
+        cached_keys = self._lease_keys.keys_of(lease)
+        if cached_keys is not None:
+            return all(map(ranges.around, cached_keys))  # `around` returns the range that contains a key, or None
         start: bytes | None = b""
         while start is not None and (key := next(_keys_from(source, lease, start), None)) is not None:
-            found = ranges.around(key)
-            if found is None:
+            containing_range = ranges.around(key)
+            if containing_range is None:
                 return False
-            start = found[1]
+            _, start = containing_range  # continue after the end of this range
         return True
 
     def take_events(self) -> list[LeaseEvent]:
-        """The events since the last call, in order. The first call begins to collect them."""
+        """Return and clear the events since the last call, in order. No events are collected before the first call."""
         events = self._events or []
         self._events = []
         return events
@@ -127,23 +132,23 @@ class Leases:
         if lease in self.records:
             return RefusalCode.LEASE_EXISTS
         ttl_ms = granted_ttl_ms(request)
-        self._set(overlay, lease, LeaseRecord(ttl_ms, 0), LeaseChange.GRANTED)
-        self._lease_keys.granted(lease)
+        self._store_record(overlay, lease, LeaseRecord(ttl_ms, 0), LeaseChange.GRANTED)
+        self._lease_keys.add_lease(lease)
         response = LeaseGrantResponse(ID=lease, TTL=ttl_ms // 1000, ttl_ms=ttl_ms)
         response.header.revision = overlay.revision
         return response
 
     def revoke(self, overlay: Overlay, request: LeaseRevokeRequest) -> LeaseRevokeResponse | RefusalCode:
-        """Remove a lease and delete its keys, in one revision, which the caller commits."""
+        """Remove a lease and delete all its keys in one revision. The caller must then call `overlay.commit`."""
         if request.ID not in self.records:
             return RefusalCode.LEASE_NOT_FOUND
         self._remove(overlay, request.ID, LeaseChange.REVOKED)
         response = LeaseRevokeResponse()
-        response.header.revision = overlay.read_revision
+        response.header.revision = overlay.read_revision  # this revision includes the pending deletes
         return response
 
     def expire(self, overlay: Overlay, request: LeaseExpire, entry_term: int) -> RefusalCode | None:
-        """Remove expired leases. The keys of each lease are deleted in a revision of their own, as in etcd."""
+        """Remove expired leases. As in etcd, their keys are deleted in one revision per lease."""
         if request.proposer_term != entry_term:
             return RefusalCode.STALE_TERM
         for lease in request.ids:
@@ -159,31 +164,34 @@ class Leases:
         for lease in request.leases:
             record = self.records.get(lease.id)
             if record is not None:
-                # See `LeaseRecord.remaining_ms`: all of the time to live is stored as 0.
+                # The full time to live is stored as 0.
                 remaining_ms = lease.remaining_ms if 0 < lease.remaining_ms < record.ttl_ms else 0
                 if remaining_ms != record.remaining_ms:
-                    self._set(overlay, lease.id, LeaseRecord(record.ttl_ms, remaining_ms), LeaseChange.CHECKPOINTED)
+                    self._store_record(
+                        overlay, lease.id, LeaseRecord(record.ttl_ms, remaining_ms), LeaseChange.CHECKPOINTED
+                    )
         return None
 
-    def _set(self, overlay: Overlay, lease: int, record: LeaseRecord, change: LeaseChange) -> None:
+    def _store_record(self, overlay: Overlay, lease: int, record: LeaseRecord, change: LeaseChange) -> None:
         self.records[lease] = record
         key = LEASE + LEASE_ID.pack(lease)
         value = LEASE_RECORD.pack(*record)
         overlay.pending[key] = value
-        overlay.hash_input.append(key + value)
+        overlay.hash_input.append(key + value)  # replicas compare this hash to detect divergence
         if self._events is not None:
             self._events.append((change, lease))
 
     def _remove(self, overlay: Overlay, lease: int, change: LeaseChange) -> None:
         del self.records[lease]
+        # These flags are stored with each deletion, so that watch events can show whether the lease expired.
         flags = TOMBSTONE | EXPIRED if change is LeaseChange.EXPIRED else TOMBSTONE
         key = LEASE + LEASE_ID.pack(lease)
-        overlay.pending[key] = None
+        overlay.pending[key] = None  # None deletes the key
         overlay.hash_input.append(key + bytes((flags,)))
-        for attached in self.keys_of(overlay, lease):
-            key_meta = overlay.get(b"c" + attached)
-            assert key_meta is not None, f"a key of {len(attached)} bytes of lease {lease:x} is not there"
-            overlay.delete(attached, key_meta, flags)
-        self._lease_keys.ended(lease)
+        for attached_key in self.keys_of(overlay, lease):
+            key_meta = overlay.get(b"c" + attached_key)  # the prefix "c" holds the metadata of live keys
+            assert key_meta is not None, f"lease {lease:x} lists a missing key of {len(attached_key)} bytes"
+            overlay.delete(attached_key, key_meta, flags)
+        self._lease_keys.remove_lease(lease)
         if self._events is not None:
             self._events.append((change, lease))

@@ -1,26 +1,26 @@
-"""Remembers the live keys of recently listed directories in memory, with their metadata.
+"""An in-memory cache of the live keys, with their metadata, in recently listed directories.
 
-A client that takes a lock creates a key below the lock's name, lists the keys there, and later deletes its key. LevelDB
-keeps deleted entries until it compacts them. A listing ends at the first live key after the directory, and steps over
-all deleted entries before that key. On a cluster that hands out locks all day, these steps take longer than everything
-else about a lock.
+A *directory* is a key prefix that ends in "/". A key is *live* if it currently exists. Its *metadata* consists of its
+revisions, version and lease.
 
-A directory is a prefix that ends in "/". Its listing has all keys with that prefix, also those in nested directories.
-Only small listings are cached. If the listing of a directory is not cached, the reader lists and caches the parent
-directory, because its listing also answers for all directories in it. So the cache knows without the store that the
-directory of a new lock is empty.
+To acquire a lock, a client creates a key under the lock's name and lists the keys there. Later it deletes its key.
+Each delete leaves a tombstone in LevelDB until the next compaction. A scan must skip the tombstones in its range, and
+those beyond the range up to the next live key. Under heavy use, this skipping would dominate the cost of a lock.
 
-This is only a cache: it always agrees with the store plus the changes that are not written yet.
+A directory's listing includes the keys in nested directories. Only small listings are cached. On a cache miss, the
+caller lists and caches the parent directory. For example, a cached "locks/" shows that "locks/new/" is empty.
+
+The cache is never stale. It even reflects changes that are applied but not yet written to the store.
 """
 
 from __future__ import annotations
 
 DIRECTORIES_MAX = 256
-"""How many listings are cached, and how many names of large directories. A new one replaces the oldest."""
+"""The maximum number of cached listings, and also of directories marked as too large. The oldest are evicted first."""
 LISTING_KEYS_MAX = 128
-"""How many keys a cached listing has at most. A directory with more keys is read from the store."""
+"""The maximum number of keys in a cached listing. A directory with more keys is read from the store."""
 KEY_BYTES_MAX = 1024
-"""The longest key in a cached listing. A directory with a longer key is read from the store, too."""
+"""The maximum key length in a cached listing. A directory with a longer key is read from the store, too."""
 
 _SLASH = b"/"
 
@@ -28,96 +28,97 @@ _SLASH = b"/"
 class ListingCache:
     """The listings of recent directories. Call `put` and `delete` for every change of a live key."""
 
-    __slots__ = ("_large", "_listed")
+    __slots__ = ("_large_directories", "_listings")
 
     def __init__(self) -> None:
-        self._listed: dict[bytes, dict[bytes, bytes]] = {}  # directory -> key -> metadata; the oldest first
-        self._large: dict[bytes, None] = {}  # directories with too many or too long keys; the oldest first
+        self._listings: dict[bytes, dict[bytes, bytes]] = {}  # directory -> key -> metadata; the oldest first
+        self._large_directories: dict[bytes, None] = {}  # directories that are too large to cache; the oldest first
 
     @property
-    def remembers_any(self) -> bool:
-        """Whether any listing is remembered. If not, `put` and `delete` need not be called."""
-        return bool(self._listed)
+    def has_listings(self) -> bool:
+        """Whether any listing is cached. If not, `put` and `delete` need not be called."""
+        return bool(self._listings)
 
     def listing(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]] | None:
-        """Pairs of key and metadata in [start, stop), in key order; None if this is no directory or not cached."""
-        if stop != _end(start) or not start.endswith(_SLASH):
+        """Return the sorted (key, metadata) pairs in [start, stop), or None if the range is not a cached directory."""
+        if stop != _range_end(start) or not start.endswith(_SLASH):
             return None
-        # Skip directories that are too long for the cache: a key with a million slashes has a million of them.
+        # Look for a cached listing of this directory or of an ancestor. Skip directory names that are too long to be
+        # cached. Otherwise, a key with a million slashes would cause a million lookups.
         directory = start[: start.rfind(_SLASH, 0, KEY_BYTES_MAX) + 1]
         while directory:
-            keys = self._listed.get(directory)
+            keys = self._listings.get(directory)
             if keys is not None:
                 return sorted([pair for pair in keys.items() if pair[0].startswith(start)])
             directory = _parent(directory)
         return None
 
     def parent_to_list(self, start: bytes, stop: bytes | None) -> tuple[bytes, bytes] | None:
-        """The parent of the directory [start, stop), as an interval, unless the parent is known to be large."""
-        if not start.endswith(_SLASH) or stop != _end(start) or len(start) > KEY_BYTES_MAX:
+        """Return the parent of the directory [start, stop), as an interval, unless the parent is known to be large."""
+        if not start.endswith(_SLASH) or stop != _range_end(start) or len(start) > KEY_BYTES_MAX:
             return None
         parent = _parent(start)
-        return (parent, _end(parent)) if parent and parent not in self._large else None
+        return (parent, _range_end(parent)) if parent and parent not in self._large_directories else None
 
-    def found_large(self, directory: bytes) -> None:
-        """Note that a directory has too many or too long keys for the cache. `parent_to_list` then leaves it out."""
-        if len(self._large) >= DIRECTORIES_MAX:
-            del self._large[next(iter(self._large))]
-        self._large[directory] = None
+    def mark_large(self, directory: bytes) -> None:
+        """Make `parent_to_list` skip a directory that has too many keys, or a key that is too long."""
+        if len(self._large_directories) >= DIRECTORIES_MAX:
+            del self._large_directories[next(iter(self._large_directories))]
+        self._large_directories[directory] = None
 
     def remember(self, start: bytes, stop: bytes | None, pairs: list[tuple[bytes, bytes]]) -> None:
-        """Cache `pairs`, all live keys in [start, stop) with their metadata.
+        """Cache `pairs`, which must contain all live keys in [start, stop) with their metadata.
 
         Nothing is cached if the interval is not a small directory, or if a cached listing covers it already.
         """
-        if stop != _end(start) or len(start) > KEY_BYTES_MAX:
+        if stop != _range_end(start) or len(start) > KEY_BYTES_MAX:
             return
         if len(pairs) > LISTING_KEYS_MAX or not start.endswith(_SLASH) or self.listing(start, stop) is not None:
             return
         if any(len(key) > KEY_BYTES_MAX for key, _ in pairs):
-            self.found_large(start)
+            self.mark_large(start)
             return
-        if len(self._listed) >= DIRECTORIES_MAX:
-            del self._listed[next(iter(self._listed))]
-        self._listed[start] = dict(pairs)
+        if len(self._listings) >= DIRECTORIES_MAX:
+            del self._listings[next(iter(self._listings))]
+        self._listings[start] = dict(pairs)
 
     def put(self, key: bytes, key_meta: bytes) -> None:
-        """Note the new metadata of a key."""
-        listed = self._listed
-        if not listed:
+        """Update the metadata of a key in all cached listings that cover it."""
+        listings = self._listings
+        if not listings:
             return
         end = key.find(_SLASH) + 1
         while 0 < end <= KEY_BYTES_MAX:  # longer directories are not cached
-            keys = listed.get(key[:end])
+            keys = listings.get(key[:end])
             if keys is not None:
                 keys[key] = key_meta
                 if len(keys) > LISTING_KEYS_MAX or len(key) > KEY_BYTES_MAX:
-                    del listed[key[:end]]
-                    self.found_large(key[:end])
+                    del listings[key[:end]]
+                    self.mark_large(key[:end])
             end = key.find(_SLASH, end) + 1
 
     def delete(self, key: bytes) -> None:
-        """Note that a key was deleted."""
-        listed = self._listed
-        if not listed:
+        """Remove a key from all cached listings."""
+        listings = self._listings
+        if not listings:
             return
         end = key.find(_SLASH) + 1
         while 0 < end <= KEY_BYTES_MAX:  # longer directories are not cached
-            keys = listed.get(key[:end])
+            keys = listings.get(key[:end])
             if keys is not None:
                 keys.pop(key, None)
             end = key.find(_SLASH, end) + 1
 
     def forget(self) -> None:
-        """Empty the cache, because changes were rolled back."""
-        self._listed.clear()
+        """Clear the cached listings. Call this after rolling back changes."""
+        self._listings.clear()
 
 
-def _end(directory: bytes) -> bytes:
-    """The range end for all keys in a directory: "0" is the character after "/"."""
+def _range_end(directory: bytes) -> bytes:
+    """Return the range end for all keys in a directory: "0" is the character after "/"."""
     return directory[:-1] + b"0"
 
 
 def _parent(directory: bytes) -> bytes:
-    """The directory that contains `directory`; empty if there is none."""
+    """Return the directory that contains `directory`; empty if there is none."""
     return directory[: directory.rfind(_SLASH, 0, -1) + 1]

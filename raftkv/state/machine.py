@@ -1,21 +1,28 @@
 """The replicated state machine: it applies committed entries and answers reads.
 
-    entries --apply_many--> Overlay --one atomic write--> store
-                               |                            ^
-                               +-- results                  +-- Reader <- range, read_txn, hash_kv, changes
+The state is kept in the *store*, a local key-value database. The `keys` module defines its layout.
 
-Results and state depend on the entries alone. A refused command is a normal result. While entries are applied, only the
-store raises, and a failed write is fatal to the node.
+An entry holds *commands*, such as puts. `apply_many` buffers the changes of several entries in an `Overlay`, and then
+writes them to the store atomically. Reads go through a `Reader`. The *sweep* deletes compacted data from the store in
+the background. The *rolling hash* is chained over all applied changes, and replicas compare it to detect divergence.
 
-Invariants: the applied index and the rolling hash are in the same write as the changes, so that replay from the applied
-index gives the same state. 1 <= revision and compact_revision <= revision, and neither ever decreases. Each command
-that changes keys raises the revision by one. LEASE_EXPIRE raises it by one for each of its leases that has keys.
-Nothing else raises it. See Z4, S1 to S5 and D5 in docs/invariants.md.
+Two kinds of command wrap another command. AS_USER adds the user whose rights apply. SESSION_CALL adds a *session*.
+A session stores a client's results, so that a retried call is executed only once.
+
+Results and state depend only on the entries. A refused command is a normal result, not an exception. While entries are
+applied, only the store can raise, and a failed write is fatal to the node.
+
+Invariants (see also docs/invariants.md):
+- The applied index and the rolling hash are written atomically with the changes, so replaying the log from the applied
+  index gives the same state.
+- 1 <= revision and compact_revision <= revision. Neither number ever decreases.
+- LEASE_EXPIRE adds one revision per expired lease that has keys. Any other command adds one revision if it changes
+  keys, and none otherwise.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 from google.protobuf.message import DecodeError
@@ -70,7 +77,7 @@ from raftkv.state.keys import (
     STATE_FORMAT,
     STATE_KEY,
     SWEEP_KEY,
-    Head,
+    StateHeader,
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.leases import LeaseEvent, LeaseRecord, Leases
@@ -83,7 +90,7 @@ from raftkv.state.ranges import read_range
 from raftkv.state.results import Done, HashKVResult, PutDone, Refusal, RefusalCode, Result
 from raftkv.state.rights import ALL_RIGHTS, KeyRanges, Rights
 from raftkv.state.sessions import SessionEvent, Sessions
-from raftkv.state.size import Size
+from raftkv.state.size import KeySpaceSize
 from raftkv.state.store import KeyValueStore, KeyValueView
 
 _PUT = int(CommandKind.PUT)
@@ -100,23 +107,24 @@ _NODE_COMMANDS = frozenset(
         CommandKind.QUOTA_COUNT,
     )
 )
-"""Nodes propose these themselves, so they need no user. If a client asks for one, its node checks for root."""
+"""Nodes propose these commands without a user. If a client requests one, such as COMPACT, the node first checks that
+the client is root.
+"""
 _parse_put = PutRequest.FromString
-_PLAIN_OVERHEAD_MAX = 5
-"""If a `PutRequest` with a value is at most this many bytes longer than key and value together, it has no other field.
+_SIMPLE_PUT_OVERHEAD_MAX = 5
+"""A `PutRequest` with at most this much encoding overhead has only a key and a value.
 
-Tags and lengths of key and value take at least four bytes, and any other field takes at least two. The lengths of a
-long key or value take more, so such a put may exceed the limit without another field. `txn.apply_put` then gives the
-same result.
+The tags and length prefixes of the key and value take at least 4 bytes. Any other field adds at least 2 more.
+A long key or value may also push the overhead past the limit. Such a put takes the general path, with the same result.
 """
 
 REPLICA_DIFFERS = 3
-"""An action of `AlarmRequest` that only nodes propose: activate CORRUPT for one replica that was found to differ.
+"""An `AlarmRequest` action that only nodes propose. It activates CORRUPT for a single replica that has diverged.
 
-This alarm is listed like any other, but only the replica that differs stops. If an operator activates CORRUPT, all
-replicas stop.
+The alarm appears in the alarm list as usual, but only the diverged replica stops. In contrast, a CORRUPT alarm that an
+operator activates stops all replicas.
 """
-_ACTIVE, _FOUND_TO_DIFFER = b"", b"\1"  # values of `m/alarm/…` in the store: an ordinary alarm, and REPLICA_DIFFERS
+_ALARM_ORDINARY, _ALARM_DIVERGED = b"", b"\1"  # stored values of an ordinary and of a REPLICA_DIFFERS alarm
 
 
 class StateMachine:
@@ -143,24 +151,26 @@ class StateMachine:
         self.differing: frozenset[int] = frozenset(
             ALARM_ID.unpack_from(key, len(ALARM))[0]
             for key, value in store.iterate(ALARM, ALARM_END)
-            if value == _FOUND_TO_DIFFER
+            if value == _ALARM_DIVERGED
         )
-        """The members with an alarm CORRUPT because their replica was found to differ. Other members go on."""
+        """The members whose replicas have diverged. Their CORRUPT alarms do not stop other members."""
         self.differs = False
-        """Whether this replica was found to differ. Its node sets this, and then serves no request from this state."""
-        self._members: dict[int, bytes] = {}  # by member id, the `MemberAttributes` as received
-        self._listings = ListingCache()  # the live keys of recently listed directories
+        """Whether this replica has diverged. The node sets this flag and stops serving requests."""
+        self._members: dict[int, bytes] = {}  # member id -> serialized `MemberAttributes` (name and URLs)
+        self._listings = ListingCache()  # the live keys under recently listed prefixes
         self._lease_keys = LeaseKeyCache()  # the keys attached to recently granted leases
         self._leases = Leases(store, self._lease_keys)
         self._sessions = Sessions(store)
         self.auth = AuthState(store)
         self.quotas = PrefixQuotas(store)
+        self.write_observers: list[Callable[[Mapping[bytes, bytes | None]], None]] = []
+        """Called after each `apply_many` with the store keys and values that it wrote. None marks a deletion."""
         self._format = STATE_FORMAT
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
-        # The change id at which the sweep continues; None if nothing is left to remove.
+        # The next change to sweep, as a packed (revision, position in the revision). None if the sweep is done.
         self._sweep_position: bytes | None = store.get(SWEEP_KEY)
-        stored = store.get(STATE_KEY)
-        if stored is not None:
+        encoded_head = store.get(STATE_KEY)
+        if encoded_head is not None:
             (
                 self.applied_index,
                 self.applied_term,
@@ -168,13 +178,13 @@ class StateMachine:
                 self.compact_revision,
                 self.rolling_hash,
                 self._format,
-            ) = Head.decode(stored)
+            ) = StateHeader.decode(encoded_head)
         for key, value in store.iterate(MEMBER, MEMBER_END):
             self._members[MEMBER_ID.unpack_from(key, len(MEMBER))[0]] = value
-        self.size = Size(store, self.applied_index)
+        self.size = KeySpaceSize(store, self.applied_index)
         """The size of the key space in this replica's store."""
         self.hashes = hashing.RecentHashes(self.applied_index, self.rolling_hash)
-        """The rolling hashes at the latest indexes. Nodes compare them to find a replica that differs."""
+        """The rolling hashes at the latest indexes. Nodes compare them to find a replica that has diverged."""
 
     # Writing
 
@@ -185,10 +195,10 @@ class StateMachine:
     def apply_many(
         self, entries: Sequence[tuple[int, int, Sequence[Group]]], conf: bytes | None = None
     ) -> list[list[list[Result]]]:
-        """Apply committed entries (index, term, groups) in the order of the log, in one write.
+        """Apply committed entries in log order, in one write. Each entry is an (index, term, groups) tuple.
 
-        Entries without commands, such as a new leader's first one, must be passed too, with no groups, so that the
-        applied index advances.
+        A *group* holds the commands that came from one node. An entry without commands, such as a new leader's first
+        entry, has no groups. Pass such entries too, so that the applied index advances.
 
         Args:
             conf: the membership after these entries, if they change it. A change of membership takes effect when its
@@ -204,6 +214,7 @@ class StateMachine:
             self._entry_index, self._entry_term = index, term
             results.append([self._apply_group(overlay, group) for group in groups])
             if self.quotas.prefixes:
+                # If a quota is new, count a few more of the keys that already exist under its prefix.
                 self.quotas.count_step(overlay, overlay.reader(self.compact_revision))
             self.revision = overlay.revision
             self.rolling_hash = hashing.chain(self.rolling_hash, index, term, hash_input)
@@ -212,8 +223,8 @@ class StateMachine:
             self.applied_index = index
             self.applied_term = term
         self._sessions.flush(overlay)
-        pending = overlay.pending
-        pending[STATE_KEY] = self._head()
+        pending = overlay.pending  # the buffered writes: store key -> value, or None for a deletion
+        pending[STATE_KEY] = self._encode_head()
         self.size.bytes += overlay.added_bytes
         pending[SIZE_KEY] = self.size.encode(self.applied_index)
         if conf is not None:
@@ -222,6 +233,8 @@ class StateMachine:
         puts = [(key, value) for key, value in pending.items() if value is not None]
         deletes = [] if len(puts) == len(pending) else [key for key, value in pending.items() if value is None]
         self.store.write(puts, deletes)
+        for observer in self.write_observers:
+            observer(pending)
         return results
 
     def _apply_group(self, overlay: Overlay, group: Group) -> list[Result]:
@@ -230,8 +243,8 @@ class StateMachine:
         while True:
             if self.alarms:
                 command = next(commands, None)
-            else:  # the fast path, which applies nearly all commands and returns the first one that it cannot
-                command = apply_plain_puts(commands, overlay, self._sessions, results, self.auth, self.quotas.prefixes)
+            else:  # Fast path for simple puts. It returns the first command that it cannot handle.
+                command = apply_plain_puts(commands, overlay, self._sessions, results, self.auth, self.quotas)
             if command is None:
                 return results
             _, kind, payload = command
@@ -240,9 +253,9 @@ class StateMachine:
                 result = self._apply_with_rights(overlay, kind, payload)
             except (DecodeError, MalformedCall):
                 result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
-            overlay.commit()
+            overlay.commit()  # finish the command's revision; nothing is written to the store yet
             if self.quotas.prefixes:
-                self.quotas.account(overlay, overlay.reader(self.compact_revision), revision_before)
+                self.quotas.update_usage(overlay, overlay.reader(self.compact_revision), revision_before)
             if isinstance(result, Refusal):
                 # A refused command has added nothing to the hash, but replicas must agree on the refusal, too.
                 overlay.hash_input.append(b"refused" + bytes((result.code,)))
@@ -251,8 +264,8 @@ class StateMachine:
     def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
         """Apply a command with the rights of its user.
 
-        The refusal of a command without a valid user is not stored in its session, so the client can log in and send
-        the same call again.
+        The session never sees a call with a missing or invalid user. It therefore stores no refusal, and the client can
+        log in and retry the same call.
         """
         rights: Rights | None = ALL_RIGHTS
         if kind == _AS_USER:
@@ -267,7 +280,7 @@ class StateMachine:
         return self._apply_command(overlay, kind, payload, rights)
 
     def _is_allowed(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> bool:
-        """Whether a user that is not root may have this command applied."""
+        """Return whether the `rights` of a non-root user permit this command."""
         lease_is_within = partial(self._leases.is_within, overlay)
         if kind == _PUT:
             return rights.allow_put(_parse_put(payload), lease_is_within)
@@ -280,14 +293,14 @@ class StateMachine:
         return kind in (CommandKind.LEASE_GRANT, CommandKind.SESSION_OPEN, CommandKind.SESSION_EXPIRE)
 
     def _apply_command(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> Result:
-        """Apply a command, or the command in a SESSION_CALL. The caller commits its revision.
+        """Apply a command, or the command in a SESSION_CALL. The caller must then call `overlay.commit`.
 
         Raises:
             DecodeError: the payload does not match the kind. Nothing has changed.
         """
         if not rights.is_root and not self._is_allowed(overlay, kind, payload, rights):
             return self._to_result(overlay, RefusalCode.PERMISSION_DENIED)
-        if self.alarms and (code := self._stopped_by_alarm(kind, payload)):
+        if self.alarms and (code := self._alarm_refusal(kind, payload)):
             return Refusal(code, overlay.revision, self.compact_revision)
         if kind == _PUT:
             return self._put(overlay, payload)
@@ -296,7 +309,7 @@ class StateMachine:
     def _put(self, overlay: Overlay, payload: bytes) -> Result:
         request = _parse_put(payload)
         key, value = request.key, request.value
-        if value and len(payload) - len(key) - len(value) <= _PLAIN_OVERHEAD_MAX and not self.quotas.prefixes:
+        if value and len(payload) - len(key) - len(value) <= _SIMPLE_PUT_OVERHEAD_MAX and not self.quotas.prefixes:
             overlay.put(key, value, 0)
             return PutDone(overlay.revision + 1)
         return txn.apply_put(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
@@ -312,23 +325,23 @@ class StateMachine:
         if kind == CommandKind.MEMBER_ATTR:
             return self._set_member(overlay, payload)
         if kind == CommandKind.MEMBER_GONE:
-            return self._forget_member(overlay, payload)
+            return self._remove_member(overlay, payload)
         if kind == CommandKind.ALARM:
             return self._set_alarm(overlay, AlarmRequest.FromString(payload))
         if CommandKind.LEASE_GRANT <= kind <= CommandKind.LEASE_CHECKPOINT:
             return self._apply_lease(overlay, kind, payload)
         if kind == CommandKind.SESSION_OPEN:
-            opened = self._sessions.open(overlay, SessionOpen.FromString(payload), self._entry_index)
-            if isinstance(opened, SessionOpened):
-                self._sessions.claim(overlay, opened.session, user_id)
-            return self._to_result(overlay, opened)
+            open_result = self._sessions.open(overlay, SessionOpen.FromString(payload), self._entry_index)
+            if isinstance(open_result, SessionOpened):
+                self._sessions.claim(overlay, open_result.session, user_id)  # make the user the session's owner
+            return self._to_result(overlay, open_result)
         if kind == CommandKind.SESSION_EXPIRE:
-            ended = self._sessions.expire(overlay, SessionExpire.FromString(payload), self._entry_term, user_id)
-            return self._to_result(overlay, ended)
-        return self._to_result(overlay, self._apply_restriction(overlay, kind, payload))
+            refusal_code = self._sessions.expire(overlay, SessionExpire.FromString(payload), self._entry_term, user_id)
+            return self._to_result(overlay, refusal_code)
+        return self._to_result(overlay, self._apply_auth_or_quota(overlay, kind, payload))
 
-    def _apply_restriction(self, overlay: Overlay, kind: int, payload: bytes) -> Result | RefusalCode | None:
-        """Apply a command about users, roles or quotas."""
+    def _apply_auth_or_quota(self, overlay: Overlay, kind: int, payload: bytes) -> Result | RefusalCode | None:
+        """Apply a command that manages users, roles or quotas."""
         result: Result | RefusalCode | None = None
         if kind == CommandKind.AUTH_CHANGE:
             result = self.auth.apply(overlay, AuthChange.FromString(payload))
@@ -336,12 +349,12 @@ class StateMachine:
             result = self.quotas.set(overlay, QuotaSetRequest.FromString(payload))
         elif kind == CommandKind.QUOTA_DELETE:
             result = self.quotas.delete(overlay, QuotaDeleteRequest.FromString(payload).prefix)
-        elif kind != CommandKind.QUOTA_COUNT:
+        elif kind != CommandKind.QUOTA_COUNT:  # QUOTA_COUNT is a no-op whose entry triggers `quotas.count_step`
             return RefusalCode.UNKNOWN_COMMAND
         elif payload:
             return RefusalCode.MALFORMED
         if self.auth.users or self.auth.roles or self.quotas.prefixes:
-            self._format = RESTRICTED_FORMAT
+            self._format = RESTRICTED_FORMAT  # locks out older versions, which would ignore permissions and quotas
         return result
 
     def _apply_lease(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
@@ -358,17 +371,18 @@ class StateMachine:
         return self._to_result(overlay, result)
 
     def _apply_session_call(self, overlay: Overlay, call: bytes, rights: Rights) -> Result:
+        # The client has received the answers to all calls with a `seq` below `first_incomplete`.
         session, seq, first_incomplete, kind, payload = decode_session_call(call)
-        if not self._sessions.claim(overlay, session, rights.user_id):
+        if not self._sessions.claim(overlay, session, rights.user_id):  # another user owns the session
             return self._to_result(overlay, RefusalCode.SESSION_EXPIRED)
         answer = self._sessions.admit(overlay, session, seq, first_incomplete, kind)
-        if answer is not None:
+        if answer is not None:  # the stored result of a retried call, or a refusal
             return self._to_result(overlay, answer)
         try:
             result = self._apply_command(overlay, kind, payload, rights)
         except DecodeError:
             result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
-        self._sessions.keep(overlay, session, seq, result, self.compact_revision)
+        self._sessions.keep(overlay, session, seq, result, self.compact_revision)  # store the result for retries
         return result
 
     def _to_result(self, overlay: Overlay, result: Result | RefusalCode | None) -> Result:
@@ -396,13 +410,13 @@ class StateMachine:
         member_id = MemberAttributes.FromString(payload).id
         if not member_id:
             return Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
-        # The payload is stored as received: encoded again, it could differ between versions of protobuf.
+        # Store the payload as received, because re-encoding could give different bytes in different protobuf versions.
         self._members[member_id] = payload
         overlay.pending[MEMBER + MEMBER_ID.pack(member_id)] = payload
         overlay.hash_input.append(b"member" + len(payload).to_bytes(4, "big") + payload)
         return Done(overlay.revision)
 
-    def _forget_member(self, overlay: Overlay, payload: bytes) -> Done:
+    def _remove_member(self, overlay: Overlay, payload: bytes) -> Done:
         member_id = MemberAttributes.FromString(payload).id
         self._members.pop(member_id, None)
         overlay.pending[MEMBER + MEMBER_ID.pack(member_id)] = None
@@ -410,7 +424,10 @@ class StateMachine:
         return Done(overlay.revision)
 
     def _set_alarm(self, overlay: Overlay, request: AlarmRequest) -> Done | Refusal:
-        """Activate an alarm, or deactivate all that match; member 0 and type NONE match any."""
+        """Activate an alarm, or deactivate all matching alarms.
+
+        When deactivating, member 0 and type NONE are wildcards.
+        """
         member, alarm_type = request.memberID, request.alarm
         differing = self.differing
         if request.action == AlarmRequest.ACTIVATE and alarm_type in (NOSPACE, CORRUPT):
@@ -434,7 +451,7 @@ class StateMachine:
             overlay.hash_input.append(b"alarm" + ALARM_ID.pack(*alarm) + bytes((alarm in alarms,)))
         for member_id in sorted(differing ^ self.differing):
             if (member_id, CORRUPT) in alarms:
-                value = _FOUND_TO_DIFFER if member_id in differing else _ACTIVE
+                value = _ALARM_DIVERGED if member_id in differing else _ALARM_ORDINARY
                 overlay.pending[ALARM + ALARM_ID.pack(member_id, CORRUPT)] = value
                 overlay.hash_input.append(b"differs" + MEMBER_ID.pack(member_id) + value)
         self.alarms, self.differing = alarms, differing
@@ -442,12 +459,12 @@ class StateMachine:
 
     @property
     def corrupt(self) -> bool:
-        """Whether an alarm CORRUPT is active that stops every node."""
+        """Whether a cluster-wide CORRUPT alarm is active, which stops every node."""
         return any(alarm_type == CORRUPT and member not in self.differing for member, alarm_type in self.alarms)
 
-    def _stopped_by_alarm(self, kind: int, payload: bytes) -> RefusalCode | None:
-        # The node that received the request has checked this, but the alarm may have been activated since then. For a
-        # SESSION_CALL, only a command that is executed is checked. A repeated call gets its stored answer.
+    def _alarm_refusal(self, kind: int, payload: bytes) -> RefusalCode | None:
+        # The receiving node has already checked the alarms, but an alarm may have been activated since then.
+        # An alarm does not affect retries of an executed SESSION_CALL, which get the stored result.
         if kind in (CommandKind.ALARM, CommandKind.MEMBER_ATTR, CommandKind.MEMBER_GONE):
             return None
         if self.corrupt:
@@ -463,8 +480,8 @@ class StateMachine:
     def _lease_exists(self, lease: int) -> bool:
         return lease in self._leases.records
 
-    def _head(self) -> bytes:
-        return Head(
+    def _encode_head(self) -> bytes:
+        return StateHeader(
             self.applied_index, self.applied_term, self.revision, self.compact_revision, self.rolling_hash, self._format
         ).encode()
 
@@ -477,15 +494,15 @@ class StateMachine:
 
     @property
     def has_had_restrictions(self) -> bool:
-        """Whether there is or was a user, a role or a quota. If so, every member must be able to apply them."""
+        """Whether a user, role or quota has ever existed. If so, every member must support these features."""
         return self._format == RESTRICTED_FORMAT
 
     def reader(self, view: KeyValueView | None = None) -> Reader:
-        """A reader of the current key space.
+        """Return a reader of the current key space.
 
         Args:
-            view: `store.view()`, taken after the last apply. With it, the reader may be used in any thread while
-                entries are applied. Without it, the reader is valid only until the next apply or sweep.
+            view: `store.view()`, taken after the last apply. With a view, the reader may be used in any thread while
+                entries are applied. Without a view, the reader is valid only until the next apply or sweep.
         """
         swept = self._sweep_position is None
         if view is not None:
@@ -493,7 +510,7 @@ class StateMachine:
         return Reader(self.store, self.revision, self.compact_revision, swept=swept, listings=self._listings)
 
     def range(self, request: RangeRequest, walk_max: int | None = None) -> RangeResponse:
-        """Serve a range read: see `ranges.read_range`."""
+        """Serve a range read. `walk_max` limits the number of keys in the range: see `ranges.read_range`."""
         return read_range(self.reader(), request, walk_max=walk_max)
 
     def read_txn(self, request: TxnRequest) -> TxnResponse:
@@ -501,7 +518,7 @@ class StateMachine:
         return txn.read_txn(self.reader(), request)
 
     def changes(self, from_revision: int, limit: int, *, prev_kv: bool = False) -> Iterator[tuple[int, list[Event]]]:
-        """The changes from a revision on: see `Reader.changes`."""
+        """Yield the changes from a revision on: see `Reader.changes`."""
         return self.reader().changes(from_revision, limit, prev_kv=prev_kv)
 
     # Leases and sessions
@@ -512,18 +529,18 @@ class StateMachine:
         return self._leases.records
 
     def lease_keys(self, lease: int) -> list[bytes]:
-        """The keys attached to a lease, in order; none if there is no such lease."""
+        """Return the sorted keys attached to a lease, or an empty list if there is no such lease."""
         return self._leases.keys_of(self.store, lease)
 
     def lease_is_within(self, lease: int, ranges: KeyRanges) -> bool:
-        """Whether all keys attached to a lease are in `ranges`."""
+        """Return whether all keys attached to a lease are in `ranges`."""
         return self._leases.is_within(self.store, lease, ranges)
 
     def take_lease_events(self) -> list[LeaseEvent]:
-        """What happened to leases since the last call, in order.
+        """Return and clear the lease events since the last call, in order.
 
-        The first call begins to collect the events, so that they do not pile up if they are not needed. Call this once,
-        read `leases`, and then call it after each apply.
+        No events are collected before the first call, so they cannot accumulate without a consumer. To track leases,
+        call this method once, read `leases`, and then call this method again after each apply.
         """
         return self._leases.take_events()
 
@@ -533,7 +550,7 @@ class StateMachine:
         return self._sessions.ttls
 
     def take_session_events(self) -> list[SessionEvent]:
-        """What happened to sessions since the last call, in order. Use it like `take_lease_events`."""
+        """Return and clear the session events since the last call, in order. Use this like `take_lease_events`."""
         return self._sessions.take_events()
 
     # Physical compaction
@@ -544,41 +561,42 @@ class StateMachine:
         return self._sweep_position is not None
 
     def sweep(self, budget: int) -> bool:
-        """Remove compacted data among the next `budget` changes, in one small write.
+        """Examine up to `budget` stored changes, and remove their compacted data in one small write.
 
         Returns:
             Whether there is more to remove.
         """
         if self._sweep_position is not None:
-            swept = sweep_step(self.store, self._sweep_position, self.compact_revision, budget)
-            self.size.bytes -= swept.bytes
-            puts, deletes = [(SIZE_KEY, self.size.encode(self.applied_index))], swept.deletes
-            if swept.next_change is None:
+            step = sweep_step(self.store, self._sweep_position, self.compact_revision, budget)
+            self.size.bytes -= step.bytes
+            puts, deletes = [(SIZE_KEY, self.size.encode(self.applied_index))], step.deletes
+            if step.next_change is None:
                 deletes.append(SWEEP_KEY)
             else:
-                puts.append((SWEEP_KEY, swept.next_change))
+                puts.append((SWEEP_KEY, step.next_change))
             self.store.write(puts, deletes)
-            self._sweep_position = swept.next_change
+            self._sweep_position = step.next_change
         return self._sweep_position is not None
 
-    def store_cuts(self) -> list[bytes]:
-        """Keys that divide the store into parts of about 64 MiB, for work on the whole store in steps."""
+    def store_split_keys(self) -> list[bytes]:
+        """Return keys that split the store into parts of about 64 MiB, for processing the whole store incrementally."""
         parts = 1 + (max(0, self.size.bytes) >> 26)  # `bytes` may be negative until the size is known
-        step = -(-self.revision // parts)
+        step = -(-self.revision // parts)  # revisions per part, rounded up
+        # Nearly all data is in the records of changes, whose store keys are ordered by revision.
         return [RECORD + CHANGE_ID.pack(revision, 0) for revision in range(step, self.revision, step)]
 
     # Comparing replicas
 
     def hash(self) -> int:
-        """The lower 32 bits of the rolling hash, equal on replicas with equal applied index."""
+        """Return the lower 32 bits of the rolling hash. Replicas with the same applied index return the same value."""
         return self.rolling_hash & 0xFFFFFFFF
 
     def hash_kv(self, revision: int) -> HashKVResult:
-        """The hash of the key space at a revision, without pauses: for large stores use `hashing.hash_kv_steps`."""
+        """Hash the key space at a revision in a single step. For large stores, use `hashing.hash_kv_steps`."""
         return hashing.hash_kv(self.reader(), revision)
 
     def dump(self) -> Iterator[bytes]:
-        """The whole replicated state as canonical bytes, which are identical for equal states."""
+        """Yield the whole replicated state as canonical bytes, which are identical for equal states."""
         members = [(member_id, self._members[member_id]) for member_id in sorted(self._members)]
         yield b"conf " + self.conf
         yield from (b"alarm " + ALARM_ID.pack(*alarm) for alarm in sorted(self.alarms))
@@ -587,11 +605,12 @@ class StateMachine:
         yield from (b"session " + key + value for key, value in self.store.iterate(SESSIONS, SESSIONS_END))
         yield from (b"auth " + key + value for key, value in self.store.iterate(AUTH, AUTH_END))
         yield from (b"quota " + key + value for key, value in self.store.iterate(QUOTA, QUOTA_END))
-        yield from hashing.dump(self.reader(), self._head(), members)
+        yield from hashing.dump(self.reader(), self._encode_head(), members)
 
 
 def _needs_user(kind: int, payload: bytes) -> bool:
-    """Whether only a client can have asked for this command."""
+    """Return whether this command can only come from a client, and must therefore carry a user."""
     if kind == CommandKind.SESSION_EXPIRE:
+        # `proposer_term` is set if the leader expires the session, and is 0 if a client closes its own session.
         return not SessionExpire.FromString(payload).proposer_term
     return kind not in _NODE_COMMANDS

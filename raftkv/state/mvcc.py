@@ -1,7 +1,13 @@
-"""Reads the key space at the current revision or at a past one.
+"""`Reader`, which reads the key space at the current or a past revision.
 
-A `Reader` has a source and the revisions that belong to the source. So the same code reads the live store, a consistent
-view in another thread, and an `overlay.Overlay`, which has the changes of an open transaction.
+A reader's source is the live store, a *view*, or an `Overlay`. A view is a point-in-time snapshot for another thread.
+An overlay adds unwritten changes to the store.
+
+A *change id* consists of a revision and the position of the change within that revision. The store has three kinds of
+entries, which `raftkv.state.keys` describes in detail:
+- `c` + key: the current metadata of a live key.
+- `h` + key + change id: a history entry, which holds the metadata that the change replaced.
+- `r` + change id: the *record* of the change, which holds a header (`RECORD_HEAD`), the key and the value.
 
 Invariant: compact_revision <= read revision <= revision.
 """
@@ -19,28 +25,29 @@ from raftkv.state.keys import (
     EXPIRED,
     KEY_META,
     NO_CHANGE,
-    RECORD,
+    RECORD,  # the prefix b"r"
     RECORD_HEAD,
     RECORD_HEAD_BYTES,
-    RECORD_KEY_BYTES,
-    RECORD_KEY_BYTES_AT,
+    RECORD_KEY_LENGTH,
+    RECORD_KEY_LENGTH_OFFSET,
     TOMBSTONE,
-    after_prefix,
     current_bound,
     history_bound,
     history_prefix,
-    user_key_in,
+    history_prefix_end,
+    key_from_history_prefix,
 )
 from raftkv.state.listing_cache import LISTING_KEYS_MAX, ListingCache
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.store import StateDamaged
 
-_SEEK_AFTER = 8
-"""After this many history entries of a key that are not needed, seek past the rest of them. A seek takes about as long
-as eight steps."""
+_SKIPS_BEFORE_SEEK = 8
+"""After skipping this many history entries of one key, seek instead of iterating further. A seek costs about as much as
+eight iterator steps.
+"""
 
 
-class Source(Protocol):
+class ReadableStore(Protocol):
     """What a reader reads: a store, a view of it, or an overlay."""
 
     def get(self, key: bytes) -> bytes | None: ...
@@ -49,13 +56,16 @@ class Source(Protocol):
 
 
 class Reader:
-    """The key space at one moment. Methods pass *key metadata*, the 36 bytes that are described in `keys`."""
+    """The key space at one moment.
+
+    `key_meta` is a key's packed metadata: (id of the change that set the key, create revision, version, lease).
+    """
 
     __slots__ = ("_count", "_listings", "compact_revision", "get", "iterate", "revision", "swept")
 
     def __init__(
         self,
-        source: Source,
+        source: ReadableStore,
         revision: int,
         compact_revision: int,
         *,
@@ -68,17 +78,16 @@ class Reader:
         self.revision = revision
         self.compact_revision = compact_revision
         self.swept = swept
-        """Whether the sweep (see `compaction`) has removed all compacted data. If not, `records` checks each old
-        record."""
-        self._count = count  # `KeyValueView.count` if the source is a view
-        self._listings = listings  # None for a view, because the cache follows the live state
+        """Whether all compacted data has been deleted from the store. If not, `records` has to filter it out."""
+        self._count = count  # only a view provides this fast range count
+        self._listings = listings  # caches key ranges of the live state; None for a view
 
     def refusal(self, code: RefusalCode) -> Refusal:
-        """A refusal with the revisions of this reader."""
+        """Return an error result with `code` and this reader's current and compact revisions."""
         return Refusal(code, self.revision, self.compact_revision)
 
     def check_revision(self, revision: int) -> int:
-        """The revision to read at.
+        """Return the revision to read at.
 
         Args:
             revision: as in a request; 0 and below mean the latest.
@@ -94,125 +103,134 @@ class Reader:
         return revision
 
     def find(self, key: bytes, revision: int) -> bytes | None:
-        """The metadata of `key` at `revision`, or None if it did not exist. The revision must have been checked."""
-        current = self.get(b"c" + key)
+        """Return the metadata of `key` at `revision`, or None if it did not exist.
+
+        `revision` must have passed `check_revision`.
+        """
+        current_meta = self.get(b"c" + key)
         if revision == self.revision:
-            return current
-        next_revision = CHANGE_ID.pack(revision + 1, 0)  # the id of its first change
-        if current is not None and current[:CHANGE_ID_BYTES] < next_revision:
-            return current
+            return current_meta
+        cutoff_id = CHANGE_ID.pack(revision + 1, 0)  # the id of the first change after `revision`
+        if current_meta is not None and current_meta[:CHANGE_ID_BYTES] < cutoff_id:
+            return current_meta
         prefix = history_prefix(key)
-        for _, key_meta in self.iterate(prefix + next_revision, after_prefix(prefix)):
-            return key_meta if key_meta[:CHANGE_ID_BYTES] < next_revision else None
+        for _, key_meta in self.iterate(prefix + cutoff_id, history_prefix_end(prefix)):
+            return key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff_id else None
         return None
 
     def walk(self, start: bytes, stop: bytes | None, revision: int) -> Iterator[tuple[bytes, bytes]]:
-        """Key and metadata of all keys in [start, stop) at `revision` (which must have been checked), in key order."""
+        """Yield (key, metadata) in key order for [start, stop). `revision` must have passed `check_revision`."""
         if stop is not None and start >= stop:
             return iter(())
         if revision == self.revision:
-            if self._listings is not None and (cached := self._cached(self._listings, start, stop)) is not None:
-                return iter(cached)
+            if (
+                self._listings is not None
+                and (listing := self._cached_listing(self._listings, start, stop)) is not None
+            ):
+                return iter(listing)
             return ((key[1:], key_meta) for key, key_meta in self.iterate(b"c" + start, current_bound(stop)))
         return self._walk_at(start, stop, CHANGE_ID.pack(revision + 1, 0))
 
     def count(self, start: bytes, stop: bytes | None, revision: int) -> int:
-        """How many keys `walk` would yield."""
+        """Return how many keys `walk` would yield."""
         if self._count is not None and revision == self.revision and (stop is None or start < stop):
             return self._count(b"c" + start, current_bound(stop))
         return sum(1 for _ in self.walk(start, stop, revision))
 
-    def _cached(self, listings: ListingCache, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]] | None:
-        """The listing from the cache, or None.
+    def _cached_listing(
+        self, listings: ListingCache, start: bytes, stop: bytes | None
+    ) -> list[tuple[bytes, bytes]] | None:
+        """Return the cached (key, metadata) pairs for [start, stop), or None.
 
-        If it is missing, this first tries to cache the parent directory, whose listing includes it.
+        On a cache miss, try to cache the parent directory, which includes the requested keys. For example, a miss for
+        the prefix "locks/a/" caches all keys under "locks/".
         """
-        cached = listings.listing(start, stop)
-        if cached is None and (parent := listings.parent_to_list(start, stop)) is not None:
+        listing = listings.listing(start, stop)
+        if listing is None and (parent := listings.parent_to_list(start, stop)) is not None:
             entries = self.iterate(b"c" + parent[0], b"c" + parent[1])
             pairs = [(key[1:], key_meta) for key, key_meta in islice(entries, LISTING_KEYS_MAX + 1)]
             if len(pairs) > LISTING_KEYS_MAX:
-                listings.found_large(parent[0])
+                listings.mark_large(parent[0])
             else:
                 listings.remember(*parent, pairs)
-                cached = listings.listing(start, stop)
-        return cached
+                listing = listings.listing(start, stop)
+        return listing
 
     def cache_walk(self, start: bytes, stop: bytes | None, revision: int, pairs: list[tuple[bytes, bytes]]) -> None:
-        """Cache `pairs`, which must be all that `walk` yields for [start, stop)."""
+        """Cache `pairs`, which must be the complete output of `walk` for [start, stop)."""
         if self._listings is not None and revision == self.revision:
             self._listings.remember(start, stop, pairs)
 
-    def _walk_at(self, start: bytes, stop: bytes | None, next_revision: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Read a past revision. `next_revision` is the id of the first change after it."""
-        # Merges two streams in key order. `history` has the result for each key that was replaced or deleted since. All
-        # other live keys are unchanged since then, or did not exist.
-        history = self._history(start, stop, next_revision)
-        changed = next(history, None)
-        for store_key, current in self.iterate(b"c" + start, current_bound(stop)):
+    def _walk_at(self, start: bytes, stop: bytes | None, cutoff_id: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Walk the keys of a past revision. `cutoff_id` is the id of the first change after that revision."""
+        # Merge two sorted streams. `history` yields (key, old metadata) for each key that was replaced or deleted after
+        # the revision. Every other live key is either unchanged or was created later.
+        history = self._history(start, stop, cutoff_id)
+        old_pair = next(history, None)
+        for store_key, current_meta in self.iterate(b"c" + start, current_bound(stop)):
             key = store_key[1:]
-            while changed is not None and changed[0] < key:
-                if changed[1] is not None:
-                    yield changed[0], changed[1]
-                changed = next(history, None)
-            if changed is not None and changed[0] == key:
-                if changed[1] is not None:
-                    yield key, changed[1]
-                changed = next(history, None)
-            elif current[:CHANGE_ID_BYTES] < next_revision:
-                yield key, current
-        while changed is not None:
-            if changed[1] is not None:
-                yield changed[0], changed[1]
-            changed = next(history, None)
+            while old_pair is not None and old_pair[0] < key:
+                if old_pair[1] is not None:
+                    yield old_pair[0], old_pair[1]
+                old_pair = next(history, None)
+            if old_pair is not None and old_pair[0] == key:
+                if old_pair[1] is not None:
+                    yield key, old_pair[1]
+                old_pair = next(history, None)
+            elif current_meta[:CHANGE_ID_BYTES] < cutoff_id:
+                yield key, current_meta
+        while old_pair is not None:
+            if old_pair[1] is not None:
+                yield old_pair[0], old_pair[1]
+            old_pair = next(history, None)
 
-    def _history(self, start: bytes, stop: bytes | None, next_revision: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """Each key that was replaced or deleted since a past revision, with its metadata as of that revision.
+    def _history(self, start: bytes, stop: bytes | None, cutoff_id: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield (key, metadata as of a past revision) for each key that was replaced or deleted after that revision.
 
-        The metadata is None if the key did not exist. For `next_revision`, see `_walk_at`.
+        The metadata is None if the key did not exist. For `cutoff_id`, see `_walk_at`.
         """
-        end = history_bound(stop)
+        end = history_bound(stop)  # the position of `stop` among the `h` entries
         entries = self.iterate(history_bound(start), end)
         prefix = b""  # `history_prefix` of the key whose entries are being read
-        is_found = False  # whether the result for this key was yielded
-        skipped = 0
+        was_yielded = False  # whether the result for this key was yielded
+        skip_count = 0
         while (entry := next(entries, None)) is not None:
             store_key, key_meta = entry
             if store_key[:-CHANGE_ID_BYTES] != prefix:
                 prefix = store_key[:-CHANGE_ID_BYTES]
-                is_found = False
-                skipped = 0
-            if not is_found and store_key[-CHANGE_ID_BYTES:] >= next_revision:
-                is_found = True
-                skipped = 0
-                yield user_key_in(prefix), key_meta if key_meta[:CHANGE_ID_BYTES] < next_revision else None
+                was_yielded = False
+                skip_count = 0
+            if not was_yielded and store_key[-CHANGE_ID_BYTES:] >= cutoff_id:
+                was_yielded = True
+                skip_count = 0
+                yield key_from_history_prefix(prefix), key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff_id else None
                 continue
-            skipped += 1
-            if skipped == _SEEK_AFTER:
-                entries = self.iterate(after_prefix(prefix) if is_found else prefix + next_revision, end)
-                skipped = 0
+            skip_count += 1
+            if skip_count == _SKIPS_BEFORE_SEEK:
+                entries = self.iterate(history_prefix_end(prefix) if was_yielded else prefix + cutoff_id, end)
+                skip_count = 0
 
     def record(self, change_id: bytes) -> bytes:
-        """The record of a change.
+        """Return the record of a change.
 
         Raises:
             StateDamaged: the record is missing.
         """
         record = self.get(b"r" + change_id)
         if record is None:
-            revision, number = CHANGE_ID.unpack(change_id)
-            raise StateDamaged(f"the state has no record of change {number} of revision {revision}, but refers to it")
+            revision, position = CHANGE_ID.unpack(change_id)
+            raise StateDamaged(f"the state refers to a missing record: change {position} of revision {revision}")
         return record
 
     def value(self, key: bytes, key_meta: bytes) -> bytes:
-        """The value that `key` had with this metadata."""
+        """Return the value that `key` had with this metadata."""
         return self.record(key_meta[:CHANGE_ID_BYTES])[RECORD_HEAD_BYTES + len(key) :]
 
     def values(self, pairs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
-        """The values for pairs of key and metadata, in the order of the pairs.
+        """Return the values for pairs of key and metadata, in the order of the pairs.
 
-        The records are read in the order in which they were written, because records written together share a block on
-        disk. If the store is larger than its cache, that is ten times as fast as reading the records in key order.
+        The records are read oldest first, because records written together share a disk block. This is ten times as
+        fast as key order if the store exceeds its cache.
         """
         values = [b""] * len(pairs)
         for index in sorted(range(len(pairs)), key=lambda index: pairs[index][1]):
@@ -229,21 +247,21 @@ class Reader:
         kv.value = value
 
     def records(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
-        """Change id and record of all changes up to `revision` that can still be read, in the order of the changes.
+        """Yield (change id, record) for all changes up to `revision` that are still readable, oldest first.
 
-        The result is the same on all replicas with equal compact revision, however much compacted data each of them has
-        removed from its store.
+        Replicas with the same compact revision give the same result, even if they have not deleted all compacted data
+        yet.
         """
         entries = self.iterate(RECORD, RECORD + CHANGE_ID.pack(revision + 1, 0))
         pairs = ((key[1:], record) for key, record in entries)
         return pairs if self.swept else self._still_readable(pairs)
 
     def _still_readable(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        compacted = CHANGE_ID.pack(max(self.compact_revision, 0), 0)
+        first_uncompacted_id = CHANGE_ID.pack(max(self.compact_revision, 0), 0)
         for change_id, record in pairs:
-            if change_id < compacted:
-                flags, _, _, _, _, key_bytes, _ = RECORD_HEAD.unpack_from(record)
-                key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_bytes]
+            if change_id < first_uncompacted_id:
+                flags, _, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
+                key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
                 key_meta = None if flags & TOMBSTONE else self.find(key, self.compact_revision)
                 if key_meta is None or key_meta[:CHANGE_ID_BYTES] != change_id:
                     continue
@@ -257,16 +275,16 @@ class Reader:
         prev_kv: bool = False,
         wanted: Callable[[bytes], object] | None = None,
     ) -> Iterator[tuple[int, list[Event]]]:
-        """The revisions from `from_revision` on, in order, each with all its events.
+        """Yield the revisions from `from_revision` on, in order, each with all its events.
 
         Args:
-            from_revision: 1 or more. The compact revision itself is still complete.
-            limit: the largest number of revisions.
+            from_revision: 1 or more. It may equal the compact revision, whose events are all kept.
+            limit: the maximum number of revisions.
             prev_kv: include the previous state of each key if it is not compacted.
-            wanted: include only events of keys for which this is true. A revision without such events comes with an
-                empty list.
+            wanted: a key filter. Only events whose key passes the filter are included. If a revision has no such
+                event, it is yielded with an empty list.
         Raises:
-            Refused: COMPACTED, at once. A future revision is not refused; it yields nothing.
+            Refused: COMPACTED, before iteration starts. A future revision is not refused; it yields nothing.
         """
         if from_revision < self.compact_revision:
             raise Refused(self.refusal(RefusalCode.COMPACTED))
@@ -280,7 +298,7 @@ class Reader:
         for store_key, record in self.iterate(
             RECORD + CHANGE_ID.pack(from_revision, 0), RECORD + CHANGE_ID.pack(self.revision + 1, 0)
         ):
-            mod_revision, number = CHANGE_ID.unpack_from(store_key, 1)
+            mod_revision, position = CHANGE_ID.unpack_from(store_key, 1)
             if mod_revision != revision:
                 if revision:
                     yield revision, events
@@ -288,31 +306,30 @@ class Reader:
                 if limit <= 0:
                     return
                 revision, events = mod_revision, []
-            (key_bytes,) = RECORD_KEY_BYTES.unpack_from(record, RECORD_KEY_BYTES_AT)
-            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_bytes]
+            (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
+            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             if wanted is None or wanted(key):
-                events.append(self._event(mod_revision, number, record, key, prev_kv))
+                events.append(self._event(mod_revision, position, record, key, prev_kv))
         if revision:
             yield revision, events
 
-    def _event(self, mod_revision: int, number: int, record: bytes, key: bytes, prev_kv: bool) -> Event:
-        flags, replaced, create_revision, version, lease, key_bytes, _ = RECORD_HEAD.unpack_from(record)
+    def _event(self, mod_revision: int, position: int, record: bytes, key: bytes, prev_kv: bool) -> Event:
+        flags, replaced_id, create_revision, version, lease, key_length, _ = RECORD_HEAD.unpack_from(record)
         event = Event()
         event.kv.key = key
         event.kv.mod_revision = mod_revision
         if flags & TOMBSTONE:
             event.type = Event.DELETE
-            if flags & EXPIRED:
+            if flags & EXPIRED:  # deleted because its lease expired
                 event.expired = True
         else:
             event.kv.create_revision = create_revision
             event.kv.version = version
             event.kv.lease = lease
-            event.kv.value = record[RECORD_HEAD_BYTES + key_bytes :]
-        # The previous state is that at revision mod_revision - 1, which may be compacted. If the first change of a
-        # revision replaced nothing, the key did not exist before. If a later change replaced nothing, the key may have
-        # existed before, because the same revision may have deleted it.
-        if prev_kv and (replaced != NO_CHANGE or number) and mod_revision - 1 >= self.compact_revision:
+            event.kv.value = record[RECORD_HEAD_BYTES + key_length :]
+        # `prev_kv` is the key's state at mod_revision - 1. A newly created key (NO_CHANGE) needs this lookup only if
+        # `position` > 0, because an earlier change in the same revision may have deleted the key.
+        if prev_kv and (replaced_id != NO_CHANGE or position) and mod_revision - 1 >= self.compact_revision:
             key_meta = self.find(key, mod_revision - 1)
             if key_meta is not None:
                 self.fill(event.prev_kv, key, key_meta, self.value(key, key_meta))

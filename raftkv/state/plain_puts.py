@@ -1,21 +1,27 @@
-"""A fast path for the most common command: a put with only a key and a value, within a session or not.
+"""The state machine's fast path for *plain puts*: puts that have only a short key and a small value.
 
-    commands --one after the other--> Overlay, Sessions, results
-        |
-        +--the first that is not plain--> the state machine's general path; then this module gets the rest
+`apply_plain_puts` applies commands until it reaches one that is not a plain put. The state machine applies that
+command on its general path, and then calls `apply_plain_puts` again.
 
-Both paths must give the same outcome to the byte: pending writes, hash input and its order, results, sessions and their
-events. tests/unit/state/test_state_plain_puts.py compares them. So another version of raftkv may treat other commands
-as plain, and its nodes still agree with the nodes of this version.
+Nodes of different versions may treat different commands as plain, so both paths must have byte-identical effects. They
+must produce the same pending writes, results, sessions and session events. They must also feed the same bytes, in the
+same order, to the rolling hash that replicas compare. tests/unit/state/test_state_plain_puts.py checks this.
 
-`Overlay` has the changes that are applied but not written to the store yet. This module is one loop over the commands,
-with everything in local variables, because calls would take most of the time. It makes these calls only:
+Function calls would dominate the cost of a put. Therefore this module is a single loop over local variables, and
+inlines the logic of two classes:
 
-- the store, for a key that is not in the overlay;
-- `Sessions`, for the first of consecutive calls in a session, and for acknowledgements;
-- `AuthState`, for the first of consecutive commands of a user;
-- `ListingCache`, while that has listings;
-- `history_prefix`, for a key that exists.
+- `Overlay` buffers the changes that are applied but not yet written to the store.
+- `Sessions` deduplicates a client's retries. It stores the result ("answer") of each call under the call's sequence
+  number, until the client acknowledges the result.
+
+A put may be wrapped in a SESSION_CALL command, which adds the session and the sequence number. An AS_USER command may
+wrap either form, and adds the user's identity.
+
+A put writes up to three entries to the store:
+
+- The *record* holds the key and the value. It is stored under "r" + *change id* (a revision and a position within it).
+- The key's current metadata is stored under "c" + key.
+- The key's previous metadata, if any, is stored under a *history key*.
 """
 
 from __future__ import annotations
@@ -27,25 +33,27 @@ from raftkv.state.auth import AuthState
 from raftkv.state.commands import CALL_LAYOUT, IDENTITY_BYTES, CommandFields, CommandKind
 from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE, RECORD_HEAD, history_prefix
 from raftkv.state.overlay import ABSENT, Overlay
+from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.results import PUT_DONE, PUT_DONE_BYTES, PutDone, Result
 from raftkv.state.rights import Span
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, PUT_ANSWER, SessionAnswers, Sessions
-from raftkv.state.size import CURRENT_BYTES, RECORD_ID_BYTES
+from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_ID_BYTES
 
 _PUT = int(CommandKind.PUT)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)
 _AS_USER = int(CommandKind.AS_USER)
-_AS_USER_BYTES = IDENTITY_BYTES + 1
-_CALL = struct.Struct(CALL_LAYOUT + "BB")  # a SESSION_CALL with the first two bytes of its PutRequest
+_AS_USER_BYTES = IDENTITY_BYTES + 1  # an AS_USER command's header: the identity, then the kind of the wrapped command
+_CALL = struct.Struct(CALL_LAYOUT + "BB")  # a SESSION_CALL's header, then the first two bytes of its PutRequest
 _CALL_BYTES = _CALL.size  # the offset of the key
-# A plain PutRequest as protobuf encodes it: _KEY_TAG, the key's length, the key, _VALUE_TAG, the value's length in one
-# or two bytes, the value. Any other PutRequest is not plain, even if it only has a longer key or value.
+# Protobuf encodes a plain PutRequest as:
+#     _KEY_TAG | key length (1 byte) | key | _VALUE_TAG | value length (1 or 2 bytes) | value
+# So a plain put has a key of at most 127 bytes and a value of less than 16 KiB.
 _KEY_TAG = 0x0A
 _VALUE_TAG = 0x12
-NEW_KEY_BYTES = CURRENT_BYTES + RECORD_ID_BYTES
-"""How much a put of a new key adds to the size of the key space, besides the lengths of the key and of the record."""
+NEW_KEY_BYTES = LIVE_KEY_OVERHEAD + RECORD_ID_BYTES
+"""A put of a new key grows the key space by `NEW_KEY_BYTES + len(key) + len(record)`."""
 OLD_KEY_BYTES = KEY_META_BYTES + RECORD_ID_BYTES
-"""How much a put of an existing key adds, besides the lengths of its history key and of the record."""
+"""A put of an existing key grows the key space by `OLD_KEY_BYTES + len(history_key) + len(record)`."""
 _NO_KEYS: Span = (b"", b"")
 _unpack_call = _CALL.unpack_from
 _unpack_meta = KEY_META.unpack
@@ -60,42 +68,44 @@ def apply_plain_puts(
     sessions: Sessions,
     results: list[Result],
     auth: AuthState,
-    quota_prefixes: tuple[bytes, ...],
+    quotas: PrefixQuotas,
 ) -> CommandFields | None:
     """Apply commands as long as they are plain puts, and append their results to `results`.
 
-    Call this only while no alarm is active and after `Overlay.commit` has ended the revision of the previous command.
+    No alarm may be active, and `Overlay.commit` must have ended the previous command's revision.
 
-    A put is not plain if it is refused, or if its key begins with one of `quota_prefixes`.
+    A put that must be rejected is left to the general path.
 
     Returns:
-        The first command that is not plain, already consumed from `commands`; None if all were plain. The general path
-        can apply it from the beginning: what was done for it here has the same effect when it is repeated.
+        The first command that is not plain, or None if all were plain. The command has been consumed from `commands`.
+        The general path can apply it from scratch, because any steps already taken are idempotent.
     """
     pending = overlay.pending
     hash_input = overlay.hash_input
     get_stored = overlay.get_stored
-    put_in_listings = overlay.listings.put if overlay.listings.remembers_any else None
-    changed_answers = sessions.changed
+    # `listings` caches the keys under directory-like prefixes, and must see each put.
+    put_in_listings = overlay.listings.put if overlay.listings.has_listings else None
+    changed_answers = sessions.changed  # the answers with unwritten changes, by session
     revision = overlay.revision + 1  # the revision of the next put
     added_bytes = 0
-    last_session = -1  # the session of the previous call; no session has this id
+    last_session = -1  # the session of the previous call, or -1
     answers: SessionAnswers
     command: CommandFields | None
-    has_users = auth.enabled
-    checks_keys = has_users or bool(quota_prefixes)
-    last_head = b""  # identity and inner kind of the previous AS_USER
+    is_auth_enabled = auth.enabled
+    quota_prefixes = quotas.prefixes
+    quota_hash_input: list[bytes] | None = None  # set only while a put under a quota is being applied
+    last_user_header = b""  # the user identity and the wrapped kind in the previous AS_USER command
     low, high = _NO_KEYS  # a range of keys that this identity may write
     for command in commands:
         _, kind, data = command
-        if has_users:
+        if is_auth_enabled:
             if kind != _AS_USER or len(data) < _AS_USER_BYTES:
                 break
-            if data[:_AS_USER_BYTES] != last_head:
+            if data[:_AS_USER_BYTES] != last_user_header:
                 rights = auth.rights_of(data[:IDENTITY_BYTES])
                 if rights is None:
                     break
-                last_head, user_id, writable = data[:_AS_USER_BYTES], rights.user_id, rights.write
+                last_user_header, user_id, writable = data[:_AS_USER_BYTES], rights.user_id, rights.write
                 last_session = -1
                 low, high = _NO_KEYS
             kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
@@ -104,16 +114,17 @@ def apply_plain_puts(
         size = len(data)
         if kind == _SESSION_CALL and size > _CALL_BYTES:
             # These are the checks of `Sessions.admit`, in the same order. A repeated `seq` must change nothing.
+            # With `first_incomplete`, the client acknowledges the answers to all lower sequence numbers.
             session, seq, first_incomplete, called_kind, tag, key_bytes = _unpack_call(data)
             if called_kind != _PUT or not seq:
                 break
             if session != last_session:
-                if has_users and sessions.owners.get(session) != user_id:
+                if is_auth_enabled and sessions.owners.get(session) != user_id:
                     break
-                found = sessions.use(session)
-                if found is None:
+                session_answers = sessions.use(session)  # also records that the session made a call
+                if session_answers is None:
                     break
-                answers, last_session = found, session
+                answers, last_session = session_answers, session
                 items, acknowledged = answers.items, answers.acknowledged
             if seq in items or seq < acknowledged or seq < first_incomplete:
                 break
@@ -122,71 +133,81 @@ def apply_plain_puts(
                 acknowledged = first_incomplete
             if len(items) >= ANSWERS_MAX or answers.bytes >= ANSWERS_BYTES_MAX:
                 break
-            key_at = _CALL_BYTES
+            key_offset = _CALL_BYTES
         elif kind == _PUT and size > 2:
             tag, key_bytes = data[0], data[1]
-            key_at = 2
-            seq = 0  # the command is in no session
+            key_offset = 2
+            seq = 0  # the command is not part of a session
         else:
             break
 
-        key_end = key_at + key_bytes
-        value_at = key_end + 2
-        if tag != _KEY_TAG or key_bytes > 127 or value_at >= size or data[key_end] != _VALUE_TAG:
+        key_end = key_offset + key_bytes
+        value_offset = key_end + 2
+        if tag != _KEY_TAG or key_bytes > 127 or value_offset >= size or data[key_end] != _VALUE_TAG:
             break
         value_bytes = data[key_end + 1]
-        if value_bytes > 127:  # a varint of two bytes: seven bits of the length in each, the lower ones first
-            value_bytes += data[value_at] - 1 << 7
-            value_at += 1
+        if value_bytes > 127:  # the length is a two-byte varint
+            value_bytes += data[value_offset] - 1 << 7
+            value_offset += 1
             if not 127 < value_bytes < 1 << 14:
                 break
-        if value_at + value_bytes != size:
+        if value_offset + value_bytes != size:
             break
 
-        key = data[key_at:key_end]
-        if checks_keys:
-            if quota_prefixes and key.startswith(quota_prefixes):
+        key = data[key_offset:key_end]
+        if is_auth_enabled and (key < low or (high is not None and key >= high)):
+            writable_range = writable.around(key)  # the permitted range that contains the key
+            if writable_range is None:
                 break
-            if has_users and (key < low or (high is not None and key >= high)):
-                allowed = writable.around(key)
-                if allowed is None:
-                    break
-                low, high = allowed
+            low, high = writable_range
 
         # From here on, this does the same as `Overlay.put`.
         current_key = b"c" + key
         old_meta = pending.get(current_key, ABSENT)
-        if old_meta is ABSENT:  # not in the overlay
+        if old_meta is ABSENT:
             old_meta = get_stored(current_key)
         if old_meta is None:  # the key does not exist
-            replaced, create_revision, version = NO_CHANGE, revision, 1
-            added_bytes += NEW_KEY_BYTES + key_bytes
+            replaced_id, create_revision, version = NO_CHANGE, revision, 1
         else:
             _, _, create_revision, version, lease = _unpack_meta(old_meta)
             if lease:
                 break
-            replaced = old_meta[:CHANGE_ID_BYTES]
+            replaced_id = old_meta[:CHANGE_ID_BYTES]  # the id of the key's previous change
             version += 1
-        key_meta = _pack_meta(revision, 0, create_revision, version, 0)
+        if quota_prefixes and key.startswith(quota_prefixes):
+            quota_hash_input = quotas.charge_put(overlay, key, key_bytes + value_bytes, replaced_id)
+            if quota_hash_input is None:  # for example, the put would exceed a quota
+                break
+        key_meta = _pack_meta(revision, 0, create_revision, version, 0)  # the zeros: position in the revision, lease
         change_id = key_meta[:CHANGE_ID_BYTES]
-        if old_meta is not None:
+        if old_meta is None:
+            added_bytes += NEW_KEY_BYTES + key_bytes
+        else:
             history_key = history_prefix(key) + change_id
             pending[history_key] = old_meta
             added_bytes += OLD_KEY_BYTES + len(history_key)
         pending[current_key] = key_meta
-        record = _pack_record(0, replaced, create_revision, version, 0, key_bytes, value_bytes) + key + data[value_at:]
+        record = (
+            # The zeros are the flags and the lease.
+            _pack_record(0, replaced_id, create_revision, version, 0, key_bytes, value_bytes)
+            + key
+            + data[value_offset:]
+        )
         pending[b"r" + change_id] = record
         added_bytes += len(record)
         if put_in_listings is not None:
             put_in_listings(key, key_meta)
 
-        if seq:  # the same as `Sessions.keep`
+        if seq:  # store the answer, as `Sessions.keep` does; `PUT_DONE` is its type tag
             changed_answers[last_session] = answers
             items[seq] = answer = _pack_answer(seq, PUT_DONE_BYTES, PUT_DONE, revision)
             answers.bytes += PUT_DONE_BYTES
             hash_input += (change_id, record, answers.id, answer)
         else:
             hash_input += (change_id, record)
+        if quota_hash_input:
+            hash_input += quota_hash_input
+            quota_hash_input = None
         results.append(PutDone(revision))
         revision += 1
     else:

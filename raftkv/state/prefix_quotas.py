@@ -1,13 +1,25 @@
-"""Quotas for prefixes: how many live keys a prefix may have, and how many bytes these keys and their values.
+"""Prefix quotas, which limit the number of live keys under a prefix and the total size of these keys and values.
 
-    before a command writes   `refusal` computes by how much it would raise the usage of each quota
-    after a command           `account` reads the records that it wrote, and updates the usage
-    after an entry            `count_step` counts some of the keys that existed before their quota
+The state machine calls three methods:
 
-A command is refused only if it raises a usage to above its limit. So a prefix that is over its quota can still shrink.
+    before a command writes   `refusal` checks whether the command would exceed a quota
+    after a command           `update_usage` accounts for the records that the command wrote
+    after a log entry         `count_step` counts a batch of keys that predate their quota
 
-Counting a large prefix at once would stop every replica for seconds, so each entry counts a few keys. Invariant: the
-usage of a quota is that of its keys before `uncounted`, or of all its keys when `uncounted` is empty.
+The fast path for simple puts calls `charge_put` instead of the first two methods. All changes go to the `Overlay`,
+which buffers them in its `pending` dict until they are written to the store.
+
+Each change of a key has a *change id*, which consists of a revision and the change's position in that revision. The
+store holds:
+
+    RECORD + change id   the *record* of that change: a header (`RECORD_HEAD`), the key and the value
+    CURRENT + key        a live key's metadata, which starts with the id of its latest change
+    QUOTA + prefix       the prefix's `StoredQuota`
+
+A command is rejected only if it increases usage beyond a limit, so a prefix that is over quota can still shrink.
+
+Counting a large prefix at once would stall every replica for seconds, so each log entry counts only a few keys.
+`StoredQuota.uncounted` is the first key that the usage does not include yet. It is empty once all keys are counted.
 """
 
 from __future__ import annotations
@@ -42,7 +54,8 @@ from raftkv.state.store import KeyValueStore
 QUOTAS_MAX = 1_000
 STEP_KEYS = 256
 STEP_BYTES = 1 << 20
-"""One entry counts keys until it has reached either number. Replicas must agree on them, so they never change."""
+"""`count_step` stops after `STEP_KEYS` keys or `STEP_BYTES` bytes. All replicas must count identically, so these values
+must never change."""
 
 
 class PrefixQuotas:
@@ -53,15 +66,22 @@ class PrefixQuotas:
             key[len(QUOTA) :]: StoredQuota.FromString(value) for key, value in store.iterate(QUOTA, QUOTA_END)
         }
         self.prefixes: tuple[bytes, ...] = ()
-        """In order. Empty if there are no quotas; none of the three steps is needed then."""
-        self._lengths: list[int] = []  # of the prefixes, each length once
-        self._counting: list[StoredQuota] = []  # the quotas with uncounted keys, in the order of their prefixes
-        self._index()
+        """The prefixes that have a quota, sorted."""
+        self._prefix_lengths: list[int] = []  # the distinct lengths of the prefixes, sorted
+        self._incomplete_quotas: list[StoredQuota] = []  # quotas with uncounted keys, sorted by prefix
+        # The quotas that applied to the key of the latest `charge_put` call.
+        # Each item is `(stored, stored.quota, QUOTA + prefix)`.
+        self._cached_quotas: list[tuple[StoredQuota, PrefixQuota, bytes]] = []
+        self._cached_key_start = b""  # that key, truncated to the length of the longest prefix
+        self._rebuild_index()
 
-    def _index(self) -> None:
+    def _rebuild_index(self) -> None:
+        self._cached_key_start, self._cached_quotas = b"", []
         self.prefixes = tuple(sorted(self.by_prefix))
-        self._lengths = sorted({len(prefix) for prefix in self.prefixes})
-        self._counting = [self.by_prefix[prefix] for prefix in self.prefixes if self.by_prefix[prefix].uncounted]
+        self._prefix_lengths = sorted({len(prefix) for prefix in self.prefixes})
+        self._incomplete_quotas = [
+            self.by_prefix[prefix] for prefix in self.prefixes if self.by_prefix[prefix].uncounted
+        ]
 
     def set(self, overlay: Overlay, request: QuotaSetRequest) -> RefusalCode | None:
         """Create a quota, or replace its limits."""
@@ -72,22 +92,22 @@ class PrefixQuotas:
             if len(self.by_prefix) >= QUOTAS_MAX:
                 return RefusalCode.TOO_MANY_QUOTAS
             self.by_prefix[prefix] = StoredQuota(quota=PrefixQuota(prefix=prefix), uncounted=prefix)
-            self._index()
+            self._rebuild_index()
         stored = self.by_prefix[prefix]
         stored.quota.max_keys, stored.quota.max_bytes = request.max_keys, request.max_bytes
-        _store(overlay, stored)
+        _save_quota(overlay, stored)
         return None
 
     def delete(self, overlay: Overlay, prefix: bytes) -> QuotaDeleteResponse:
-        """Remove a quota; its keys stay."""
+        """Remove a quota. The keys under its prefix are not deleted."""
         deleted = self.by_prefix.pop(prefix, None) is not None
         if deleted:
-            self._index()
+            self._rebuild_index()
             overlay.set_meta(QUOTA + prefix, None)
         return QuotaDeleteResponse(deleted=deleted)
 
     def refusal(self, reader: Reader, writes: Iterable[PutRequest | DeleteRangeRequest]) -> RefusalCode | None:
-        """Why the writes of one command must be refused; None if together they exceed no quota."""
+        """Return the error code if the writes of one command together exceed a quota, and None otherwise."""
         writes = list(writes)
         if not any(isinstance(write, PutRequest) and write.key.startswith(self.prefixes) for write in writes):
             return None
@@ -95,61 +115,105 @@ class PrefixQuotas:
         for key, size in _sizes_after(reader, writes).items():
             for stored in self._quotas_of(key):
                 key_meta = reader.get(CURRENT + key)
-                old_size = 0 if key_meta is None else _size(reader, key_meta)
+                old_size = 0 if key_meta is None else _record_size(reader, key_meta)
                 added_keys[stored.quota.prefix] += bool(size) - bool(old_size)
                 added_bytes[stored.quota.prefix] += size - old_size
         for prefix in added_keys:
-            quota = self.by_prefix[prefix].quota
-            if added_keys[prefix] > 0 and 0 < quota.max_keys < quota.used_keys + added_keys[prefix]:
-                return RefusalCode.KEYS_QUOTA
-            if added_bytes[prefix] > 0 and 0 < quota.max_bytes < quota.used_bytes + added_bytes[prefix]:
-                return RefusalCode.BYTES_QUOTA
+            if code := _exceeded_limit(self.by_prefix[prefix].quota, added_keys[prefix], added_bytes[prefix]):
+                return code
         return None
 
-    def account(self, overlay: Overlay, reader: Reader, since: int) -> None:
-        """Add the changes after revision `since`, which are all in `overlay`, to the usage."""
+    def charge_put(self, overlay: Overlay, key: bytes, size: int, replaced_change_id: bytes) -> list[bytes] | None:
+        """Check one put against its quotas and update their usage, as `refusal` and `update_usage` would.
+
+        Args:
+            size: the length of the key plus the length of the new value.
+            replaced_change_id: the id of the key's current record, or `NO_CHANGE` for a new key.
+        Returns:
+            The updated quotas, encoded for the state hash. The caller must append the put and then these quotas to
+            `overlay.hash_input`.
+
+            None if the put needs the general path (`refusal` and `update_usage`), for example because it exceeds a
+            quota. In that case nothing has changed.
+        """
+        pending = overlay.pending
+        if replaced_change_id == NO_CHANGE:
+            added_keys, added_bytes = 1, size
+        else:
+            record_key = RECORD + replaced_change_id
+            old_record = pending[record_key] if record_key in pending else overlay.get_stored(record_key)
+            if old_record is None:
+                return None  # the general path reports the damaged state
+            added_keys, added_bytes = 0, size - (len(old_record) - RECORD_HEAD_BYTES)
+        # Protobuf creates a wrapper object on each access to `stored.quota`, so the loops use cached references.
+        key_start = key[: self._prefix_lengths[-1]]
+        if key_start != self._cached_key_start:
+            self._cached_key_start = key_start
+            self._cached_quotas = [(each, each.quota, QUOTA + each.quota.prefix) for each in self._quotas_of(key)]
+        for stored, quota, _ in self._cached_quotas:
+            if (self._incomplete_quotas and stored.uncounted) or _exceeded_limit(quota, added_keys, added_bytes):
+                return None
+        hash_input = []
+        for stored, quota, store_key in self._cached_quotas:
+            quota.used_keys += added_keys
+            quota.used_bytes += added_bytes
+            pending[store_key] = encoded = stored.SerializeToString(deterministic=True)
+            hash_input.append(store_key + encoded)
+        return hash_input
+
+    def update_usage(self, overlay: Overlay, reader: Reader, after_revision: int) -> None:
+        """Add the changes made after `after_revision` to the usage. `overlay` must hold all these changes."""
         changed: dict[bytes, StoredQuota] = {}
-        for record in _records_after(overlay, since):
-            flags, replaced, _, _, _, key_bytes, value_bytes = RECORD_HEAD.unpack_from(record)
-            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_bytes]
+        for record in _records_after(overlay, after_revision):
+            flags, replaced_id, _, _, _, key_length, value_length = RECORD_HEAD.unpack_from(record)
+            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             for stored in self._quotas_of(key):
                 if stored.uncounted and key >= stored.uncounted:
                     continue
-                size = 0 if flags & TOMBSTONE else key_bytes + value_bytes
-                old_size = 0 if replaced == NO_CHANGE else _size(reader, replaced)
+                size = 0 if flags & TOMBSTONE else key_length + value_length
+                old_size = 0 if replaced_id == NO_CHANGE else _record_size(reader, replaced_id)
                 stored.quota.used_keys += bool(size) - bool(old_size)
                 stored.quota.used_bytes += size - old_size
                 changed[stored.quota.prefix] = stored
         for stored in changed.values():
-            _store(overlay, stored)
+            _save_quota(overlay, stored)
 
     def count_step(self, overlay: Overlay, reader: Reader) -> None:
-        """Count the next keys of the first quota that has uncounted ones."""
-        if not self._counting:
+        """Count the next keys of the first quota that has uncounted keys."""
+        if not self._incomplete_quotas:
             return
-        stored = self._counting[0]
-        start, stop = span(stored.uncounted, prefix_end(stored.quota.prefix))
+        stored = self._incomplete_quotas[0]
+        start, stop = span(stored.uncounted, prefix_end(stored.quota.prefix))  # `stop` is None if unbounded
         keys = size = 0
         for store_key, key_meta in reader.iterate(CURRENT + start, current_bound(stop)):
             if keys >= STEP_KEYS or size >= STEP_BYTES:
                 stored.uncounted = store_key[len(CURRENT) :]
                 break
             keys += 1
-            size += _size(reader, key_meta)
+            size += _record_size(reader, key_meta)
         else:
             stored.uncounted = b""
-            del self._counting[0]
+            del self._incomplete_quotas[0]
         stored.quota.used_keys += keys
         stored.quota.used_bytes += size
-        _store(overlay, stored)
+        _save_quota(overlay, stored)
 
     def _quotas_of(self, key: bytes) -> list[StoredQuota]:
-        found = [self.by_prefix.get(key[:length]) for length in self._lengths if length <= len(key)]
-        return [stored for stored in found if stored is not None]
+        candidates = [self.by_prefix.get(key[:length]) for length in self._prefix_lengths if length <= len(key)]
+        return [stored for stored in candidates if stored is not None]
+
+
+def _exceeded_limit(quota: PrefixQuota, added_keys: int, added_bytes: int) -> RefusalCode | None:
+    """Return the error code if the additional usage exceeds a limit of the quota. A limit of 0 means unlimited."""
+    if added_keys > 0 and 0 < quota.max_keys < quota.used_keys + added_keys:
+        return RefusalCode.KEYS_QUOTA
+    if added_bytes > 0 and 0 < quota.max_bytes < quota.used_bytes + added_bytes:
+        return RefusalCode.BYTES_QUOTA
+    return None
 
 
 def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) -> dict[bytes, int]:
-    """The bytes of each key that the writes would change, with its value; 0 for a key that they would delete."""
+    """Return the new size (key plus value) of each key that the writes would change. A deleted key has size 0."""
     sizes: dict[bytes, int] = {}
     for write in writes:
         if isinstance(write, DeleteRangeRequest):
@@ -161,8 +225,8 @@ def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) 
     return sizes
 
 
-def _records_after(overlay: Overlay, since: int) -> Iterator[bytes]:
-    for revision in range(since + 1, overlay.revision + 1):
+def _records_after(overlay: Overlay, after_revision: int) -> Iterator[bytes]:
+    for revision in range(after_revision + 1, overlay.revision + 1):
         for number in count():
             record = overlay.pending.get(RECORD + CHANGE_ID.pack(revision, number))
             if record is None:
@@ -170,10 +234,10 @@ def _records_after(overlay: Overlay, since: int) -> Iterator[bytes]:
             yield record
 
 
-def _size(reader: Reader, change: bytes) -> int:
-    """The bytes of key and value that a change has set. `change` begins with its id, as key metadata does."""
+def _record_size(reader: Reader, change: bytes) -> int:
+    """Return a record's size (key plus value). `change` must start with the record's change id."""
     return len(reader.record(change[:CHANGE_ID_BYTES])) - RECORD_HEAD_BYTES
 
 
-def _store(overlay: Overlay, stored: StoredQuota) -> None:
+def _save_quota(overlay: Overlay, stored: StoredQuota) -> None:
     overlay.set_meta(QUOTA + stored.quota.prefix, stored.SerializeToString(deterministic=True))

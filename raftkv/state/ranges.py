@@ -1,8 +1,11 @@
 """Serves range reads.
 
-The order of work is etcd's: find the keys at the revision, apply the revision filters, sort, cut to the limit. `count`
-is the number of keys in the range before filters and limit. So a read with a small limit still visits all keys, but it
-reads only the values that it returns, unless it sorts by value.
+The steps follow etcd's order: find the keys at the revision, apply the revision filters, sort, and truncate to the
+limit. `count` is the number of keys before filtering and truncating, so even a read with a small limit visits all keys
+in the range. Values are only read for the returned keys, unless the request sorts by value.
+
+A `Reader` reads the key space. `Reader.walk` yields (key, `key_meta`) *pairs* in key order. `key_meta` holds the key's
+revisions, version and lease, packed by the struct `KEY_META`.
 """
 
 from __future__ import annotations
@@ -19,17 +22,19 @@ from raftkv.state.mvcc import Reader
 
 T = TypeVar("T")
 
-_FIRST = operator.itemgetter(0)
-_LIMIT_SMALL = 1000
-"""Up to this limit, selecting the first keys is faster than sorting all."""
+_FIRST_ITEM = operator.itemgetter(0)
+_HEAP_SELECT_MAX = 1000
+"""Up to this `limit`, selecting the first keys with a heap is faster than a full sort."""
 _LIMIT_MAX = 1 << 62
-"""No range has this many keys, so a larger `limit` counts as none. `islice` takes no number above 2**63 - 1."""
+"""A `limit` this large is treated as no limit. No range has that many keys, and a much larger number would overflow in
+`islice`.
+"""
 _SORT_FIELD = {RangeRequest.VERSION: 3, RangeRequest.CREATE: 2, RangeRequest.MOD: 0}
 """For each sort target, the index of its field in the result of KEY_META.unpack."""
 
 
 class RangeTooLong(Exception):
-    """The range has more keys than the caller allows. The caller then reads the range from a view in another thread."""
+    """The range has more keys than the caller allows. The caller should retry the read in a worker thread."""
 
 
 def read_range(
@@ -38,12 +43,12 @@ def read_range(
     """Serve a range read.
 
     Args:
-        response: an empty response to fill, which is part of another message; None for a new response.
-        walk_max: raise RangeTooLong if the range has more keys, before any value is read; None for no limit.
+        response: an empty response to fill in place, such as a part of a `TxnResponse`. None creates a new response.
+        walk_max: the maximum number of keys in the range, or None for no limit. It is checked before any value is read.
     Returns:
-        The response. Its header has only `revision`: the latest one, not the one that was read.
+        The response. Its header has only `revision`, which is the latest revision even for a historical read.
     Raises:
-        Refused: FUTURE_REVISION or COMPACTED.
+        Refused: the requested revision is too new (FUTURE_REVISION) or too old (COMPACTED).
         RangeTooLong: the range has more than `walk_max` keys.
 
     The response is the same as from etcd v3 `Range`.
@@ -58,11 +63,11 @@ def read_range(
         if key_meta is None:
             return response
         response.count = 1
-        if not request.count_only and (not _has_filters(request) or _passes(request, key_meta)):
+        if not request.count_only and (not _has_filters(request) or _passes_filters(request, key_meta)):
             reader.fill(response.kvs.add(), key, key_meta, b"" if request.keys_only else reader.value(key, key_meta))
         return response
 
-    start, stop = span(key, request.range_end)
+    start, stop = span(key, request.range_end)  # a half-open interval; stop is None if it is unbounded
     if request.count_only:
         if walk_max is None:
             response.count = reader.count(start, stop, revision)
@@ -79,12 +84,12 @@ def read_range(
     else:
         pairs, response.count = _collect(walk, collect_max, walk_max)
     if len(pairs) == response.count:
-        reader.cache_walk(start, stop, revision, pairs)
+        reader.cache_walk(start, stop, revision, pairs)  # the listing is complete, so later reads can reuse it
     if _has_filters(request):
-        pairs = [pair for pair in pairs if _passes(request, pair[1])]
+        pairs = [pair for pair in pairs if _passes_filters(request, pair[1])]
     limit = request.limit
     response.more = 0 < limit < len(pairs)
-    pairs = _sort(reader, request, pairs)
+    pairs = _sort_pairs(reader, request, pairs)
     if response.more:
         del pairs[limit:]
     add = response.kvs.add
@@ -103,7 +108,7 @@ def _has_filters(request: RangeRequest) -> bool:
     )
 
 
-def _passes(request: RangeRequest, key_meta: bytes) -> bool:
+def _passes_filters(request: RangeRequest, key_meta: bytes) -> bool:
     mod_revision, _, create_revision, _, _ = KEY_META.unpack(key_meta)
     return not (
         (request.max_mod_revision and mod_revision > request.max_mod_revision)
@@ -114,9 +119,9 @@ def _passes(request: RangeRequest, key_meta: bytes) -> bool:
 
 
 def _fetch_limit(request: RangeRequest) -> int:
-    """How many keys of the range to collect; 0 for all. One more than `limit` shows that the response has `more`.
+    """Return how many keys to collect, or 0 for all. One key beyond `limit` is collected to determine `response.more`.
 
-    As in etcd, a request with a sort_target and sort_order NONE sorts only the keys that it collects.
+    As in etcd, a request with a sort_target but with sort_order NONE sorts only the first `limit + 1` keys.
     """
     limit = request.limit
     if not 0 < limit < _LIMIT_MAX or request.sort_order != RangeRequest.NONE or _has_filters(request):
@@ -127,7 +132,10 @@ def _fetch_limit(request: RangeRequest) -> int:
 def _collect(
     walk: Iterator[tuple[bytes, bytes]], collect_max: int, walk_max: int | None
 ) -> tuple[list[tuple[bytes, bytes]], int]:
-    """The first `collect_max` pairs of `walk` (0: all), and how many pairs `walk` has. Raises RangeTooLong."""
+    """Return the first `collect_max` pairs of `walk` (all if 0) and the total number of pairs.
+
+    May raise RangeTooLong.
+    """
     if walk_max is None:
         pairs = list(walk)
         return pairs, len(pairs)
@@ -150,25 +158,27 @@ def _count(walk: Iterator[tuple[bytes, bytes]], walk_max: int) -> int:
     return count
 
 
-def _sort(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """The first `limit` pairs in the requested order, or more. Pairs with equal sort values stay in key order, even if
-    the order is descending."""
+def _sort_pairs(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Sort `pairs` in the requested order. Pairs beyond `request.limit` may be omitted.
+
+    Ties stay in ascending key order, even in a descending sort.
+    """
     target = request.sort_target
     descending = request.sort_order == RangeRequest.DESCEND
     if target == RangeRequest.VALUE:
-        with_values = _sorted(zip(reader.values(pairs), pairs, strict=True), _FIRST, request)
+        with_values = _sort_up_to_limit(zip(reader.values(pairs), pairs, strict=True), _FIRST_ITEM, request)
         return [pair for _, pair in with_values]
     field = _SORT_FIELD.get(target)
     if field is not None:
-        return _sorted(pairs, lambda pair: KEY_META.unpack(pair[1])[field], request)
+        return _sort_up_to_limit(pairs, lambda pair: KEY_META.unpack(pair[1])[field], request)
     if descending:
         pairs.reverse()
     return pairs
 
 
-def _sorted(items: Iterable[T], key: Callable[[T], Any], request: RangeRequest) -> list[T]:
-    # Python holds the GIL while it sorts a list, so sorting a million keys would stop all other threads.
+def _sort_up_to_limit(items: Iterable[T], key: Callable[[T], Any], request: RangeRequest) -> list[T]:
+    # Prefer a heap where possible. `sorted` holds the GIL, so sorting a million keys would block all other threads.
     descending = request.sort_order == RangeRequest.DESCEND
-    if 0 < request.limit <= _LIMIT_SMALL:
+    if 0 < request.limit <= _HEAP_SELECT_MAX:
         return (heapq.nlargest if descending else heapq.nsmallest)(request.limit, items, key=key)
     return sorted(items, key=key, reverse=descending)

@@ -1,27 +1,32 @@
-"""Turns the state of a backup, or of the remaining nodes of a lost cluster, into the first state of a new cluster.
+"""Converts the state machine's data from a backup into the initial state of a new cluster.
 
-All that the old cluster did after the backup is lost. But clients, and the systems they wrote to, have seen revisions,
-fencing tokens (create revisions), session ids (which contain log indexes) and terms from that time. None of these may
-be used again with another meaning. So revision, index and term jump ahead of the backup by `bump`. This must be more
-than any of them has grown in the old cluster since the backup:
+Everything that the old cluster did after the backup is lost. However, clients and external systems have seen numbers
+from that period: revisions, fencing tokens (create revisions), session ids (which contain log indexes) and terms. These
+numbers must never be reused, so the revision, index and term are each advanced by an amount called the *bump*. It must
+be large enough to skip every number that the old cluster used after the backup:
 
-    old cluster   ... backup ........ its end            |
-    new cluster      keys as of the backup               | backup + bump: first revision, index and term
+    number in the backup  <=  last number of the old cluster  <  number in the backup + bump
 
-- All revisions below the new one count as compacted. So a watch that resumes from an old revision learns that it has
-  missed changes: those after the backup, which are lost.
-- Keys keep their revisions. So a lock that is held in the backup keeps its token, and every later token is greater than
-  any that was ever seen.
-- Leases stay and get their whole time again, because they may have been renewed after the backup.
-- Sessions are deleted, because only their calls up to the backup are known. If a client makes a further call in such a
-  session, the call is refused, not executed.
-- Users, roles and quotas stay. The auth revision jumps too, and all tokens of the old cluster end.
+The new cluster starts with the keys of the backup. In detail:
+
+- All revisions below the new revision count as compacted. A watch that resumes from an old revision therefore fails,
+  instead of silently missing the lost changes.
+- Keys keep their revisions. A lock that is held in the backup therefore keeps its fencing token. Every new token is
+  greater than all tokens of the old cluster.
+- Leases are kept and reset to their full TTL, because they may have been renewed after the backup.
+- Sessions, which deduplicate retried calls, are deleted. They have no record of the calls made after the backup, so
+  they could not recognize a retry of such a call. Any further call in an old session is refused.
+- Users, roles and quotas are kept. The auth revision, which counts changes to users and roles, is bumped too. This
+  invalidates all old auth tokens.
 - The new cluster has its own members. Alarms stay until an operator deactivates them.
 
 The same backup and the same bump give the same state on every node, byte for byte.
 
-If a cluster is lost and some of its nodes remain, the state of one of them takes the place of the backup, after
-`replay` has applied the entries of that node's log.
+A surviving node's state can also serve as the backup. In that case, `replay` first applies
+the entries in that node's log.
+
+In the store, the key `STATE_KEY` holds the state's *head* (a `StateHeader`): the applied index and term, the current
+and compacted revisions, and a rolling hash of all changes. A pair such as `LEASE` and `LEASE_END` bounds a key range.
 """
 
 from __future__ import annotations
@@ -31,7 +36,7 @@ from dataclasses import dataclass
 
 from raftkv.raft.types import Entry, EntryKind
 from raftkv.state import hashing
-from raftkv.state.commands import groups_in
+from raftkv.state.commands import decode_batch_or_empty
 from raftkv.state.compaction import sweep_start
 from raftkv.state.keys import (
     AUTH_HEAD,
@@ -47,25 +52,25 @@ from raftkv.state.keys import (
     SESSIONS_END,
     STATE_KEY,
     SWEEP_KEY,
-    Head,
+    StateHeader,
 )
 from raftkv.state.machine import StateMachine
 from raftkv.state.sessions import ENTRY_INDEX_MAX
 from raftkv.state.store import KeyValueStore, StateDamaged
 
 BUMP_MIN = 1_000_000_000
-"""The smallest jump. A cluster with 385 changes per second takes a month to count this far."""
+"""The smallest bump. It covers a month of lost changes at 385 per second."""
 BUMP_MAX = 1_000_000_000_000
-"""The largest jump. Even with this one, a cluster can be restored eight times before its log index is too high."""
-_NUMBER_MAX = 1 << 62  # the highest new revision and term; in messages, they have 63 bits
+"""The largest bump. Even with this bump, a cluster can be restored eight times before `renew` raises `BumpOverflow`."""
+_NUMBER_MAX = 1 << 62  # the highest new revision or term; their protobuf fields hold 63 bits
 
 
-class NoRoom(Exception):
-    """Revision, index or term of the backup plus the jump would be too high."""
+class BumpOverflow(Exception):
+    """Adding the bump would make the revision, index or term of the backup too high."""
 
 
-def head_of(store: KeyValueStore) -> Head:
-    """The head of the state in `store`: its applied index and term, its revisions and its rolling hash.
+def head_of(store: KeyValueStore) -> StateHeader:
+    """Return the head of the state in `store`.
 
     Raises:
         StateDamaged: the head is missing, or in a format that this code cannot read.
@@ -73,7 +78,7 @@ def head_of(store: KeyValueStore) -> Head:
     stored = store.get(STATE_KEY)
     if stored is None:
         raise StateDamaged(f"the state has no record {STATE_KEY!r}")
-    return Head.decode(stored)
+    return StateHeader.decode(stored)
 
 
 def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
@@ -83,37 +88,46 @@ def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
     """
     normal = EntryKind.NORMAL
     machine.apply_many(
-        [(entry.index, entry.term, groups_in(entry.data) if entry.kind is normal else ()) for entry in entries]
+        [
+            (entry.index, entry.term, decode_batch_or_empty(entry.data) if entry.kind is normal else ())
+            for entry in entries
+        ]
     )
 
 
-def renew(store: KeyValueStore, bump: int) -> Head:
+def renew(store: KeyValueStore, bump: int) -> StateHeader:
     """Turn the state of a backup into the first state of a new cluster, in one write.
 
     Args:
         store: the content of the backup.
-        bump: how far revision, index and term jump ahead.
+        bump: the amount to add to the revision, index and term.
     Returns:
-        The new head. The log of the new cluster begins after the index of this head.
+        The new head. The new cluster's log begins after this head's index.
     Raises:
         StateDamaged: see `head_of`.
-        NoRoom: the numbers are too high. Nothing has changed.
+        BumpOverflow: the numbers are too high. Nothing has changed.
     """
     old = head_of(store)
     index, term, revision = old.applied_index + bump, old.applied_term + bump, old.revision + bump
+    # ENTRY_INDEX_MAX is the highest index that fits into a session id. Leave half of that range for new entries.
     if index > ENTRY_INDEX_MAX // 2 or max(revision, term) > _NUMBER_MAX:
-        raise NoRoom(f"revision {old.revision}, index {old.applied_index} and term {old.applied_term} are too high")
+        raise BumpOverflow(
+            f"revision {old.revision}, index {old.applied_index} and term {old.applied_term} are too high"
+        )
     hash_input = b"restored" + revision.to_bytes(8, "big")
-    rolling_hash = hashing.chain(old.rolling_hash, index, term, [hash_input])
-    new = Head(index, term, revision, revision, rolling_hash, old.state_format)
+    rolling_hash = hashing.chain(old.rolling_hash, index, term, [hash_input])  # extend the hash that replicas compare
+    new = StateHeader(index, term, revision, revision, rolling_hash, old.state_format)
+    # SWEEP_KEY schedules the background deletion of the revisions that now count as compacted.
     puts = [(STATE_KEY, new.encode()), (SWEEP_KEY, sweep_start(store.get(SWEEP_KEY), old.compact_revision))]
     for key, value in store.iterate(LEASE, LEASE_END):
-        puts.append((key, LEASE_RECORD.pack(LEASE_RECORD.unpack(value)[0], 0)))
+        ttl_ms, _ = LEASE_RECORD.unpack(value)
+        puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))  # a remaining time of 0 means the full TTL
     if (auth_head := store.get(AUTH_HEAD_KEY)) is not None:
+        # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off.
         auth_revision, enabled_at = AUTH_HEAD.unpack(auth_head)
         auth_revision += bump
         puts.append((AUTH_HEAD_KEY, AUTH_HEAD.pack(auth_revision, auth_revision if enabled_at else 0)))
-    deletes = [CONF_KEY]  # without it, the membership with which the log begins is in force
+    deletes = [CONF_KEY]  # the new log supplies the membership instead
     for start, stop in ((SESSIONS, SESSIONS_END), (MEMBER, MEMBER_END)):
         deletes += [key for key, _ in store.iterate(start, stop)]
     store.write(puts, deletes)
@@ -121,27 +135,27 @@ def renew(store: KeyValueStore, bump: int) -> Head:
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class StateSummary:
     """An overview of a state."""
 
-    head: Head
+    head: StateHeader
     keys: int
     """The number of live keys."""
 
 
-def summarize(pairs: Iterable[tuple[bytes, bytes]]) -> Summary:
+def summarize(pairs: Iterable[tuple[bytes, bytes]]) -> StateSummary:
     """Summarize a state in one pass over all keys and values of its store.
 
     Raises:
         StateDamaged: see `head_of`.
     """
-    keys = 0
+    key_count = 0
     head: bytes | None = None
     for key, value in pairs:
-        if key.startswith(CURRENT):
-            keys += 1
+        if key.startswith(CURRENT):  # each live key has one store entry with this prefix
+            key_count += 1
         elif key == STATE_KEY:
             head = value
     if head is None:
         raise StateDamaged(f"the state has no record {STATE_KEY!r}")
-    return Summary(Head.decode(head), keys)
+    return StateSummary(StateHeader.decode(head), key_count)

@@ -1,6 +1,9 @@
-"""The results of commands: a reply, or a refusal, which is a normal value.
+"""The result types of state machine commands, and their encoding for storage.
 
-All replicas refuse the same commands with the same refusal, and a refused command has changed nothing.
+A refused command returns a `Refusal` and has no effect. All replicas refuse the same commands in the same way.
+
+A Raft client *session* stores each call's result under its sequence number. A retry gets the stored result and is not
+executed again.
 """
 
 from __future__ import annotations
@@ -17,13 +20,15 @@ from raftkv._pb.state_pb2 import SessionOpened
 
 
 class RefusalCode(enum.IntEnum):
-    """Why a command or a read was refused. The numbers enter the rolling hash, so they never change."""
+    """Why a command or a read was refused.
+
+    The numbers are part of the hash that replicas compare, so never change them.
+    """
 
     KEY_NOT_FOUND = 1
     """A put has `ignore_value` or `ignore_lease`, but its key does not exist."""
     COMPACTED = 2
-    """A read asks for a revision before the compact revision, or a compaction asks for one that is compacted
-    already."""
+    """A read is below the compact revision, or a compaction is at or below it."""
     FUTURE_REVISION = 3
     LEASE_NOT_FOUND = 4
     DUPLICATE_KEY = 5
@@ -33,28 +38,28 @@ class RefusalCode(enum.IntEnum):
     UNKNOWN_COMMAND = 7
     """This version of raftkv does not know the kind of the command."""
     NO_SPACE = 8
-    """The alarm NOSPACE is active and the command needs space."""
+    """The NOSPACE alarm is active and the command needs space."""
     CORRUPT = 9
-    """The alarm CORRUPT is active, so only alarms and members can be changed."""
+    """The CORRUPT alarm is active, so only alarms and members can be changed."""
     LEASE_EXISTS = 10
-    """A lease with the requested id exists already."""
+    """A lease with the requested id already exists."""
     STALE_TERM = 11
-    """The command's entry has a later term than its proposer had. Its proposer may have been deposed since."""
+    """The command was proposed by the leader of one term but logged in a later term, so it may be outdated."""
     GUARD_FAILED = 12
-    """A guard of the request does not hold: its lock has been released or has another holder."""
+    """The request is conditional on holding a lock, but that lock has been released or has another holder."""
     SESSION_EXPIRED = 13
     """The session does not exist or has expired. Nothing was executed."""
     TOO_MANY_SESSIONS = 14
     STALE_SEQUENCE = 15
-    """The client has already acknowledged the answer of the call with this `seq`. Nothing was executed this time."""
+    """The client has already acknowledged the result for this sequence number. The call was not executed again."""
     SESSION_FULL = 16
-    """The session has reached its limit for the number or size of stored answers. Nothing was executed."""
+    """The session has reached its limit for the number or size of stored results. Nothing was executed."""
     RESULT_NOT_KEPT = 17
-    """The call was executed once before, at `revision`, but its answer was too large to be stored."""
+    """The call was executed once before, at `Refusal.revision`, but its result was too large to be stored."""
     USER_NAME_EMPTY = 18
-    """Authentication is on, and the request comes from no user."""
+    """Authentication is on, but the request is unauthenticated."""
     INVALID_AUTH_TOKEN = 19
-    """The token is malformed or expired, or its identity has ended."""
+    """The token is malformed, has expired, or was invalidated, for example by a password change."""
     PERMISSION_DENIED = 20
     USER_EXISTS = 21
     USER_NOT_FOUND = 22
@@ -65,18 +70,20 @@ class RefusalCode(enum.IntEnum):
     ROOT_USER_MISSING = 27
     ROOT_ROLE_MISSING = 28
     INVALID_AUTH_MANAGEMENT = 29
-    """The change would remove root, grant an empty range, or give a password to a user that must have none."""
+    """The change would remove root, grant an empty range, or set a password for a certificate-only user."""
     KEYS_QUOTA = 30
+    """The write would exceed the number of keys allowed under a key prefix."""
     BYTES_QUOTA = 31
+    """The write would exceed the number of bytes allowed under a key prefix."""
     TOO_MANY_QUOTAS = 32
 
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """Why the state machine has refused a command or a read, with the revisions at that moment."""
+    """Why the state machine has refused a command or a read."""
 
     code: RefusalCode
-    revision: int  # the latest revision at that moment
+    revision: int  # the store's revision at the time of the refusal
     compact_revision: int  # -1 if never compacted
 
     def __str__(self) -> str:
@@ -93,7 +100,7 @@ class Refused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Done:
-    """The result of a command without a reply, such as MEMBER_ATTR or LEASE_EXPIRE."""
+    """The result of a command without a reply, such as setting a member's name and URLs, or expiring a lease."""
 
     revision: int
 
@@ -102,8 +109,8 @@ class Done:
 class PutDone:
     """The result of a put without `prev_kv`, whose reply has only a revision.
 
-    Every node creates one for each such put, but only one node sends a reply, so this is not a PutResponse yet. It is
-    not frozen, because that would double the time to create it.
+    Every node creates this cheap result. Only the node that replies to the client builds a PutResponse. Freezing the
+    dataclass would double its construction time.
     """
 
     revision: int
@@ -131,10 +138,12 @@ Result = (
     | Done
     | Refusal
 )
-"""The headers of the protobuf messages have only `revision`; the node that answers the client fills in the rest. A
-PutResponse is the result of a put with `prev_kv`."""
+"""The result of any command. A put gives a `PutResponse` if it has `prev_kv`, and a `PutDone` otherwise.
 
-_MESSAGES: Final = (
+The headers of the protobuf messages have only `revision`. The node that answers the client fills in the other fields.
+"""
+
+_MESSAGE_TYPES: Final = (
     PutResponse,
     DeleteRangeResponse,
     TxnResponse,
@@ -144,38 +153,38 @@ _MESSAGES: Final = (
     SessionOpened,
 )
 """A stored result begins with the index of its type in this tuple, so never move or remove a type."""
-_TAGS: Final = {message: bytes((tag,)) for tag, message in enumerate(_MESSAGES)}
-# The first byte of a stored result that is no protobuf message.
+_TAGS: Final = {message: bytes((tag,)) for tag, message in enumerate(_MESSAGE_TYPES)}
+# Type tags (the first byte) of stored results that are not protobuf messages.
 PUT_DONE: Final = 253
-_REFUSAL: Final = 254
-_DONE: Final = 255
-_REFUSAL_FIELDS = struct.Struct(">BBqq")
-_DONE_FIELDS = struct.Struct(">Bq")
+_REFUSAL_TAG: Final = 254
+_DONE_TAG: Final = 255
+_REFUSAL_FIELDS = struct.Struct(">BBqq")  # tag, code, revision, compact revision
+_DONE_FIELDS = struct.Struct(">Bq")  # tag, revision
 PUT_DONE_BYTES: Final = _DONE_FIELDS.size
 """The size of a stored `PutDone`."""
 
 
 def encode_result(result: Result) -> bytes:
-    """Encode a result for storage; `decode_result` returns an equal one."""
+    """Encode a result for storage. `decode_result` is the inverse."""
     tag = _TAGS.get(type(result))
     if tag is not None:
-        return tag + result.SerializeToString()  # type: ignore[union-attr]  # those with a tag are messages
+        return tag + result.SerializeToString()  # type: ignore[union-attr]  # only protobuf types are in _TAGS
     if isinstance(result, Refusal):
-        return _REFUSAL_FIELDS.pack(_REFUSAL, result.code, result.revision, result.compact_revision)
+        return _REFUSAL_FIELDS.pack(_REFUSAL_TAG, result.code, result.revision, result.compact_revision)
     if isinstance(result, PutDone):
         return _DONE_FIELDS.pack(PUT_DONE, result.revision)
-    assert isinstance(result, Done), "a result of no command"
-    return _DONE_FIELDS.pack(_DONE, result.revision)
+    assert isinstance(result, Done), "this type of result cannot be stored"
+    return _DONE_FIELDS.pack(_DONE_TAG, result.revision)
 
 
 def decode_result(data: bytes) -> Result:
     """Decode a stored result."""
     tag = data[0]
-    if tag == _REFUSAL:
+    if tag == _REFUSAL_TAG:
         _, code, revision, compact_revision = _REFUSAL_FIELDS.unpack(data)
         return Refusal(RefusalCode(code), revision, compact_revision)
     if tag == PUT_DONE:
         return PutDone(_DONE_FIELDS.unpack(data)[1])
-    if tag == _DONE:
+    if tag == _DONE_TAG:
         return Done(_DONE_FIELDS.unpack(data)[1])
-    return _MESSAGES[tag].FromString(data[1:])
+    return _MESSAGE_TYPES[tag].FromString(data[1:])

@@ -1,9 +1,13 @@
-"""What a user may read and write, and which rights each request needs. The rules are etcd's.
+"""Permission checks: the keys that a user may read and write, and the rights that each request needs.
 
+The rules are etcd's, extended to *guards*. A guard makes a request conditional on holding the lock with a given key.
+
+Operation                       Required rights
+---------                       ---------------
 range, watch, compare, guard    READ on all keys of the range, whether they exist or not
 put, delete                     WRITE; with `prev_kv` also READ
 put with a lease                also WRITE on all keys that are attached to the lease
-transaction                     the rights for both branches, at any depth, whichever branch is taken
+transaction                     the rights for both branches, including nested transactions
 """
 
 from __future__ import annotations
@@ -17,56 +21,60 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from raftkv.state.keys import span
 
 Span = tuple[bytes, bytes | None]
-"""The first key, and the key after the last one; None means no end."""
+"""A half-open interval of keys, (start, stop). A stop of None means that there is no upper bound."""
 
 
 class KeyRanges:
-    """A set of keys. Ranges that overlap or touch are merged, so a request may span several permissions."""
+    """A set of keys.
+
+    Ranges that overlap or touch are merged. For example, permissions for [a, c) and [c, e) together cover a request for
+    [b, d).
+    """
 
     __slots__ = ("_spans", "_starts")
 
     def __init__(self, spans: Iterable[Span] = ()) -> None:
         merged: list[Span] = []
-        for start, stop in sorted(spans, key=lambda each: each[0]):
-            end = merged[-1][1] if merged else b""
-            if end is None:
+        for start, stop in sorted(spans, key=lambda interval: interval[0]):
+            previous_stop = merged[-1][1] if merged else b""
+            if previous_stop is None:
                 break
-            if not merged or start > end:
+            if not merged or start > previous_stop:
                 merged.append((start, stop))
-            elif stop is None or stop > end:
+            elif stop is None or stop > previous_stop:
                 merged[-1] = (merged[-1][0], stop)
         self._spans = merged
         self._starts = [start for start, _ in merged]
 
     def around(self, key: bytes) -> Span | None:
-        """The range that contains `key`; None if the key is not in the set."""
+        """Return the range that contains `key`, or None if the key is not in the set."""
         index = bisect_right(self._starts, key)
         if not index:
             return None
-        found = self._spans[index - 1]
-        return found if found[1] is None or key < found[1] else None
+        key_range = self._spans[index - 1]
+        return key_range if key_range[1] is None or key < key_range[1] else None
 
     def covers_span(self, start: bytes, stop: bytes | None) -> bool:
-        """Whether all keys in [start, stop) are in the set."""
-        found = self.around(start or b"\0")  # no key is empty
-        return found is not None and (found[1] is None or (stop is not None and stop <= found[1]))
+        """Return whether all keys in [start, stop) are in the set."""
+        key_range = self.around(start or b"\0")  # keys cannot be empty, so "\0" is the smallest key
+        return key_range is not None and (key_range[1] is None or (stop is not None and stop <= key_range[1]))
 
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
-        """Whether all keys that a request means by `key` and `range_end` are in the set."""
+        """Return whether all keys selected by a request's `key` and `range_end` are in the set."""
         return self.covers_span(*span(key, range_end))
 
 
 ALL_KEYS: Final = KeyRanges([(b"", None)])
 
 LeaseIsWithin = Callable[[int, KeyRanges], bool]
-"""Tells whether all keys of a lease are in the set."""
+"""A function that returns whether all keys attached to the given lease id are in the given ranges."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """The rights of one user, from all its roles together."""
+    """The combined rights of all of a user's roles."""
 
-    user_id: int  # 0 if the rights are those of no user
+    user_id: int  # 0 if the rights do not belong to a user, as in ALL_RIGHTS
     read: KeyRanges
     write: KeyRanges
     is_root: bool = False
@@ -81,7 +89,7 @@ class Rights:
         if self.is_root:
             return True
         may_read = self.read.covers
-        if not self._allow_guards(request) or not all(may_read(each.key, each.range_end) for each in request.compare):
+        if not self._allow_guards(request) or not all(may_read(cmp.key, cmp.range_end) for cmp in request.compare):
             return False
         for op in (*request.success, *request.failure):
             kind = op.WhichOneof("request")

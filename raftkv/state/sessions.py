@@ -1,26 +1,32 @@
-"""Exactly-once execution: the answers of a session's calls are stored until the client has acknowledged them.
+"""Client sessions, which provide exactly-once execution.
+
+The result of each call (its *answer*) is stored until the client acknowledges it:
 
     SESSION_CALL(session, seq, first_incomplete, command)
       no such session              -> SESSION_EXPIRED  nothing is executed
       the answer is stored         -> the same answer  nothing is executed again
-      seq < acknowledged           -> STALE_SEQUENCE   nothing is executed; the client has the answer or gave it up
+      seq < acknowledged           -> STALE_SEQUENCE   nothing is executed; the client no longer waits for the answer
       too many answers are stored  -> SESSION_FULL     nothing is executed; the client may send the call again
       otherwise                    -> the command is applied, and its answer, even a refusal, is stored
 
-`seq` is the number of a call in its session. `first_incomplete` is the lowest `seq` whose answer the client does not
-have yet, so it acknowledges all lower ones. `acknowledged` is the highest `first_incomplete` that the session has seen.
-The call with `seq == acknowledged` is never refused with SESSION_FULL: until it is answered, the client can acknowledge
-nothing more, and the session would stay full.
+`seq` is the sequence number of a call in its session. `first_incomplete` is the lowest `seq` whose answer the client
+has not received yet. By sending this number, the client acknowledges all earlier answers. `acknowledged` is the highest
+`first_incomplete` that the session has seen.
 
-All small answers of a session are stored in one value, together with `acknowledged`. This value is written once for all
-calls of a write batch. So a client with many calls under way costs one write per batch, not two per call. Large answers
-have their own keys.
+A full session still accepts the client's oldest pending call (`seq == acknowledged`). The client acknowledges answers
+in order, so refusing that call would leave the session full forever.
 
-While authentication is on, a session belongs to one user. For all others it does not exist.
+All small answers of a session are stored in a single value, together with `acknowledged`. The value is written once per
+write batch. With many calls in flight, this is cheaper than writing and later deleting a store key for each call. Each
+large answer has its own store key.
 
-Everything is in the store. In addition, the time to live of each session and the answers of recently used sessions are
-in memory. Invariants: the `seq` of each stored answer is at least `acknowledged`; an answer is stored in the same write
-as the changes of its call. See Ongaro 6.3, and X1 to X4, Z4 and Z7 in docs/invariants.md.
+While authentication is on, a session belongs to one user. To other users, the session appears not to exist.
+
+Changes go into the current write batch, `Overlay.pending`, where None deletes a key. All TTLs and the answers of
+recently used sessions are also kept in memory.
+
+Invariants: the `seq` of each stored answer is at least `acknowledged`, and an answer is written atomically with the
+changes of its call. See section 6.3 of Ongaro's Raft dissertation, and docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -56,13 +62,13 @@ from raftkv.state.results import (
 from raftkv.state.store import KeyValueStore
 
 SESSIONS_MAX = 100_000
-"""How many sessions the cluster can have at a time. With this many, SESSION_OPEN is refused with TOO_MANY_SESSIONS."""
+"""The maximum number of sessions in the cluster. At the limit, SESSION_OPEN is refused with TOO_MANY_SESSIONS."""
 ANSWERS_MAX = 64
-"""How many answers a session may store, and so how many calls one client can have under way. With this many, the
-session is full."""
+"""A session is full when it stores this many answers. This limits how many calls a client can have in flight."""
 ANSWERS_BYTES_MAX = 1 << 20
-"""A session is also full when its answers take this many bytes. A single answer that is larger is not stored. The
-session then stores RESULT_NOT_KEPT, which says that the call was executed."""
+"""A session is also full when its answers total this many bytes. A single answer above this size is replaced by
+RESULT_NOT_KEPT, which only records that the call was executed.
+"""
 TTL_MS_DEFAULT = 60 * 60 * 1000
 TTL_MS_MIN = 10_000
 TTL_MS_MAX = 24 * 60 * 60 * 1000
@@ -83,20 +89,23 @@ SESSION_COMMANDS = frozenset(
 
 _SEQ = struct.Struct(">Q")
 _ACKNOWLEDGED = struct.Struct(">QQ")  # session, acknowledged
-_ANSWER = struct.Struct(">QI")  # of an item of the value with the answers: seq, length; a small answer follows
-_ANSWER_BYTES = _ANSWER.size
+_ANSWER_HEADER = struct.Struct(">QI")  # seq, answer length; followed by the answer itself if it is small
+_ANSWER_HEADER_BYTES = _ANSWER_HEADER.size
 PUT_ANSWER = struct.Struct(">QIBq")
-"""Seq, length and encoded `PutDone`, packed in one call because nearly all answers are of this kind."""
+"""The answer to a put: an answer header, the type tag PUT_DONE and the revision. Nearly all answers are of this kind,
+so one struct packs all three parts.
+"""
 _SMALL_BYTES_MAX = 256
-"""Larger answers get their own keys. The value with the small answers is written again with every batch that has calls
-of the session, so it has to be small. Decoding depends on this number, so it never changes."""
-_LOADED_MAX = 10_000
-"""When more sessions than this have their answers in memory, `flush` removes the answers of all sessions from
-memory."""
-_OPENED_BITS = 20
-"""A session's id is the index of the entry that opened it, followed by this many bits. These count the sessions that
-the same entry had opened before."""
-ENTRY_INDEX_MAX = (1 << 64 - _OPENED_BITS) - 1
+"""The maximum size of a small answer. It is low because all small answers of a session are rewritten in every batch
+that uses the session. Never change this number: `SessionAnswers.decode` uses it to tell which stored answers are small.
+"""
+_CACHED_SESSIONS_MAX = 10_000
+"""`flush` clears the answer cache when it holds more than this many sessions."""
+_ID_COUNTER_BITS = 20
+"""The low bits of a session id are a counter, because one log entry can open several sessions. The high bits are that
+entry's index.
+"""
+ENTRY_INDEX_MAX = (1 << 64 - _ID_COUNTER_BITS) - 1
 """The highest index of an entry that fits into a session id."""
 
 
@@ -105,7 +114,7 @@ class SessionChange(enum.Enum):
 
     OPENED = enum.auto()
     USED = enum.auto()
-    """The session made valid calls, whatever their results. Consecutive calls are one event."""
+    """The session made a valid call, successful or not. Consecutive calls of one session produce a single event."""
     EXPIRED = enum.auto()
 
 
@@ -114,7 +123,7 @@ SessionEvent = tuple[SessionChange, int]
 
 
 def granted_ttl_ms(request: SessionOpen) -> int:
-    """The granted time to live: the requested one, within limits; 0 means the default."""
+    """Return the requested time to live, clamped to the limits. A request for 0 gets the default."""
     return min(max(request.ttl_ms or TTL_MS_DEFAULT, TTL_MS_MIN), TTL_MS_MAX)
 
 
@@ -126,7 +135,7 @@ class SessionAnswers:
     def __init__(self, session: int) -> None:
         self.id = SESSION_ID.pack(session)
         self.acknowledged = 0  # the answers of all calls with a lower `seq` are acknowledged
-        self.items: dict[int, bytes] = {}  # seq -> the call's part of the stored value; see `_ANSWER`
+        self.items: dict[int, bytes] = {}  # seq -> answer header, followed by the answer if it is small
         self.large: dict[int, int] = {}  # seq -> size, for each answer that has its own key
         self.bytes = 0  # the size of all answers, small and large
 
@@ -138,8 +147,8 @@ class SessionAnswers:
         offset = _SEQ.size
         while offset < len(data):
             start = offset
-            seq, size = _ANSWER.unpack_from(data, offset)
-            offset += _ANSWER_BYTES
+            seq, size = _ANSWER_HEADER.unpack_from(data, offset)
+            offset += _ANSWER_HEADER_BYTES
             if size <= _SMALL_BYTES_MAX:
                 offset += size
             else:
@@ -149,7 +158,7 @@ class SessionAnswers:
         return answers
 
     def encode(self) -> bytes:
-        """The value with the small answers. It is the same in whatever order the calls came."""
+        """Encode `acknowledged` and all items as one value. The items are sorted by `seq`, not by arrival."""
         items = self.items
         return _SEQ.pack(self.acknowledged) + b"".join([items[seq] for seq in sorted(items)])
 
@@ -158,12 +167,12 @@ class SessionAnswers:
 
         Args:
             seq: the number of the call in the session.
-            encoded: the answer, as from `encode_result`.
+            encoded: the answer, encoded by `encode_result`.
         Returns:
-            The new item. It has no answer if the answer is large.
+            The new value in `items`. For a large answer, this is only the header.
         """
         size = len(encoded)
-        item = _ANSWER.pack(seq, size)
+        item = _ANSWER_HEADER.pack(seq, size)
         if size <= _SMALL_BYTES_MAX:
             item += encoded
         else:
@@ -173,22 +182,22 @@ class SessionAnswers:
         return item
 
     def forget(self, first_incomplete: int) -> list[int]:
-        """Forget the answers of all calls below `first_incomplete`. Returns the `seq` of each large one among them."""
-        items, large = self.items, self.large
+        """Drop the answers of all calls below `first_incomplete`, and return the `seq` of each dropped large answer."""
+        items, large_sizes = self.items, self.large
         if first_incomplete - self.acknowledged <= len(items):
-            forgotten = [seq for seq in range(self.acknowledged, first_incomplete) if seq in items]
+            dropped_seqs = [seq for seq in range(self.acknowledged, first_incomplete) if seq in items]
         else:
-            forgotten = sorted(seq for seq in items if seq < first_incomplete)
+            dropped_seqs = sorted(seq for seq in items if seq < first_incomplete)
         self.acknowledged = first_incomplete
-        removed = [items.pop(seq) for seq in forgotten]
-        self.bytes -= sum(map(len, removed)) - _ANSWER_BYTES * len(removed)
-        large_forgotten = [seq for seq in forgotten if seq in large] if large else []
-        self.bytes -= sum([large.pop(seq) for seq in large_forgotten])
-        return large_forgotten
+        dropped_items = [items.pop(seq) for seq in dropped_seqs]
+        self.bytes -= sum(map(len, dropped_items)) - _ANSWER_HEADER_BYTES * len(dropped_items)
+        dropped_large_seqs = [seq for seq in dropped_seqs if seq in large_sizes] if large_sizes else []
+        self.bytes -= sum([large_sizes.pop(seq) for seq in dropped_large_seqs])
+        return dropped_large_seqs
 
 
 class Sessions:
-    """All sessions of one replica. A refused command returns the code of its refusal."""
+    """All sessions of one replica. A refused command returns a `RefusalCode`."""
 
     def __init__(self, store: KeyValueStore) -> None:
         self.ttls: dict[int, int] = {
@@ -200,44 +209,49 @@ class Sessions:
             SESSION_ID.unpack_from(key, len(SESSION_OWNER))[0]: USER_ID.unpack(value)[0]
             for key, value in store.iterate(SESSION_OWNER, SESSION_OWNER_END)
         }
-        """The id of each session's user. A session that was only used while authentication was off has none."""
+        """Session id -> id of the owning user. A session that was only used while authentication was off has no
+        owner.
+        """
         self.changed: dict[int, SessionAnswers] = {}
         """The answers that `flush` has to write, by session. Code that changes answers must add them here."""
-        self._answers: dict[int, SessionAnswers] = {}  # by session; a cache, except for those that are in `changed`
+        self._answers: dict[int, SessionAnswers] = {}  # cache by session id; entries in `changed` are not written yet
         self._events: list[SessionEvent] | None = None  # None until `take_events` is first called
-        self._used = 0  # the session of the last event if that was USED, else 0
+        self._last_used_session = 0  # 0 unless the last event was USED
         self._entry_index = 0
-        self._opened = 0  # how many sessions the entry with index `_entry_index` has opened
+        self._opened_in_entry = 0  # how many sessions the entry with index `_entry_index` has opened
 
     def take_events(self) -> list[SessionEvent]:
-        """The events since the last call, in order. The first call begins to collect them."""
+        """Return and clear the events since the last call, in order. No events are collected before the first call."""
         events = self._events or []
         self._events = []
-        self._used = 0
+        self._last_used_session = 0
         return events
 
     def open(self, overlay: Overlay, request: SessionOpen, entry_index: int) -> SessionOpened | RefusalCode:
-        """Open a session. Its id consists of the entry's index and of how many sessions that entry opened before."""
+        """Open a session, with an id derived from `entry_index`."""
         if self._entry_index != entry_index:
             self._entry_index = entry_index
-            self._opened = 0
-        if len(self.ttls) >= SESSIONS_MAX or self._opened >> _OPENED_BITS:
+            self._opened_in_entry = 0
+        if len(self.ttls) >= SESSIONS_MAX or self._opened_in_entry >> _ID_COUNTER_BITS:
             return RefusalCode.TOO_MANY_SESSIONS
-        session = entry_index << _OPENED_BITS | self._opened
-        self._opened += 1
+        session = entry_index << _ID_COUNTER_BITS | self._opened_in_entry
+        self._opened_in_entry += 1
         ttl_ms = granted_ttl_ms(request)
         self.ttls[session] = ttl_ms
         self._answers[session] = SessionAnswers(session)
         key, value = SESSION + SESSION_ID.pack(session), SESSION_TTL.pack(ttl_ms)
         overlay.pending[key] = value
-        overlay.hash_input.append(key + value)
+        overlay.hash_input.append(key + value)  # for the hash that replicas compare
         if self._events is not None:
             self._events.append((SessionChange.OPENED, session))
-            self._used = 0
+            self._last_used_session = 0
         return SessionOpened(session=session, ttl_ms=ttl_ms)
 
     def claim(self, overlay: Overlay, session: int, user_id: int) -> bool:
-        """Whether the user may use a session. One without an owner becomes the user's. The id 0 may use all."""
+        """Return whether the user may use a session. If the session has no owner, the user becomes its owner.
+
+        User id 0 (a node, or any caller while authentication is off) may use every session.
+        """
         if not user_id:
             return True
         if session in self.ttls and session not in self.owners:
@@ -246,9 +260,10 @@ class Sessions:
         return self.owners.get(session) == user_id
 
     def expire(self, overlay: Overlay, request: SessionExpire, entry_term: int, user_id: int = 0) -> RefusalCode | None:
-        """End sessions and delete their answers.
+        """Delete sessions and their answers.
 
-        The leader of the entry's term proposes this, or a client that ends its own session (`proposer_term` 0).
+        The request must come from the leader of `entry_term`, or from a client that closes its own session. A client's
+        request has `proposer_term` 0.
         """
         if request.proposer_term not in (0, entry_term):
             return RefusalCode.STALE_TERM
@@ -268,7 +283,7 @@ class Sessions:
             self.changed.pop(session, None)
             if self._events is not None:
                 self._events.append((SessionChange.EXPIRED, session))
-                self._used = 0
+                self._last_used_session = 0
         return None
 
     def admit(
@@ -277,7 +292,8 @@ class Sessions:
         """Decide whether a call is executed.
 
         Returns:
-            The answer to the client. None if the caller must execute the call and then pass its result to `keep`.
+            None if the call must be executed. The caller then passes its result to `keep`. Otherwise, the stored answer
+            or the refusal to send to the client.
         """
         answers = self._answers.get(session)
         if answers is None:  # not in memory, or no such session
@@ -286,32 +302,34 @@ class Sessions:
             answers = self._answers_of(overlay, session)
         if not seq or kind not in SESSION_COMMANDS:
             return RefusalCode.MALFORMED
-        if session != self._used:
-            self._note_use(session)
+        if session != self._last_used_session:
+            self._record_use(session)
         items = answers.items
         if seq in items:
-            return self._answer_again(overlay, answers, session, seq)
+            return self._stored_answer(overlay, answers, session, seq)
         acknowledged = answers.acknowledged
         if seq < acknowledged or seq < first_incomplete:
             return RefusalCode.STALE_SEQUENCE
         if first_incomplete > acknowledged:
             acknowledged = first_incomplete
             self.acknowledge(overlay, session, answers, first_incomplete)
-        # Only one call at a time has `seq == acknowledged`, so the limits are exceeded by at most one answer.
+        # The call with `seq == acknowledged` is exempt from the limits (see the module docstring). There is only one
+        # such call at a time, so the limits are exceeded by at most one answer.
         if seq != acknowledged and (len(items) >= ANSWERS_MAX or answers.bytes >= ANSWERS_BYTES_MAX):
             return RefusalCode.SESSION_FULL
         return None
 
     def use(self, session: int) -> SessionAnswers | None:
-        """Note a valid call and return the answers of its session. `plain_puts` then does the work of `admit` and
-        `keep`.
+        """Record that a session made a valid call, and return its answers.
+
+        The fast path in `plain_puts` calls this method and inlines the rest of `admit` and `keep`.
 
         Returns:
-            None if the answers are not in memory, or there is no such session. Nothing was noted then.
+            None, without recording anything, if the answers are not cached or there is no such session.
         """
         answers = self._answers.get(session)
-        if answers is not None and session != self._used:
-            self._note_use(session)
+        if answers is not None and session != self._last_used_session:
+            self._record_use(session)
         return answers
 
     def acknowledge(self, overlay: Overlay, session: int, answers: SessionAnswers, first_incomplete: int) -> None:
@@ -322,7 +340,10 @@ class Sessions:
             overlay.pending[LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq)] = None
 
     def keep(self, overlay: Overlay, session: int, seq: int, result: Result, compact_revision: int) -> None:
-        """Store the result of a call that `admit` accepted. The overlay's revision may still be open."""
+        """Store the result of a call that `admit` accepted.
+
+        This may be called before `overlay.commit` has finished the call's revision.
+        """
         answers = self.changed[session] = self._answers[session]
         if type(result) is PutDone:
             item = answers.items[seq] = PUT_ANSWER.pack(seq, PUT_DONE_BYTES, PUT_DONE, result.revision)
@@ -331,6 +352,7 @@ class Sessions:
             return
         encoded = encode_result(result)
         if len(encoded) > ANSWERS_BYTES_MAX:
+            # `overlay.commit` finishes the call's revision, if any, and returns the latest revision.
             encoded = encode_result(Refusal(RefusalCode.RESULT_NOT_KEPT, overlay.commit(), compact_revision))
         item = answers.keep(seq, encoded)
         overlay.hash_input += (answers.id, item)
@@ -343,16 +365,16 @@ class Sessions:
         for answers in self.changed.values():
             overlay.pending[SESSION_ANSWERS + answers.id] = answers.encode()
         self.changed.clear()
-        if len(self._answers) > _LOADED_MAX:
+        if len(self._answers) > _CACHED_SESSIONS_MAX:
             self._answers.clear()
 
-    def _note_use(self, session: int) -> None:
-        self._used = session
+    def _record_use(self, session: int) -> None:
+        self._last_used_session = session
         if self._events is not None:
             self._events.append((SessionChange.USED, session))
 
     def _answers_of(self, overlay: Overlay, session: int) -> SessionAnswers:
-        """The answers of a session, loaded from the store if necessary."""
+        """Return the answers of a session, loaded from the store if necessary."""
         answers = self._answers.get(session)
         if answers is None:
             stored = overlay.get(SESSION_ANSWERS + SESSION_ID.pack(session))
@@ -361,9 +383,9 @@ class Sessions:
             )
         return answers
 
-    def _answer_again(self, overlay: Overlay, answers: SessionAnswers, session: int, seq: int) -> Result:
+    def _stored_answer(self, overlay: Overlay, answers: SessionAnswers, session: int, seq: int) -> Result:
         if seq not in answers.large:
-            return decode_result(answers.items[seq][_ANSWER_BYTES:])
+            return decode_result(answers.items[seq][_ANSWER_HEADER_BYTES:])
         stored = overlay.get(LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq))
         assert stored is not None, f"answer {seq} of session {session:x} is missing"
         return decode_result(stored)

@@ -1,12 +1,12 @@
-"""The size of the key space: the bytes of its keys, their history and all records.
+"""Tracks the size of the key space in bytes: live keys, their history, and the records of all changes.
 
-    a put or delete -> Overlay.added_bytes ---------+
-    the sweep of a compaction -> Swept.bytes -------+-> Size.bytes -> m/size, in the write that changes the key space
-    count_steps, for a state without valid m/size --+
+The storage quota is checked before every write, so the size is maintained incrementally. Both puts and deletes increase
+the size, because they add to the history. Only the removal of compacted data decreases it. The size is not replicated,
+because each replica deletes compacted data at its own pace.
 
-The quota checks the size before every write, so reading it must cost nothing. The size is not part of the replicated
-state, because it falls as the sweep of this replica proceeds. `m/size` is valid only if it names the current applied
-index: an older version of raftkv, which does not know `m/size`, applies entries without updating it.
+Each change of the key space atomically saves the size and the applied index under the store key `m/size`. Older
+versions of raftkv apply entries without updating that key. If the saved index is out of date, `count_steps` therefore
+recounts the key space.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from raftkv.state.keys import (
     HISTORY_END,
     KEY_META_BYTES,
     RECORD,
-    SIZE,
+    SIZE,  # the struct that packs (applied index, size)
     SIZE_KEY,
 )
 from raftkv.state.store import KeyValueStore, KeyValueView
 
-CURRENT_BYTES = 1 + KEY_META_BYTES
-"""The size of an entry of `c` without the key."""
+LIVE_KEY_OVERHEAD = 1 + KEY_META_BYTES
+"""A live key's store entry adds a one-byte prefix and metadata to the user's key."""
 RECORD_ID_BYTES = 1 + CHANGE_ID_BYTES
-"""The length of a record's key in the store."""
+"""A record's store key consists of a one-byte prefix and the change's id."""
 
 
-class Size:
-    """The size of one state."""
+class KeySpaceSize:
+    """The size of one replica's key space."""
 
     __slots__ = ("bytes", "known")
 
@@ -41,8 +41,9 @@ class Size:
         """Load the size from `store`. An empty store has size 0."""
         self.bytes = 0
         self.known = not applied_index
-        """Whether `bytes` is the size. If not, `bytes` is only the growth since the node started, and the key space has
-        to be counted."""
+        """Whether `bytes` is the total size. If False, `bytes` is only the growth since the node started, and the key
+        space has to be recounted.
+        """
         stored = store.get(SIZE_KEY)
         if stored is not None and len(stored) == SIZE.size:
             index, size = SIZE.unpack(stored)
@@ -50,27 +51,31 @@ class Size:
                 self.bytes, self.known = size, True
 
     def encode(self, applied_index: int) -> bytes:
-        """The value for `m/size`. While the size is not known, it is empty, which counts as invalid."""
+        """Return the value for `m/size`.
+
+        While the size is unknown, return an empty value, which is ignored on loading.
+        """
         return SIZE.pack(applied_index, max(0, self.bytes)) if self.known else b""
 
     def begin_count(self) -> Callable[[int], None]:
-        """Call this when you take a view for `count_steps`, before anything else is written.
+        """Start a recount. Call this right after taking the store view for `count_steps`, with no write in between.
 
         Returns:
             A function to call with the counted size. It adds the growth since the view was taken.
         """
-        before = self.bytes
+        bytes_at_start = self.bytes
 
-        def counted(size: int) -> None:
-            self.bytes += size - before
+        def finish_count(size: int) -> None:
+            self.bytes += size - bytes_at_start
             self.known = True
 
-        return counted
+        return finish_count
 
 
 def count_steps(view: KeyValueView, step_bytes: int = 256 << 10) -> Generator[None, None, int]:
-    """Count the key space of a view. Yields after each `step_bytes`, so that other work can run in between."""
+    """Return the size of the key space in `view`. Yield after every `step_bytes` bytes, so that other work can run."""
     total = step_size = 0
+    # The store ranges of the live keys, of their history, and of the records of changes.
     for start, stop in ((CURRENT, CURRENT_END), (HISTORY, HISTORY_END), (RECORD, None)):
         for key, value in view.iterate(start, stop):
             step_size += len(key) + len(value)

@@ -4,9 +4,9 @@ A store is an ordered map from bytes to bytes that changes only by atomic batche
 implements it with LevelDB; the simulator and the tests use `MemoryStore`. The same contract tests in tests/unit/storage
 run against both.
 
-`write` is not synced, so a crash may undo the latest writes. It undoes whole writes, the last ones first. The applied
-index in the store then tells which entries have to be applied again. To simulate a crash, the simulator goes back to a
-`copy()` that it made at the last simulated sync.
+`write` does not fsync, so a crash may lose the most recent writes, but never part of a write. The applied index in the
+store then shows which entries have to be applied again. A simulated crash reverts to a `copy()` that is no older than
+the last sync.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ class KeyValueView(Protocol):
     """A consistent view, which does not see later writes."""
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of `key`, or None."""
+        """Return the value of `key`, or None."""
         ...
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with start <= key < stop, in key order or, with `reverse`, from the last to the first.
+        """Yield the (key, value) pairs with start <= key < stop in key order, or in descending order with `reverse`.
 
-        Without a `stop`, all keys from `start` on.
+        If `stop` is None, there is no upper bound.
         """
         ...
 
     def count(self, start: bytes, stop: bytes | None) -> int:
-        """How many pairs `iterate` would yield, but faster. If there may be many, call it in a thread."""
+        """Count the pairs that `iterate` would yield, faster than iterating. Call this in a thread for large ranges."""
         ...
 
     def close(self) -> None:
@@ -50,25 +50,25 @@ class KeyValueStore(Protocol):
     """An ordered map of bytes to bytes, changed by atomic batches."""
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of `key`, or None."""
+        """Return the value of `key`, or None."""
         ...
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """The same as `KeyValueView.iterate`. The store must not be written during the iteration."""
+        """Iterate like `KeyValueView.iterate`. The store must not be modified during the iteration."""
         ...
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
         """Write all puts and deletes as one atomic batch, without a sync.
 
-        No key may be in both. Deleting a missing key has no effect.
+        No key may be both put and deleted. Deleting a missing key has no effect.
 
         Raises:
-            An exception of the storage package. The node must then stop.
+            An exception from the storage package. The node must then stop.
         """
         ...
 
     def view(self) -> KeyValueView:
-        """A consistent view of the current content, which may be read in another thread during writes."""
+        """Return a consistent view of the current content, which may be read in another thread during writes."""
         ...
 
 
@@ -78,17 +78,19 @@ class MemoryStore:
     def __init__(self) -> None:
         self._values: dict[bytes, bytes] = {}
         self._keys: list[bytes] = []
-        self._shared = False  # whether a view or a copy also uses _values and _keys; copy both before the next change
-        self._writes = 0  # counts the writes
+        self._shared = False  # whether a view or a copy shares `_values` and `_keys`
+        self._write_count = 0  # used to detect writes during an iteration
 
     def get(self, key: bytes) -> bytes | None:
         return self._values.get(key)
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        writes = self._writes
+        initial_write_count = self._write_count
         for pair in _iterate(self._values, self._keys, start, stop, reverse):
-            # LevelDB would continue with the old content. No code may rely on that, so this store is strict.
-            assert writes == self._writes, "the store was written during an iteration; take a view"
+            # A LevelDB iterator would simply not see the write. Callers must not rely on that, so fail here.
+            assert initial_write_count == self._write_count, (
+                "the store was modified during iteration; iterate over a view instead"
+            )
             yield pair
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
@@ -96,7 +98,7 @@ class MemoryStore:
             self._values = dict(self._values)
             self._keys = list(self._keys)
             self._shared = False
-        self._writes += 1
+        self._write_count += 1
         values, keys = self._values, self._keys
         for key, value in puts:
             if key not in values:
@@ -111,7 +113,7 @@ class MemoryStore:
         return MemoryView(self._values, self._keys)
 
     def copy(self) -> MemoryStore:
-        """An independent store with the same content. Both stores share the memory until either is written."""
+        """Return an independent store with the same content. Both stores share the memory until either is modified."""
         other = MemoryStore()
         other._values, other._keys = self._values, self._keys
         self._shared = other._shared = True

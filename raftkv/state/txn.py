@@ -1,8 +1,17 @@
 """Transactions: evaluate the compares, choose a branch, and run its operations as one revision.
 
-As in etcd, the compares are evaluated first, including those of nested transactions, on the state before the
-transaction. Then each operation in the chosen branches that could be refused is checked, puts before ranges. Only then
-the operations run, and each of them sees the writes of those before it. So a refused transaction has changed nothing.
+As in etcd, a transaction has three phases:
+1. Evaluate all compares, including those of nested transactions, against the state before the transaction.
+2. Check whether any operation in the chosen branches must be refused. Puts are checked before range reads.
+3. Run the operations. Each operation sees the writes of earlier operations.
+
+A refused transaction therefore has no effect. Writes go to an `Overlay`, which buffers changes to the store.
+A `Refusal` is a result that says why a request was refused. `Refused` is the exception that carries one.
+
+A `Reader` is a view of all keys at one moment. A `key_meta` packs a key's revisions, version and lease.
+
+A request may also have *guards*. A guard names a lock's key and fencing token, and the request is refused unless that
+lock is still held.
 """
 
 from __future__ import annotations
@@ -29,7 +38,7 @@ from raftkv.state.ranges import read_range
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Refused
 
 LeaseExists = Callable[[int], bool]
-"""Tells whether there is a lease with this id."""
+"""A function that returns whether a lease with the given id exists."""
 _Comparable = TypeVar("_Comparable", int, bytes)
 
 _META_FIELD = {Compare.VERSION: 3, Compare.CREATE: 2, Compare.MOD: 0, Compare.LEASE: 4}
@@ -42,11 +51,11 @@ class Branch(NamedTuple):
     """The chosen branch of a transaction."""
 
     succeeded: bool  # whether all compares held, so this is the `success` branch
-    ops: list[tuple[RequestOp, Branch | None]]  # a nested transaction comes with its own branch, others with None
+    ops: list[tuple[RequestOp, Branch | None]]  # a nested transaction is paired with its own chosen branch
 
 
 def is_read_only(request: TxnRequest) -> bool:
-    """Whether no operation in either branch writes, at any depth. Such a transaction needs no log entry."""
+    """Return whether both branches contain only reads, at any depth. Such a transaction needs no log entry."""
     for op in (*request.success, *request.failure):
         kind = op.WhichOneof("request")
         if kind in ("request_put", "request_delete_range"):
@@ -57,7 +66,7 @@ def is_read_only(request: TxnRequest) -> bool:
 
 
 def needs_space(request: TxnRequest) -> bool:
-    """Whether either branch has a put, at any depth. Deletes need too little space for the quota to matter."""
+    """Return whether either branch has a put, at any depth. Deletes need too little space for the quota to matter."""
     for op in (*request.success, *request.failure):
         kind = op.WhichOneof("request")
         if kind == "request_put" or (kind == "request_txn" and needs_space(op.request_txn)):
@@ -66,23 +75,25 @@ def needs_space(request: TxnRequest) -> bool:
 
 
 def is_serializable(request: TxnRequest) -> bool:
-    """Whether a read-only transaction may be served without a quorum: it has ranges, and all of them are serializable.
+    """Return whether a read-only transaction may be served without a quorum.
 
-    As in etcd, the compares of such a transaction are evaluated without a quorum, too. All other read-only transactions
-    are linearizable: those without operations, those with guards, and those with nested transactions.
+    Every operation must be a range read with `serializable` set. As in etcd, the compares are then evaluated without a
+    quorum too. A transaction always needs a quorum if it has guards, nested transactions, or no operations at all.
     """
     ops = (*request.success, *request.failure)
     return bool(ops) and not request.guards and all(op.request_range.serializable for op in ops)
 
 
 def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
-    """Whether the client still holds the lock of each guard: the create revision of the guard's key is its token.
+    """Return whether the locks of all guards are still held.
 
-    A key never gets the same create revision twice, so a token that is no longer valid never becomes valid again.
+    A lock is held if the create revision of its key equals the guard's token. A recreated key has a higher create
+    revision, so a stale token never becomes valid again.
     """
     for guard in guards:
+        # The prefix "c" holds the current metadata of live keys.
         key_meta = reader.get(b"c" + guard.key)
-        if key_meta is None or KEY_META.unpack(key_meta)[2] != guard.token:
+        if key_meta is None or KEY_META.unpack(key_meta)[_META_FIELD[Compare.CREATE]] != guard.token:
             return False
     return True
 
@@ -90,7 +101,7 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
 def apply_put(
     overlay: Overlay, request: PutRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
 ) -> PutDone | PutResponse | Refusal:
-    """Apply a put outside of a transaction. The caller commits the revision."""
+    """Apply a put outside of a transaction. The caller must then call `overlay.commit`."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     if request.lease and not lease_exists(request.lease):
@@ -105,7 +116,7 @@ def apply_put(
 
 
 def apply_delete(overlay: Overlay, request: DeleteRangeRequest, compact_revision: int) -> DeleteRangeResponse | Refusal:
-    """Apply a delete outside of a transaction. The caller commits the revision."""
+    """Apply a delete outside of a transaction. The caller must then call `overlay.commit`."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     response = DeleteRangeResponse()
@@ -116,11 +127,11 @@ def apply_delete(overlay: Overlay, request: DeleteRangeRequest, compact_revision
 def apply_txn(
     overlay: Overlay, request: TxnRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
 ) -> TxnResponse | Refusal:
-    """Apply a transaction. The caller commits the revision."""
+    """Apply a transaction. The caller must then call `overlay.commit`."""
     reader = overlay.reader(compact_revision)
     if request.guards and not guards_hold(reader, request.guards):
         return reader.refusal(RefusalCode.GUARD_FAILED)
-    branch = _decide(reader, request)
+    branch = _choose_branch(reader, request)
     refusal, may_fail = _check_puts(reader, branch, lease_exists)
     if refusal is None:
         refusal = _check_ranges(reader, branch)
@@ -131,15 +142,14 @@ def apply_txn(
     savepoint = overlay.savepoint() if may_fail else None
     response = TxnResponse()
     try:
-        _run(overlay, branch, compact_revision, response)
+        _run_branch(overlay, branch, compact_revision, response)
     except Refused as refused:
-        # The transaction has deleted a key, and then puts it with its old value or lease. `validate` refuses most such
-        # transactions before they enter the log. The others are undone, because all of a transaction is applied or
-        # nothing.
-        assert savepoint is not None, "a transaction was refused half-way"
+        # The transaction deleted a key and then put it with `ignore_value` or `ignore_lease`. Request validation
+        # misses some of these cases. Roll back to keep the transaction atomic.
+        assert savepoint is not None, "a partly applied transaction was refused, but has no savepoint"
         overlay.rollback(savepoint)
         return refused.refusal
-    response.header.revision = overlay.read_revision
+    response.header.revision = overlay.read_revision  # this revision includes the transaction's writes
     return response
 
 
@@ -147,14 +157,14 @@ def read_txn(reader: Reader, request: TxnRequest) -> TxnResponse:
     """Run a read-only transaction.
 
     Raises:
-        Refused: a range wants a future or compacted revision, or a guard does not hold.
+        Refused: a range requests a future or compacted revision, or a guard does not hold.
         ValueError: the transaction is not read-only.
     """
     if not is_read_only(request):
-        raise ValueError("the transaction writes")
+        raise ValueError("expected a read-only transaction, but it contains writes")
     if request.guards and not guards_hold(reader, request.guards):
         raise Refused(reader.refusal(RefusalCode.GUARD_FAILED))
-    branch = _decide(reader, request)
+    branch = _choose_branch(reader, request)
     refusal = _check_ranges(reader, branch)
     if refusal is not None:
         raise Refused(refusal)
@@ -164,34 +174,34 @@ def read_txn(reader: Reader, request: TxnRequest) -> TxnResponse:
     return response
 
 
-def _decide(reader: Reader, request: TxnRequest) -> Branch:
-    succeeded = all(_holds(reader, compare) for compare in request.compare)
+def _choose_branch(reader: Reader, request: TxnRequest) -> Branch:
+    succeeded = all(_evaluate_compare(reader, compare) for compare in request.compare)
     ops = request.success if succeeded else request.failure
     return Branch(
         succeeded,
-        [(op, _decide(reader, op.request_txn) if op.HasField("request_txn") else None) for op in ops],
+        [(op, _choose_branch(reader, op.request_txn) if op.HasField("request_txn") else None) for op in ops],
     )
 
 
-def _holds(reader: Reader, compare: Compare) -> bool:
+def _evaluate_compare(reader: Reader, compare: Compare) -> bool:
     key = compare.key
     if compare.range_end:
-        start, stop = span(key, compare.range_end)
+        start, stop = span(key, compare.range_end)  # a half-open interval; stop is None if it is unbounded
         pairs = reader.walk(start, stop, reader.revision)
     else:
         key_meta = reader.find(key, reader.revision)
         pairs = iter(() if key_meta is None else ((key, key_meta),))
-    empty = True
+    is_range_empty = True
     for key, key_meta in pairs:
-        empty = False
+        is_range_empty = False
         if compare.target == Compare.VALUE:
             passed = _compare(compare, reader.value(key, key_meta), compare.value)
         else:
             passed = _compare_field(compare, KEY_META.unpack(key_meta))
         if not passed:
             return False
-    if empty:
-        # A compare cannot ask for "no value", so a compare of values never holds if there is no key.
+    if is_range_empty:
+        # A compare cannot express "no value", so a value compare always fails for a missing key.
         return compare.target != Compare.VALUE and _compare_field(compare, _MISSING_KEY)
     return True
 
@@ -200,7 +210,7 @@ def _compare_field(compare: Compare, meta: tuple[int, ...]) -> bool:
     target = compare.target
     field = _META_FIELD.get(target)
     if field is None:
-        return _compare(compare, 0, 0)  # a target from a newer version: both sides count as equal, as in etcd
+        return _compare(compare, 0, 0)  # unknown target: treat both sides as equal, as etcd does
     expected = (
         compare.mod_revision
         if target == Compare.MOD
@@ -223,14 +233,14 @@ def _compare(compare: Compare, actual: _Comparable, expected: _Comparable) -> bo
         return actual > expected
     if result == Compare.LESS:
         return actual < expected
-    return True  # a result from a newer version: the compare holds, as in etcd
+    return True  # unknown operator: the compare succeeds, as in etcd
 
 
 def _operations(branch: Branch) -> Iterator[RequestOp]:
-    """All operations that will run, including nested ones, in order."""
-    for op, inner in branch.ops:
-        if inner is not None:
-            yield from _operations(inner)
+    """Yield all operations that will run, including nested ones, in order."""
+    for op, nested_branch in branch.ops:
+        if nested_branch is not None:
+            yield from _operations(nested_branch)
         else:
             yield op
 
@@ -244,9 +254,10 @@ def _writes(branch: Branch) -> Iterator[PutRequest | DeleteRangeRequest]:
 
 
 def _check_puts(reader: Reader, branch: Branch, lease_exists: LeaseExists) -> tuple[Refusal | None, bool]:
-    """The refusal if a put must be refused, otherwise None; and whether any put requires its key to exist.
+    """Check the puts of a branch. Return the refusal, if any, and whether any put requires its key to exist.
 
-    Such a put can still fail while the transaction runs, because an operation before it may delete the key.
+    A put with `ignore_value` or `ignore_lease` requires its key to exist. Such a put can pass this check and still
+    fail, because an earlier operation in the transaction may delete the key.
     """
     requires_key = False
     for op in _operations(branch):
@@ -286,7 +297,7 @@ def _put(overlay: Overlay, request: PutRequest, compact_revision: int, response:
             if request.ignore_value:
                 value = reader.value(key, key_meta)
             if request.ignore_lease:
-                lease = KEY_META.unpack(key_meta)[4]
+                lease = KEY_META.unpack(key_meta)[_META_FIELD[Compare.LEASE]]
             if request.prev_kv:
                 reader.fill(response.prev_kv, key, key_meta, reader.value(key, key_meta))
     overlay.put(key, value, lease)
@@ -313,30 +324,30 @@ def _delete(
     response.header.revision = overlay.read_revision
 
 
-def _run(overlay: Overlay, branch: Branch, compact_revision: int, response: TxnResponse) -> None:
+def _run_branch(overlay: Overlay, branch: Branch, compact_revision: int, response: TxnResponse) -> None:
     response.succeeded = branch.succeeded
-    for op, inner in branch.ops:
-        answer = response.responses.add()
+    for op, nested_branch in branch.ops:
+        op_response = response.responses.add()
         kind = op.WhichOneof("request")
-        if inner is not None:
-            answer.response_txn.header.SetInParent()
-            _run(overlay, inner, compact_revision, answer.response_txn)
+        if nested_branch is not None:
+            op_response.response_txn.header.SetInParent()
+            _run_branch(overlay, nested_branch, compact_revision, op_response.response_txn)
         elif kind == "request_put":
-            refusal = _put(overlay, op.request_put, compact_revision, answer.response_put)
+            refusal = _put(overlay, op.request_put, compact_revision, op_response.response_put)
             if refusal is not None:
                 raise Refused(refusal)
         elif kind == "request_range":
-            read_range(overlay.reader(compact_revision), op.request_range, answer.response_range)
+            read_range(overlay.reader(compact_revision), op.request_range, op_response.response_range)
         elif kind == "request_delete_range":
-            _delete(overlay, op.request_delete_range, compact_revision, answer.response_delete_range)
+            _delete(overlay, op.request_delete_range, compact_revision, op_response.response_delete_range)
 
 
 def _run_reads(reader: Reader, branch: Branch, response: TxnResponse) -> None:
     response.succeeded = branch.succeeded
-    for op, inner in branch.ops:
-        answer = response.responses.add()
-        if inner is not None:
-            answer.response_txn.header.SetInParent()
-            _run_reads(reader, inner, answer.response_txn)
+    for op, nested_branch in branch.ops:
+        op_response = response.responses.add()
+        if nested_branch is not None:
+            op_response.response_txn.header.SetInParent()
+            _run_reads(reader, nested_branch, op_response.response_txn)
         elif op.HasField("request_range"):
-            read_range(reader, op.request_range, answer.response_range)
+            read_range(reader, op.request_range, op_response.response_range)

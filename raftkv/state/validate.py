@@ -1,10 +1,10 @@
-"""The checks of a request before it is proposed, with etcd's error texts.
+"""Validation of requests before they are proposed, with etcd's error messages.
 
-The checks need no state, so the node that receives a request makes them, and nothing invalid enters the log. Their
-order is etcd's, so that a request with several faults gets the same error as from etcd.
+The checks are stateless, so the receiving node runs them and invalid requests never enter the log. The checks run in
+etcd's order, so a request with several problems gets the same error as from etcd.
 
-Guards and sessions are not in etcd. A *guard* names the key of a lock and its fencing token: a request with a guard
-succeeds only while the client still holds the lock. Within a *session*, a repeated call is executed only once.
+raftkv adds two features to etcd's API. A *guard* names the key of a lock and its fencing token: a request with a guard
+succeeds only while the client still holds the lock. Within a *session*, a retried call is executed only once.
 """
 
 from __future__ import annotations
@@ -35,24 +35,30 @@ class RequestLimits:
     """How large a request may be."""
 
     key_bytes_max: int = 1536 * 1024
-    """Length of a key; a range end may have one byte more. etcd has no separate limit for keys, so by default a key may
-    fill a request."""
+    """The maximum length of a key. A range end may be one byte longer. etcd has no separate limit for keys, so the
+    default equals the limit for a whole request.
+    """
     request_bytes_max: int = 1536 * 1024
     """The whole marshalled request; etcd's `--max-request-bytes`."""
     txn_ops_max: int = 128
     """How many compares a transaction may have, and how many operations in each branch; etcd's `--max-txn-ops`.
 
-    A nested transaction has a lower limit. The outer transaction uses up as much of it as it has compares or operations
-    in a branch, whichever are most."""
+    A nested transaction gets the unused part of its parent's limit. If the parent's longest list (`compare`,
+    `success` or `failure`) has 100 items, a limit of 128 leaves 28.
+    """
     txn_depth_max: int = 32
-    """How deep transactions may be nested; the outermost one has depth 1. Protobuf decoders stop at 100 nested
-    messages, which are 49 transactions."""
+    """How deep transactions may be nested; the outermost one has depth 1. Protobuf decoders accept at most 100 levels
+    of nested messages, which is enough for 49 levels of transactions.
+    """
     guards_max: int = 8
     """How many guards one request may have. A client seldom holds more locks than this at once."""
 
 
 class InvalidCode(enum.Enum):
-    """What is wrong. The value is etcd's text, which clients match."""
+    """Why a request is invalid.
+
+    Each value is the error message. Clients match on etcd's messages, so keep them exact.
+    """
 
     EMPTY_KEY = "etcdserver: key is not provided"
     KEY_NOT_FOUND = "etcdserver: key not found"
@@ -66,18 +72,18 @@ class InvalidCode(enum.Enum):
     """raftkv's own text: etcd has no such limit."""
     LEASE_TTL_TOO_LARGE = "etcdserver: too large lease TTL"
     TOO_MANY_GUARDS = "raftkv: too many guards"
-    GUARD_TOKEN = "raftkv: the token of a guard is not above zero"
-    GUARD_NESTED = "raftkv: guards belong to the outermost request"
-    SESSION_TTL_NEGATIVE = "raftkv: the time to live of a session is negative"
-    SESSION_CALL = "raftkv: not a call of a session"
-    """`session` or `seq` is missing, `first_incomplete` is above `seq`, or the command is not allowed in a session."""
+    GUARD_TOKEN = "raftkv: a guard's token must be positive"
+    GUARD_NESTED = "raftkv: guards are only allowed on the outermost request"
+    SESSION_TTL_NEGATIVE = "raftkv: a session's time to live must not be negative"
+    SESSION_CALL = "raftkv: invalid session call"
+    """The session id or a sequence number is invalid, or the command is not allowed in a session."""
 
 
 class InvalidRequest(Exception):
     """The request can never succeed as it is. Nothing was proposed.
 
     The gRPC status is INVALID_ARGUMENT, or OUT_OF_RANGE if a time to live is too large, as in etcd. `field` names what
-    is wrong. If a limit was exceeded, `limit` and `actual` have the allowed and the actual number.
+    is wrong. If a limit was exceeded, `limit` and `actual` hold the maximum and the actual value.
     """
 
     def __init__(self, code: InvalidCode, field: str, *, limit: int | None = None, actual: int | None = None) -> None:
@@ -118,7 +124,7 @@ def check_range(request: RangeRequest, limits: RequestLimits = DEFAULT_LIMITS) -
 
 
 def check_watch(request: WatchCreateRequest, limits: RequestLimits = DEFAULT_LIMITS) -> None:
-    """Check the size of a watch's key and range end, which stay in memory with the watch. An empty key means "\\0".
+    """Check the sizes of a watch's key and range end, which the node keeps in memory. An empty key means "\\0".
 
     Raises:
         InvalidRequest: KEY_TOO_LARGE.
@@ -130,7 +136,7 @@ def check_put(request: PutRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
     """Check a put.
 
     Raises:
-        InvalidRequest: EMPTY_KEY, KEY_TOO_LARGE, VALUE_PROVIDED, LEASE_PROVIDED, or as `check_guards`.
+        InvalidRequest: EMPTY_KEY, KEY_TOO_LARGE, VALUE_PROVIDED, LEASE_PROVIDED, or any error from `check_guards`.
     """
     _check_put(request, limits)
     if request.guards:
@@ -141,7 +147,7 @@ def check_delete(request: DeleteRangeRequest, limits: RequestLimits = DEFAULT_LI
     """Check a delete.
 
     Raises:
-        InvalidRequest: EMPTY_KEY, KEY_TOO_LARGE, or as `check_guards`.
+        InvalidRequest: EMPTY_KEY, KEY_TOO_LARGE, or any error from `check_guards`.
     """
     _check_key(request.key, request.range_end, limits)
     if request.guards:
@@ -152,8 +158,8 @@ def check_txn(request: TxnRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
     """Check a transaction, read-only or not.
 
     Raises:
-        InvalidRequest: TOO_MANY_OPS, KEY_NOT_FOUND (an operation is empty), DUPLICATE_KEY, GUARD_NESTED, or what the
-            checks of the operations and guards raise.
+        InvalidRequest: TOO_MANY_OPS, KEY_NOT_FOUND (an operation is empty), DUPLICATE_KEY, GUARD_NESTED, or any error
+            from checking the operations and guards.
     """
     _check_txn(request, limits, limits.txn_ops_max, 1)
     _check_writes(request.success)
@@ -177,7 +183,7 @@ def check_guards(guards: Sequence[Guard], limits: RequestLimits = DEFAULT_LIMITS
 
 
 def check_lease_grant(request: LeaseGrantRequest) -> None:
-    """Check a grant. The node later replaces an ID of 0, and raises a time to live below the minimum, as in etcd.
+    """Check a lease grant. As in etcd, an ID of 0 and a TTL below the minimum are accepted and adjusted later.
 
     Raises:
         InvalidRequest: LEASE_TTL_TOO_LARGE.
@@ -189,7 +195,7 @@ def check_lease_grant(request: LeaseGrantRequest) -> None:
 
 
 def check_session_open(request: SessionOpen) -> None:
-    """Check the opening of a session. A time to live outside the limits is adjusted later; 0 means the default.
+    """Check a request to open a session. A TTL of 0 means the default. A positive TTL is clamped later.
 
     Raises:
         InvalidRequest: SESSION_TTL_NEGATIVE.
@@ -199,12 +205,12 @@ def check_session_open(request: SessionOpen) -> None:
 
 
 def check_session_call(session: int, seq: int, first_incomplete: int, kind: int) -> None:
-    """Check the numbers and the kind of a session's call. The payload of the command is checked separately.
+    """Check a call made within a session. The payload of the command is checked separately.
 
     Args:
         session: the id of the session.
-        seq: the number of the call in its session.
-        first_incomplete: the lowest `seq` whose answer the client does not have yet.
+        seq: the sequence number of the call in its session.
+        first_incomplete: the `seq` of the client's oldest unanswered call.
         kind: the `CommandKind` of the command.
     Raises:
         InvalidRequest: SESSION_CALL.
@@ -233,17 +239,19 @@ def _check_put(request: PutRequest, limits: RequestLimits) -> None:
 def _check_key(key: bytes, range_end: bytes, limits: RequestLimits, field: str = "key") -> None:
     if not key:
         raise InvalidRequest(InvalidCode.EMPTY_KEY, field)
-    longest = limits.key_bytes_max
-    if len(key) > longest:
-        raise InvalidRequest(InvalidCode.KEY_TOO_LARGE, field, limit=longest, actual=len(key))
-    # The end of a range that includes the longest key has one byte more than that key.
-    if len(range_end) > longest + 1:
-        raise InvalidRequest(InvalidCode.KEY_TOO_LARGE, "range_end", limit=longest + 1, actual=len(range_end))
+    key_bytes_max = limits.key_bytes_max
+    if len(key) > key_bytes_max:
+        raise InvalidRequest(InvalidCode.KEY_TOO_LARGE, field, limit=key_bytes_max, actual=len(key))
+    # A range end is exclusive, so a range whose last key is K ends at K + "\0". Allow for that extra byte.
+    if len(range_end) > key_bytes_max + 1:
+        raise InvalidRequest(InvalidCode.KEY_TOO_LARGE, "range_end", limit=key_bytes_max + 1, actual=len(range_end))
 
 
 def _check_txn(request: TxnRequest, limits: RequestLimits, ops_max: int, depth: int) -> None:
-    used = max(len(request.compare), len(request.success), len(request.failure))
-    if used > ops_max or depth > limits.txn_depth_max:
+    op_count = max(len(request.compare), len(request.success), len(request.failure))
+    if depth > limits.txn_depth_max:
+        raise InvalidRequest(InvalidCode.TOO_MANY_OPS, "txn", limit=limits.txn_depth_max)
+    if op_count > ops_max:
         raise InvalidRequest(InvalidCode.TOO_MANY_OPS, "txn", limit=limits.txn_ops_max)
     for compare in request.compare:
         _check_key(compare.key, compare.range_end, limits)
@@ -259,13 +267,13 @@ def _check_txn(request: TxnRequest, limits: RequestLimits, ops_max: int, depth: 
             _check_not_guarded(op.request_delete_range)
         elif kind == "request_txn":
             _check_not_guarded(op.request_txn)
-            _check_txn(op.request_txn, limits, ops_max - used, depth + 1)
+            _check_txn(op.request_txn, limits, ops_max - op_count, depth + 1)
         else:
             raise InvalidRequest(InvalidCode.KEY_NOT_FOUND, "request")
 
 
 def _check_not_guarded(request: PutRequest | DeleteRangeRequest | TxnRequest) -> None:
-    # The guard is refused, not ignored, because the client would believe that the guard protects it.
+    # Reject a nested guard. If it were ignored, the client would wrongly believe that its write is protected.
     if request.guards:
         raise InvalidRequest(InvalidCode.GUARD_NESTED, "guards")
 
@@ -275,7 +283,7 @@ class _Spans:
 
     def __init__(self) -> None:
         self.starts: list[bytes] = []
-        self.stops: list[bytes | None] = []  # None: no end; only the last one may be None
+        self.stops: list[bytes | None] = []  # only the last stop may be None, which means no upper bound
 
     def add(self, start: bytes, stop: bytes | None) -> None:
         if stop is not None and start >= stop:
@@ -286,14 +294,14 @@ class _Spans:
             start = self.starts[low]
         high = len(self.starts) if stop is None else bisect_right(self.starts, stop)
         if high > low and stop is not None:
-            last = self.stops[high - 1]
-            stop = None if last is None else max(stop, last)
+            last_stop = self.stops[high - 1]
+            stop = None if last_stop is None else max(stop, last_stop)
         self.starts[low:high] = [start]
         self.stops[low:high] = [stop]
 
     def _stop(self, index: int) -> bytes:
         stop = self.stops[index]
-        assert stop is not None, "an interval after one without end"
+        assert stop is not None, "only the last interval may be unbounded"
         return stop
 
     def __contains__(self, key: bytes) -> bool:
@@ -307,33 +315,35 @@ class _Spans:
 def _check_writes(ops: Sequence[RequestOp]) -> tuple[set[bytes], _Spans]:
     """Refuse a branch that writes a key twice. Returns the keys that the branch puts and the ranges that it deletes.
 
-    Only one of the two branches of a nested transaction runs, so both may write the same keys.
+    The two branches of a nested transaction may write the same key, because only one branch runs.
 
-    As in etcd, some transactions pass although they write a key twice. The puts of a nested transaction are not checked
-    against the deletes of later nested transactions. A delete with range_end "\\0", which has no upper bound, is not
-    checked. The result of such a transaction is still defined, because operations run in order.
+    As in etcd, two kinds of duplicate write are not detected:
+    - a put in a nested transaction, when a later nested transaction deletes the same key;
+    - a put that overlaps a delete with range_end "\\0" (no upper bound).
+
+    The result of such a transaction is still well defined, because its operations run in order.
     """
-    deleted = _Spans()
+    deleted_spans = _Spans()
     for op in ops:
         if op.HasField("request_delete_range") and op.request_delete_range.range_end != b"\0":
-            deleted.add(*span(op.request_delete_range.key, op.request_delete_range.range_end))
-    put: set[bytes] = set()
+            deleted_spans.add(*span(op.request_delete_range.key, op.request_delete_range.range_end))
+    put_keys: set[bytes] = set()
     for op in ops:
         if not op.HasField("request_txn"):
             continue
         success_puts, success_deletes = _check_writes(op.request_txn.success)
         failure_puts, failure_deletes = _check_writes(op.request_txn.failure)
         for key in sorted(success_puts | failure_puts):
-            if key in put or key in deleted:
+            if key in put_keys or key in deleted_spans:
                 raise InvalidRequest(InvalidCode.DUPLICATE_KEY, "key")
-        put |= success_puts | failure_puts
-        for inner in (success_deletes, failure_deletes):
-            for start, stop in zip(inner.starts, inner.stops, strict=True):
-                deleted.add(start, stop)
+        put_keys |= success_puts | failure_puts
+        for nested_deletes in (success_deletes, failure_deletes):
+            for start, stop in zip(nested_deletes.starts, nested_deletes.stops, strict=True):
+                deleted_spans.add(start, stop)
     for op in ops:
         if op.HasField("request_put"):
             key = op.request_put.key
-            if key in put or key in deleted:
+            if key in put_keys or key in deleted_spans:
                 raise InvalidRequest(InvalidCode.DUPLICATE_KEY, "key")
-            put.add(key)
-    return put, deleted
+            put_keys.add(key)
+    return put_keys, deleted_spans

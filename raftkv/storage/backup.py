@@ -1,10 +1,11 @@
-"""A backup file: a snapshot of a raftkv cluster, followed by the SHA-256 of that snapshot.
+"""Reads backup files. A backup is a snapshot of a raftkv cluster, followed by the SHA-256 of that snapshot.
 
-`raftkv snapshot save` and `etcdctl snapshot save` both write such a file if the cluster is a raftkv cluster. Backups of
-an etcd cluster have another format, and are refused.
+Both `raftkv snapshot save` and `etcdctl snapshot save` can back up a raftkv cluster. Backups of an etcd cluster have a
+different format, and are refused.
 
-`Backup` reads the file once, from start to end, in bounded memory. The file ends with two digests: the last field of
-the snapshot, and the SHA-256 after the snapshot. So the content may be used only after all of the file was read.
+`Backup` streams the file once, in bounded memory. It checks two digests: the snapshot's own digest, and the SHA-256
+that follows the snapshot. Both are at the end of the file. The content must therefore not be trusted until the whole
+file has been read.
 """
 
 from __future__ import annotations
@@ -21,26 +22,27 @@ from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshot_format import DIGEST_BYTES, UNIT_BYTES, SnapshotParser
 
 ShowProgress = Callable[[int, int], None]
-"""Called repeatedly with the number of bytes read so far, and the size of the file. The SHA-256 at the end of the file
-counts as read from the first call on."""
+"""A progress callback, called with (bytes read, file size). The count always includes the trailing SHA-256, so it
+reaches 100% at the end of the snapshot.
+"""
 
 
-class _Payload:
-    """The snapshot in a backup file: everything before the final SHA-256. Hashes what it reads."""
+class _HashingReader:
+    """A file-like reader that hashes the data it returns, and stops before the backup's trailing SHA-256."""
 
     def __init__(self, file: IO[bytes], size: int, show: ShowProgress | None) -> None:
         self._file = file
         self._size = size
-        self._show = show
-        self._left = max(0, size - DIGEST_BYTES)  # how many bytes of the snapshot are not read yet
+        self._show_progress = show
+        self._unread_bytes = max(0, size - DIGEST_BYTES)
         self._digest = hashlib.sha256()
 
     def read(self, length: int, /) -> bytes:
-        data = self._file.read(min(length, self._left))
-        self._left -= len(data)
+        data = self._file.read(min(length, self._unread_bytes))
+        self._unread_bytes -= len(data)
         self._digest.update(data)
-        if self._show is not None:
-            self._show(self._size - self._left, self._size)
+        if self._show_progress is not None:
+            self._show_progress(self._size - self._unread_bytes, self._size)
         return data
 
     def digest(self) -> bytes:
@@ -48,30 +50,32 @@ class _Payload:
 
 
 class Backup:
-    """An open backup. Iteration yields the records of its state, block by block, in key order."""
+    """An open backup. Iteration yields its state as (key, value) pairs, block by block, in key order."""
 
     def __init__(self, path: Path, file: IO[bytes], show: ShowProgress | None = None) -> None:
         self.path = path
         self.size = os.fstat(file.fileno()).st_size
         self.digest = b""
-        """SHA-256 of the snapshot; empty until an iteration has reached the end of the file."""
+        """The SHA-256 that follows the snapshot; empty until an iteration has reached the end of the file."""
         self._file = file
-        self._payload = _Payload(file, self.size, show)
+        self._payload = _HashingReader(file, self.size, show)
         with self._file_name_in_errors():
             self._parser = SnapshotParser(self._payload)
             if self.size % UNIT_BYTES != DIGEST_BYTES:  # the size of a snapshot is a multiple of UNIT_BYTES
-                raise SnapshotFailed(f"{self.size} bytes are not a whole backup: something is cut off or added")
+                raise SnapshotFailed(
+                    f"invalid backup size ({self.size} bytes): the file is truncated or has extra data"
+                )
 
     @property
     def meta(self) -> SnapshotMeta:
-        """The index, term and conf state of the backup."""
+        """The index and term of the last entry in the backup, and the membership after that entry."""
         return self._parser.meta
 
     def __iter__(self) -> Iterator[list[tuple[bytes, bytes]]]:
         """Read the file to its end and check both digests.
 
         Raises:
-            SnapshotFailed: the file is damaged. The caller must discard the blocks that it has read before.
+            SnapshotFailed: the file is damaged. The caller must discard the blocks that it has already read.
         """
         blocks = iter(self._parser)
         while True:
@@ -99,7 +103,7 @@ def open_backup(path: Path, show: ShowProgress | None = None) -> Iterator[Backup
     """Open a backup file.
 
     Raises:
-        SnapshotFailed: the file cannot be read, or is no backup.
+        SnapshotFailed: the file cannot be read, or is not a backup.
     """
     try:
         file = path.open("rb", buffering=1 << 20)

@@ -1,7 +1,8 @@
-"""The files in a node's data directory, and which of them an interrupted step has left over.
+"""Helpers for a node's data directory: file permissions, naming of state directories, and cleanup.
 
-The log names the state directory in use. When a node starts, any other state directory is a leftover: it was unfinished
-or replaced when the last process ended. An incoming snapshot is no leftover, because its transfer can be resumed.
+A *state directory* holds the state machine's database. The Raft log records which one is in use. At startup, any other
+state directory is an unfinished or obsolete *leftover*. Cleanup keeps a partly received snapshot, so that its transfer
+can resume.
 """
 
 from __future__ import annotations
@@ -12,21 +13,23 @@ from pathlib import Path
 
 from raftkv.private_files import GROUP_MAY_READ, OWNER_ONLY, restrict
 
-_STATE = re.compile(r"state-(\d+)(\.tmp)?")
+_STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
 
 COPY_NAME = "state-0.tmp"
-"""The directory of a `StateCopy`. It is named like an unfinished state, so every version of raftkv removes a leftover
-copy when the node starts."""
+"""The directory for a temporary copy of the state. It is named like an unfinished state directory, so that every
+version of raftkv removes a leftover copy at startup.
+"""
 
-_NODE_FILE = re.compile(r"log|log\.watermark|store|snapshots|incoming|state-\d+(\.tmp)?")
+_NODE_FILE_PATTERN = re.compile(r"log|log\.watermark|store|snapshots|incoming|state-\d+(\.tmp)?")
 """The name of a file or directory that a node writes."""
 
 
-def mask_for(data_dir: Path) -> int:
-    """The umask for a node's files. By default only their owner has access, as with etcd.
+def umask_for(data_dir: Path) -> int:
+    """Return the umask for a node's files. By default only their owner has access, as with etcd.
 
-    If `data_dir` is open to its group but not to others, its owner has chosen that, so the group may read the files.
+    The exception is a `data_dir` that is open to its group but closed to other users, such as mode 0750. Such a mode is
+    assumed to be deliberate, so the group may read the files too.
     """
     try:
         mode = data_dir.stat().st_mode
@@ -38,21 +41,21 @@ def mask_for(data_dir: Path) -> int:
 def make_private(data_dir: Path) -> None:
     """Create the data directory if it is missing, accessible only to its owner.
 
-    An existing directory keeps its permissions, because it may contain other things. But the node's own files in it get
-    the permissions of `mask_for`, because older versions left them open to others.
+    An existing directory keeps its permissions, because it may contain unrelated files. The node's own files are
+    restricted according to `umask_for`, because older versions left them accessible to other users.
     """
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in node_files(data_dir):
-        restrict(path, mask_for(data_dir))
+        restrict(path, umask_for(data_dir))
 
 
 def node_files(data_dir: Path) -> list[Path]:
-    """The files and directories in `data_dir` that belong to a node, recognized by their names."""
-    return [path for path in data_dir.iterdir() if _NODE_FILE.fullmatch(path.name)]
+    """Return the files and directories in `data_dir` that belong to a node, recognized by their names."""
+    return [path for path in data_dir.iterdir() if _NODE_FILE_PATTERN.fullmatch(path.name)]
 
 
 def remove_node(data_dir: Path) -> None:
-    """Remove all that a node has written, so that another node can use the directory. Other files stay."""
+    """Remove all of a node's files, so that another node can use the directory. Unrelated files are kept."""
     for path in node_files(data_dir):
         if path.is_dir():
             shutil.rmtree(path)
@@ -61,23 +64,23 @@ def remove_node(data_dir: Path) -> None:
 
 
 def next_state_name(data_dir: Path) -> str:
-    """A name for a new state directory, with a higher number than all existing ones."""
-    numbers = [int(match.group(1)) for path in data_dir.iterdir() if (match := _STATE.fullmatch(path.name))]
+    """Return a name for a new state directory, with a higher number than all existing ones."""
+    numbers = [int(match.group(1)) for path in data_dir.iterdir() if (match := _STATE_DIR_PATTERN.fullmatch(path.name))]
     return f"state-{max(numbers, default=0) + 1}"
 
 
 def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
-    """Remove all state directories but the current one; returns their names. None of them may be open.
+    """Remove all state directories except `state_name`. Return the removed names. The leftovers must not be in use.
 
     Args:
         data_dir: the node's data directory.
-        state_name: `LogStore.state_name`, from the open log, which holds the lock on the directory.
+        state_name: the current state directory. The caller must have the log open, which locks `data_dir`.
     """
     removed = []
     for path in sorted(data_dir.iterdir()):
-        if _STATE.fullmatch(path.name) and path.name != state_name:
-            # The last node's worker process may still write to a .tmp directory for a moment, so that its removal
-            # fails. The next start then removes the rest.
+        if _STATE_DIR_PATTERN.fullmatch(path.name) and path.name != state_name:
+            # A worker process from the previous run may briefly keep writing to a .tmp directory, which makes the
+            # removal fail. The next startup finishes the cleanup.
             shutil.rmtree(path, ignore_errors=path.suffix == ".tmp")
             removed.append(path.name)
     return removed

@@ -1,12 +1,10 @@
-"""One LevelDB as raftkv uses it: with paranoid checks, distinct errors, and no use after the first failed write.
+"""`Engine`, a LevelDB wrapper that enables paranoid checks, raises specific errors, and stops after a failed write.
 
-    OPEN --a write raises--> POISONED    nothing more is written; the handle is never closed or used again
-    OPEN --close()--> CLOSED
+A failed write *poisons* the engine: nothing more is written, and the LevelDB handle is never closed or used again.
+The process must then exit without closing the database.
 
-A poisoned engine never recovers. LevelDB itself refuses later writes only after a failed *sync*. After a failed append,
-its position in its log file is wrong. It reports later writes as done, but the next open does not find them. So after
-the first error an engine writes nothing more, and the process must exit without closing anything (Z1 in
-docs/invariants.md).
+Poisoning is needed because LevelDB itself stops after a failed sync, but not after a failed append to its log file.
+LevelDB then continues with a wrong file offset. Later writes appear to succeed, but are lost on the next open.
 
 One thread writes. Closing while another thread still uses the handle crashes the interpreter, so call `close` only
 after joining the writing thread.
@@ -16,6 +14,7 @@ from __future__ import annotations
 
 import ctypes
 import fcntl
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from pathlib import Path
 
 from raftkv.storage._leveldb import leveldb
 from raftkv.storage.errors import (
-    DAMAGED_WAY_OUT,
+    DAMAGED_STORE_ADVICE,
     NodeFatal,
     StoreDamaged,
     StoreForeign,
@@ -42,34 +41,36 @@ _open_paths: set[Path] = set()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EngineOptions:
-    """Limits for the memory of one LevelDB. A node has two, and a developer may run five nodes on one machine.
+    """Settings for one LevelDB.
 
-    LevelDB collects new records in memory, in a memtable, and writes a full memtable to a table: a sorted file.
+    Memory limits are low, because a node has two databases and a developer may run five nodes on one machine.
+
+    LevelDB collects new records in an in-memory *memtable*. A full memtable is written to a sorted file, a *table*.
     """
 
     write_buffer_bytes: int = 4 << 20
     """Size at which a memtable is full. LevelDB holds up to two memtables. 4 MiB is LevelDB's default."""
     cache_bytes: int = 2 << 20
-    """Size of LevelDB's cache of uncompressed blocks. Blocks that are not in it may be in the system's page cache."""
+    """Size of LevelDB's cache of uncompressed blocks. It excludes the operating system's page cache."""
     open_files_max: int = 64
     """How many tables may be open. Open tables are mapped into memory: with LevelDB's default of 1000, resident memory
     would grow with the data."""
     block_bytes: int = 4 << 10
     """Size of a table's blocks. LevelDB writes a block with one call, and reads and verifies it as a whole."""
-    compression: str | None = "snappy"  # None for none
+    compression: str | None = "snappy"  # None disables compression
     bloom_filter_bits: int = 0
     """Bits per key; 0 means no filter."""
 
 
 class Engine:
-    """A LevelDB handle that stops for good at its first failed write."""
+    """A LevelDB handle that permanently rejects writes after the first failed write."""
 
     def __init__(self, path: Path, handle: leveldb.DB) -> None:
         self.path = path
         self.handle = handle
-        self._failure: NodeFatal | None = None
+        self._failure: NodeFatal | None = None  # the error of the first failed write
         _open_paths.add(path.resolve())
-        self.get = handle.get  # not a method, which would cost each read another call
+        self.get = handle.get  # bound directly, to save a function call on every read
 
     @classmethod
     def open(cls, path: Path, options: EngineOptions, *, create: bool) -> Engine:
@@ -83,20 +84,22 @@ class Engine:
             StoreMissing: there is no LevelDB, and `create` is false.
             StoreLocked: the database is open in another process, or already in this one.
             StoreDamaged: LevelDB cannot open the database.
-            StoreForeign: the path is no directory, or the database is one of another program.
+            StoreForeign: the path is not a directory, or the database belongs to another program.
         """
         if path.exists() and not path.is_dir():
             raise StoreForeign(path, "is not a directory", "point --data-dir at the node's own directory")
-        # LevelDB would also refuse to open a directory twice, but would release this process's lock on it.
+        # Do not leave this check to LevelDB. LevelDB would open and close the lock file, and closing any descriptor of
+        # a file releases the process's POSIX lock on that file.
         if path.resolve() in _open_paths:
-            raise StoreLocked(path, "open in this process", "close it first")
+            raise StoreLocked(path, "already open in this process", "close it first")
         # LevelDB creates the directory and a lock file even if told not to create a database, so check first.
         if not (path / "CURRENT").exists():
             if any(_database_files(path)):
-                raise StoreDamaged(path / "CURRENT", "the file is missing beside other database files", DAMAGED_WAY_OUT)
+                fault = "the file is missing, but other database files exist"
+                raise StoreDamaged(path / "CURRENT", fault, DAMAGED_STORE_ADVICE)
             if not create:
-                way_out = "check --data-dir; a new node is started with --initial-cluster-state new"
-                raise StoreMissing(path, "no store here", way_out)
+                advice = "check --data-dir; to start a new node, use --initial-cluster-state new"
+                raise StoreMissing(path, "no store here", advice)
         try:
             path.mkdir(parents=True, exist_ok=True)
             handle = leveldb.DB(
@@ -117,19 +120,19 @@ class Engine:
     def iterate(
         self, start: bytes | None, stop: bytes | None, *, fill_cache: bool = True
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The records in [start, stop), block checksums verified."""
+        """Iterate over the records in [start, stop), verifying block checksums."""
         return self.handle.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=fill_cache)
 
     def iterate_back(self, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """The records before `stop`, the last one first, block checksums verified."""
+        """Iterate backwards over the records before `stop`, verifying block checksums."""
         return self.handle.iterator(stop=stop, reverse=True, verify_checksums=True, fill_cache=False)
 
     def view(self) -> leveldb.Snapshot:
-        """A LevelDB snapshot: the database as it is now. While it is open, replaced records stay on disk."""
+        """Return a LevelDB snapshot: the database as it is now. While it is open, replaced records stay on disk."""
         return self.handle.snapshot()
 
     def batch(self, *, sync: bool) -> leveldb.WriteBatch:
-        """A new write batch, to be passed to `write` with the same `sync`."""
+        """Return a new write batch, to be passed to `write` with the same `sync`."""
         if self._failure is not None:
             raise self._failure
         return self.handle.write_batch(sync=sync)
@@ -148,19 +151,22 @@ class Engine:
             raise self.poison(error, sync=sync) from error
 
     def poison(self, error: BaseException, *, sync: bool) -> NodeFatal:
-        """Allow no more writes, because of `error`; returns the exception to raise."""
+        """Reject all further writes because of `error`, and return the exception to raise.
+
+        The exception is `SyncFailed` if the failed operation included a `sync`, and `WriteFailed` otherwise.
+        """
         if self._failure is None:
-            kind = SyncFailed if sync else WriteFailed
-            what = "synced write" if sync else "write"
-            self._failure = kind(
-                f"{self.path}: {what} failed: {error_text(error)}; the node stops, because "
-                "what is written after a failed write may be lost; look after the disk (full? failing?), then start it"
+            error_type = SyncFailed if sync else WriteFailed
+            operation = "synced write" if sync else "write"
+            self._failure = error_type(
+                f"{self.path}: {operation} failed: {error_text(error)}; the node stops because "
+                "further writes could be lost; check whether the disk is full or failing, then restart the node"
             )
-            # Never free the handle, not even at exit: that would close it, and closing flushes.
+            # Leak the handle on purpose. Freeing it, even at exit, would close the database and flush its buffers.
             ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.handle))
         return self._failure
 
-    def raise_failure(self) -> None:
+    def raise_if_poisoned(self) -> None:
         """Raise the error of the first failed write, if there was one.
 
         Raises:
@@ -189,34 +195,34 @@ class Engine:
             raise self.poison(error, sync=False) from error
 
     def rewrite(self, start: bytes = b"", stop: bytes = AFTER_EVERY_KEY) -> None:
-        """Like `compact`, but also rewrites the tables of the last level, which LevelDB would leave as they are.
+        """Compact a range like `compact`, but also rewrite the tables of the last level, which LevelDB would skip.
 
         Args:
-            start, stop: the range. The keys `start` + zero byte and `stop` + zero byte are deleted, so they must be
-                unused.
+            start, stop: the range. This method appends a zero byte to each bound and deletes the resulting keys, so
+                those two keys must be unused.
         """
         self.compact(stop, stop + b"\0")  # write the memtable to a table
-        # LevelDB merges a table with those tables of the next level whose ranges overlap. So create a new table that
-        # overlaps with all others in the range, and let LevelDB merge it down to the last level.
-        ends = self.batch(sync=False)
-        ends.delete(start + b"\0")
-        ends.delete(stop + b"\0")
-        self.write(ends, sync=False)
+        # LevelDB only merges a table with overlapping tables of the next level. A tombstone at each end of the range
+        # creates a table that overlaps the whole range. Compacting that table rewrites the range on every level.
+        boundary_tombstones = self.batch(sync=False)
+        boundary_tombstones.delete(start + b"\0")
+        boundary_tombstones.delete(stop + b"\0")
+        self.write(boundary_tombstones, sync=False)
         self.compact(start, stop + b"\0")
 
     def size_between(self, start: bytes, stop: bytes) -> int:
-        """About how many bytes this range takes in tables, including deleted records."""
+        """Return the approximate size of a key range in the table files, in bytes, including deleted records."""
         return int(self.handle.approximate_size(start, stop))
 
     def tables(self) -> set[int]:
-        """The numbers of the database's tables. Records that are only in its logs are in none of them."""
-        listed = self.handle.get_property(b"leveldb.sstables") or b""
-        return {int(number) for number in re.findall(rb"^ (\d+):\d+\[", listed, re.MULTILINE)}
+        """Return the file numbers of the current tables. The newest records may not be in any table yet."""
+        table_listing = self.handle.get_property(b"leveldb.sstables") or b""
+        return {int(number) for number in re.findall(rb"^ (\d+):\d+\[", table_listing, re.MULTILINE)}
 
     def size_bytes(self) -> int:
-        """Size of all files of the database."""
+        """Return the total size of the database's files."""
         total = 0
-        for file in self.path.iterdir():
+        for file in list(os.scandir(self.path)):
             try:
                 total += file.stat().st_size
             except FileNotFoundError:  # LevelDB's own thread removes merged tables
@@ -231,7 +237,7 @@ class Engine:
 
 
 def is_locked(path: Path) -> bool:
-    """Whether the LevelDB in `path` is open in any process. While it is, nothing else may change its files."""
+    """Return whether the LevelDB in `path` is open in any process. If so, its files must not be changed."""
     # Check this process first: opening and closing the lock file would release this process's lock.
     if path.resolve() in _open_paths:
         return True
@@ -246,14 +252,14 @@ def is_locked(path: Path) -> bool:
 
 
 def error_text(error: BaseException) -> str:
-    """LevelDB's message as text; plyvel passes it as bytes."""
+    """Return an error's message as a string. The LevelDB binding, plyvel, provides messages as bytes."""
     if isinstance(error, leveldb.Error) and error.args and isinstance(error.args[0], bytes):
         return error.args[0].decode("utf-8", "replace")
     return str(error) or type(error).__name__
 
 
 def _database_files(path: Path) -> Iterator[Path]:
-    """The files that show that `path` has held a database: tables, manifests, and logs that are not empty."""
+    """Yield the files that show that `path` has held a database: tables, manifests, and logs that are not empty."""
     for file in path.iterdir() if path.is_dir() else ():
         is_log = re.fullmatch(r"\d+\.log", file.name)
         if re.fullmatch(r"\d+\.(ldb|sst)|MANIFEST-\d+", file.name) or (is_log and file.stat().st_size > 0):
@@ -265,17 +271,17 @@ def _explain_open_failure(path: Path, error: Exception) -> Exception:
     if "LOCK" in text and ("already held" in text or "temporarily unavailable" in text):
         return StoreLocked(path, "open in another process", "stop that process, or give this node its own --data-dir")
     if isinstance(error, leveldb.CorruptionError):
-        return StoreDamaged(_file_named_in(path, text), text, DAMAGED_WAY_OUT)
+        return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)
     if "does not match existing comparator" in text or "exists (error_if_exists is true)" in text:
         return StoreForeign(path, text, "point --data-dir at the node's own directory")
     if "No space left" in text:
         return StoreDamaged(path, text, "free some space on this disk and start the node again")
     if "Permission denied" in text or "Read-only" in text:
         return StoreDamaged(path, text, "give the node's user read and write access to this directory")
-    return StoreDamaged(_file_named_in(path, text), text, DAMAGED_WAY_OUT)
+    return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)
 
 
 def _file_named_in(path: Path, text: str) -> Path:
-    """The file that LevelDB's message names, or the database's directory."""
+    """Return the file that LevelDB's message names, or the database's directory."""
     match = re.search(r"(\d{6,}\.(?:log|ldb|sst)|MANIFEST-\d+|CURRENT)", text)
     return path / match.group(1) if match else path

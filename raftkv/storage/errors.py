@@ -1,28 +1,28 @@
-"""Errors of a node's disk.
+"""Exceptions of the storage layer.
 
-There are two families, because there are two consequences:
-
-`StoreUnusable`   raised while a store (a data directory or a database in it) is opened. The node has not started; the
-                  command prints the error and ends.
-`NodeFatal`       raised while the node runs. The node must stop at once without answering any request (Z1 in
-                  docs/invariants.md). No client is sent this error; the process exits with code 70.
-
-`SnapshotFailed` ends the transfer or the reading of one snapshot, but not the node.
+There are three base classes, with different consequences:
+- `StoreUnusable` is raised while opening a store (a data directory, or a database in it). The node has not started yet,
+  so the command prints the error and exits.
+- `NodeFatal` is raised while the node is running. The process must exit immediately, with code 70, without responding
+  to any request. Clients never see this error.
+- `SnapshotFailed` aborts the transfer or reading of one snapshot. The node keeps running.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 
-READMISSION = (
-    "check the disk, move the data directory away, start the node again with an empty one, and run "
+REPLACE_NODE_ADVICE = (
+    "check the disk, move the data directory aside, restart the node with an empty one, and run "
     "`raftkv member replace NAME`"
 )
-"""What an operator can do about one node while the cluster goes on. Before the text is shown, the name of the node is
-put in place of NAME."""
+"""Advice for replacing one node in a running cluster. The node's name replaces NAME in the output."""
 
-DAMAGED_WAY_OUT = f"nothing was changed; {READMISSION}; if most nodes are lost, `raftkv recover` forms the cluster anew"
-"""The `way_out` of a store that is damaged."""
+DAMAGED_STORE_ADVICE = (
+    f"nothing was changed; {REPLACE_NODE_ADVICE}; "
+    "if a majority of the nodes are lost, rebuild the cluster with `raftkv recover`"
+)
+"""The advice shown to the operator for a damaged store."""
 
 
 class StoreUnusable(Exception):
@@ -31,7 +31,7 @@ class StoreUnusable(Exception):
     Attributes:
         path: the file or directory the fault was found in.
         fault: what is wrong with it.
-        way_out: what an operator can do.
+        way_out: advice for the operator on how to fix the problem.
     """
 
     def __init__(self, path: Path, fault: str, way_out: str) -> None:
@@ -54,15 +54,15 @@ class StoreForeign(StoreUnusable):
 
 
 class StoreOccupied(StoreUnusable):
-    """A new store was to be created where there already is something."""
+    """A new store cannot be created, because its path is already in use."""
 
 
 class StoreFormatUnknown(StoreUnusable):
-    """The store has a format that this version does not know, from a later version or from before the first release."""
+    """The store has an unknown format. It was written by a later version of raftkv, or by a pre-release version."""
 
 
 class StoreDamaged(StoreUnusable):
-    """The content of the store is not what was written, or the system refuses access to it or has no space for it."""
+    """The store is corrupt, or cannot be opened because of missing permissions or a full disk."""
 
 
 class NodeFatal(Exception):
@@ -70,11 +70,11 @@ class NodeFatal(Exception):
 
 
 class CorruptRecord(NodeFatal):
-    """A record read back is not the one that was written.
+    """The data read from disk differs from what was written.
 
     Attributes:
         path: the database.
-        key: the record's key in it.
+        key: the record's key.
         index: the log index, if the record is a log entry.
         fault: what is wrong with it.
     """
@@ -82,7 +82,8 @@ class CorruptRecord(NodeFatal):
     def __init__(self, path: Path, key: bytes, fault: str, *, index: int | None = None) -> None:
         where = f"record {key!r}" if index is None else f"log entry {index}"
         super().__init__(
-            f"{path}: {where}: {fault}; this node's disk returned something else than was written to it: {READMISSION}"
+            f"{path}: {where}: {fault}; the data read from this node's disk differs from what was written; "
+            f"{REPLACE_NODE_ADVICE}"
         )
         self.path = path
         self.key = key
@@ -91,20 +92,22 @@ class CorruptRecord(NodeFatal):
 
 
 class WriteFailed(NodeFatal):
-    """This write to disk failed, or was not tried because an earlier one had failed."""
+    """A write to disk failed, or was rejected because an earlier write had failed."""
 
 
 class SyncFailed(WriteFailed):
-    """A write that had to be durable has failed. Its data may or may not be on disk. A second sync would prove nothing,
-    because it can succeed although the data is lost."""
+    """A synced write failed, so its data may or may not be on disk.
+
+    Retrying the sync is unsafe, because fsync can report success even though the data was lost.
+    """
 
 
 class SnapshotFailed(Exception):
-    """A snapshot could not be transferred, or is damaged. The node can go on."""
+    """A snapshot could not be transferred, or is damaged. The node can keep running."""
 
 
 class ChunkRefused(SnapshotFailed):
-    """A chunk was damaged on its way, or is not the next one.
+    """A snapshot chunk was corrupted in transit or arrived out of order.
 
     Attributes:
         expected_offset: the offset in bytes from which the sender must continue.

@@ -1,16 +1,16 @@
-"""A Bloom filter in memory that tells which keys cannot exist in a database.
+"""An in-memory Bloom filter that avoids LevelDB lookups for keys that do not exist.
 
 Before the state machine writes a key, it checks whether the key exists. For a missing key, LevelDB searches one table
-of each level. These searches are cheap, but LevelDB counts them. After about four hundred, it merges the table that was
-searched first into the next level ("seek compaction", which cannot be turned off). With many new keys per second,
-LevelDB would merge the tables of all current keys each time it writes a memtable. So the state machine asks LevelDB
-only about keys that may exist according to the filter.
+on each level. That is cheap. But after about 400 such searches, LevelDB compacts the table that it searched first.
+These "seek compactions" cannot be disabled. With many new keys per second, they would rewrite all tables in the
+searched key range after every memtable flush. The filter prevents most searches for missing keys.
 
-    building --step ... step--> complete       until it is complete, the filter says "may exist" for every key
+The existing keys are loaded incrementally by `step`. Until that is complete, every key is reported as "may exist".
 
-The filter is an array of words. A key sets up to three bits in one word. The lower bits of its hash choose the word,
-and higher bits choose the three. When the array is full, it is doubled by appending a copy of itself, so that known
-keys are still found. For a deleted key, the filter still says "may exist".
+The filter is an array of 64-bit words. A key sets up to three bits in one word. The low bits of the key's hash select
+the word, and higher bits select the bit pattern. A full array is doubled by appending a copy of itself. One more hash
+bit then selects between the two halves. Both halves have the bits of all existing keys, so no key has to be added
+again. Deleted keys are never removed from the filter.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ from itertools import islice
 WORDS_MIN = 1 << 16
 """0.5 MiB: enough for 130,000 keys."""
 WORDS_MAX = 1 << 21
-"""16 MiB. The array grows no further, so with more than four million keys, more missing keys "may exist": one in 20
-with eight million."""
-KEYS_A_WORD = 2
-"""With more keys per word, the array is doubled. The filter then says "may exist" for one missing key in 500; after
-three doublings, for one in 80."""
-_BITS_SHIFT = 40  # the bits of a hash from this position on choose from `_BITS`
-# All combinations of bits that a key may set in its word.
-_BITS = tuple(1 << a | 1 << b | 1 << (5 * a + 11 * b + 17) % 64 for a in range(64) for b in range(64))
-_BITS_MASK = len(_BITS) - 1
+"""16 MiB: enough for four million keys. At eight million keys, the false positive rate is 1 in 20."""
+KEYS_PER_WORD = 2
+"""The array doubles when it holds more keys per word than this. Doubling copies all set bits, so the false positive
+rate keeps rising. The rate is 1 in 500 before the first doubling, and reaches 1 in 80 after three doublings.
+"""
+_PATTERN_SHIFT = 40  # the hash bits from this position up are an index into `_BIT_PATTERNS`
+# The bit patterns that a key can set in its word: any two bits, plus a third bit derived from their positions.
+_BIT_PATTERNS = tuple(1 << a | 1 << b | 1 << (5 * a + 11 * b + 17) % 64 for a in range(64) for b in range(64))
+_PATTERN_MASK = len(_BIT_PATTERNS) - 1
 
 
 class KeyFilter:
-    """Knows for most missing keys that they do not exist."""
+    """A growable Bloom filter over the keys of a database."""
 
-    __slots__ = ("_count", "_count_max", "_mask", "_unread", "_words")
+    __slots__ = ("_count", "_count_max", "_mask", "_unread_keys", "_words")
 
     def __init__(self, keys: Iterator[bytes]) -> None:
         """
@@ -45,31 +45,31 @@ class KeyFilter:
         """
         self._words = array("Q", bytes(8 * WORDS_MIN))
         self._mask = WORDS_MIN - 1  # the bits of a hash that choose the word
-        self._count_max = WORDS_MIN * KEYS_A_WORD  # with more keys, the array is doubled
-        self._count = 0
-        self._unread: Iterator[bytes] | None = keys  # initial keys that are not added yet; None: all are
+        self._count_max = WORDS_MIN * KEYS_PER_WORD
+        self._count = 0  # the number of added keys that set at least one new bit
+        self._unread_keys: Iterator[bytes] | None = keys  # initial keys that are still to be added; None when done
 
     @property
     def complete(self) -> bool:
         """Whether the filter has all keys."""
-        return self._unread is None
+        return self._unread_keys is None
 
     def step(self, budget: int) -> bool:
-        """Add up to `budget` of the keys that `__init__` got; returns whether there may be more."""
-        if self._unread is not None:
-            keys = list(islice(self._unread, budget))
+        """Add up to `budget` of the initial keys, and return whether more may remain."""
+        if self._unread_keys is not None:
+            keys = list(islice(self._unread_keys, budget))
             self.add_all(keys)
             if len(keys) < budget:
-                self._unread = None
-        return self._unread is not None
+                self._unread_keys = None
+        return self._unread_keys is not None
 
     def add_all(self, keys: Iterable[bytes]) -> None:
         """Add keys that are being created."""
         words, mask, count = self._words, self._mask, self._count
         for key in keys:
-            hashed = hash(key)
-            bits = _BITS[hashed >> _BITS_SHIFT & _BITS_MASK]
-            index = hashed & mask
+            key_hash = hash(key)
+            bits = _BIT_PATTERNS[key_hash >> _PATTERN_SHIFT & _PATTERN_MASK]
+            index = key_hash & mask
             word = words[index]
             if word & bits != bits:
                 words[index] = word | bits
@@ -81,9 +81,9 @@ class KeyFilter:
         self._count = count
 
     def may_have(self, key: bytes) -> bool:
-        """Whether `key` may exist; False is certain."""
-        if self._unread is not None:
+        """Return False if `key` definitely does not exist, and True if it may exist."""
+        if self._unread_keys is not None:
             return True
-        hashed = hash(key)
-        bits = _BITS[hashed >> _BITS_SHIFT & _BITS_MASK]
-        return self._words[hashed & self._mask] & bits == bits
+        key_hash = hash(key)
+        bits = _BIT_PATTERNS[key_hash >> _PATTERN_SHIFT & _PATTERN_MASK]
+        return self._words[key_hash & self._mask] & bits == bits

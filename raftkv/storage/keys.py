@@ -1,24 +1,28 @@
-"""The records of the log database, byte by byte.
+"""The keys and value encodings of the LevelDB that holds the Raft log.
 
     key                       value
-    "i"                       identity: format version, cluster id, node id, created, name
-    "b"                       how often this store was opened
+    "i"                       identity: format version, cluster id, node id, creation time, name
+    "b"                       boot count: how many times this log has been opened
     "m"                       the compacted prefix: index and term of its last entry, and the conf state after it
-    "s"                       name of the directory with the current state
-    "x" index(8, big-endian)  entry: term of the entry before it, its own term, kind, data
-    "x" last index(8) "t"     tail of a batch: its number, term, vote, commit, last index, last term
+    "s"                       name of the directory with the state machine's current database
+    "x" <index>               entry: term of the entry before it, its own term, kind, data
+    "x" <last index> "t"      tail (see below): batch number, term, vote, commit, last index, last term
 
-Every value ends with a CRC32C of its key and of the bytes before the checksum, so a record under a wrong key is noticed
-too. Because the checksum is little-endian, the CRC32C of key and whole value is the same for every intact record:
-`RESIDUE`. So a check takes one pass and no copy.
+An index in a key is an 8-byte big-endian integer.
 
-An entry contains its index (in the key) and the term of its predecessor. So the log is a chain, in which a missing,
-repeated or foreign entry is noticed.
+Every value is *sealed*: it ends with a CRC32C of the key and the rest of the value, so a value under the wrong key is
+detected too. The CRC32C of a whole intact record is the constant `RESIDUE`, so verification takes one pass.
 
-Every batch writes a tail, except for deletes of compacted entries. Only the tail with the greatest key is valid. The
-key of a tail follows the key of the log's last entry, and an older tail is deleted together with the entry before it.
-So a growing log only gets greater keys: its tables never overlap, and LevelDB need not merge them. If all tails had one
-key, or any other key followed all entries, LevelDB would merge each entry twice.
+An entry contains its index (in the key) and the term of its predecessor. This chains the entries together, so a
+missing, duplicate or foreign entry is detected.
+
+A *tail* is a record with the hard state and the position of the last entry. Every write batch includes a tail, unless
+the batch only deletes compacted entries. The tail's key sorts directly after the last entry's key. Only the tail with
+the greatest key is valid, and older tails are deleted along with their entries.
+
+With this layout, a growing log writes its keys in ascending order, so its tables never overlap and LevelDB does not
+need to merge them. A fixed tail key would make all tables overlap, and the merges would rewrite each entry twice.
+Any key that sorts after the entries would also cause merges.
 """
 
 from __future__ import annotations
@@ -34,16 +38,21 @@ from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta,
 
 FORMAT_VERSION = 3
 FORMAT_WITHOUT_STORES = 2
-"""The format of a log whose conf states have no `stores` (see `ConfState`), nor anything else that `FORMAT_VERSION`
-added. Older versions of raftkv can open such a log."""
+"""The previous format, which older versions of raftkv can open. It lacks four `ConfState` fields:
+
+    stores           the ids of the voters' data directories
+    joining          the learners that wait for promotion
+    founders         the members that every election and commit requires while the cluster is being formed
+    copies_needed    the number of copies that a commit requires while a new cluster has a single voter
+"""
 
 KEY_IDENTITY = b"i"
-KEY_BOOTS = b"b"  # how often the store was opened
+KEY_BOOT_COUNT = b"b"
 KEY_META = b"m"  # the compacted prefix
 KEY_STATE_NAME = b"s"
 KEY_ENTRY = b"x"
 KEY_ENTRY_END = b"y"  # after every entry's key
-_TAIL_MARK = b"t"
+_TAIL_SUFFIX = b"t"
 
 RESIDUE = 0x48674BC7
 """CRC32C of any bytes followed by their own CRC32C in little-endian order."""
@@ -65,13 +74,13 @@ _KINDS = {int(kind): kind for kind in EntryKind}
 
 _IDENTITY = struct.Struct(">IQQQ")  # format version, cluster id, node id, time of creation; the name follows
 _TAIL = struct.Struct(">QQQQQQ")  # the fields of `Tail`
-_META = struct.Struct(">QQ?HHHH")  # index, term, auto_leave; the numbers of voters, outgoing, learners, learners_next
-_META_MORE = struct.Struct(">HHHH")  # only in format 3: the numbers of joining, stores and founders; copies_needed
-_STORE_RECORD = struct.Struct(">QQQ")  # the fields of `StoreRecord`
+_META = struct.Struct(">QQ?HHHH")  # index, term, auto_leave; lengths of voters, outgoing, learners, learners_next
+_META_EXTENSION = struct.Struct(">HHHH")  # format 3 only: lengths of joining, stores, founders; copies_needed
+_STORE_RECORD = struct.Struct(">QQQ")  # `StoreRecord`: voter, id of its data directory, last log index
 
 
 class BadRecord(ValueError):
-    """A record differs from what was written under its key. The text says how."""
+    """A record is corrupt. The message describes the problem."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,16 +90,18 @@ class Identity:
     cluster_id: int
     node_id: NodeId
     name: str
-    created_unix_s: int = 0  # for information, never compared
+    created_unix_s: int = 0  # informational only; never compared
     format_version: int = FORMAT_WITHOUT_STORES
 
 
 @dataclass(frozen=True, slots=True)
 class Tail:
-    """The record that a batch writes besides its entries: the hard state, and where the log ends.
+    """The hard state and the end of the log, as of one write batch.
 
-    Invariants: `batch` counts all batches with a tail, the entries end at (last_index, last_term), and `commit` is not
-    after them. If the last tail has a lower number than the watermark, batches are lost.
+    `batch` is a sequence number that increases with every tail written. The number of the last synced batch is also
+    saved in a separate watermark file. If the last tail's number is below the saved number, batches have been lost.
+
+    Invariants: the entries end at (last_index, last_term), and commit <= last_index.
     """
 
     batch: int
@@ -101,13 +112,13 @@ class Tail:
     last_term: int
 
 
-def seal(key: bytes, body: bytes) -> bytes:
-    """`body` followed by the checksum of key and body."""
+def append_checksum(key: bytes, body: bytes) -> bytes:
+    """Return `body` followed by the checksum of key and body."""
     return body + _pack_checksum(crc32c_extend(crc32c(key), body))
 
 
-def unseal(key: bytes, value: bytes) -> bytes:
-    """The body of a sealed value.
+def verify_checksum(key: bytes, value: bytes) -> bytes:
+    """Verify a sealed value and return it without the checksum.
 
     Raises:
         BadRecord: the checksum does not match.
@@ -118,30 +129,30 @@ def unseal(key: bytes, value: bytes) -> bytes:
 
 
 def entry_key(index: int) -> bytes:
-    """The key of an entry. Keys sort like indexes."""
+    """Return the key of an entry. Keys sort in index order."""
     return _ENTRY_KEY.pack(KEY_ENTRY, index)
 
 
 def entry_index(key: bytes) -> int:
-    """The index in an entry's key."""
+    """Return the index in an entry's key."""
     if len(key) != _ENTRY_KEY_BYTES:
-        raise BadRecord(f"an entry's key has {_ENTRY_KEY_BYTES} bytes, this one {len(key)}")
+        raise BadRecord(f"the entry's key has {len(key)} bytes, expected {_ENTRY_KEY_BYTES}")
     index: int = _ENTRY_KEY.unpack(key)[1]
     return index
 
 
 def tail_key(last_index: int) -> bytes:
-    """The key of the tail of a batch after which the log ends at `last_index`. It follows that entry's key."""
-    return _ENTRY_KEY.pack(KEY_ENTRY, last_index) + _TAIL_MARK
+    """Return the key of the tail for a log that ends at `last_index`. It sorts directly after that entry's key."""
+    return _ENTRY_KEY.pack(KEY_ENTRY, last_index) + _TAIL_SUFFIX
 
 
 def is_tail_key(key: bytes) -> bool:
-    """Whether `key` is a result of `tail_key`."""
-    return len(key) == _ENTRY_KEY_BYTES + 1 and key.startswith(KEY_ENTRY) and key.endswith(_TAIL_MARK)
+    """Return whether `key` is a result of `tail_key`."""
+    return len(key) == _ENTRY_KEY_BYTES + 1 and key.startswith(KEY_ENTRY) and key.endswith(_TAIL_SUFFIX)
 
 
 def encode_entry(entry: Entry, prev_term: int) -> tuple[bytes, bytes]:
-    """Key and value of an entry."""
+    """Return the key and value for an entry."""
     data = entry.data
     prefix = _pack_entry_prefix(KEY_ENTRY, entry.index, prev_term, entry.term, entry.kind)
     checksum = crc32c_extend(crc32c(prefix), data)
@@ -149,7 +160,7 @@ def encode_entry(entry: Entry, prev_term: int) -> tuple[bytes, bytes]:
 
 
 def decode_entry(index: int, key: bytes, value: bytes) -> tuple[int, Entry]:
-    """The term of the previous entry, and the entry.
+    """Decode a record into (term of the previous entry, entry).
 
     Raises:
         BadRecord: the checksum or the kind is wrong.
@@ -163,64 +174,64 @@ def decode_entry(index: int, key: bytes, value: bytes) -> tuple[int, Entry]:
 
 
 def encode_tail(tail: Tail) -> tuple[bytes, bytes]:
-    """Key and value of a tail."""
+    """Return the key and value for a tail."""
     key = tail_key(tail.last_index)
     body = _TAIL.pack(tail.batch, tail.term, tail.vote, tail.commit, tail.last_index, tail.last_term)
-    return key, seal(key, body)
+    return key, append_checksum(key, body)
 
 
 def decode_tail(key: bytes, value: bytes) -> Tail:
-    """The tail in a record.
+    """Decode a tail record.
 
     Raises:
-        BadRecord: the record is damaged or no tail.
+        BadRecord: the record is damaged or is not a tail.
     """
-    return Tail(*_unpack(_TAIL, unseal(key, value)))
+    return Tail(*_unpack(_TAIL, verify_checksum(key, value)))
 
 
 def format_for(conf: ConfState) -> int:
-    """The oldest format version that can represent `conf`."""
-    more = conf.joining or conf.stores or conf.founders or conf.copies_needed
-    return FORMAT_VERSION if more else FORMAT_WITHOUT_STORES
+    """Return the oldest format version that can represent `conf`."""
+    uses_new_fields = conf.joining or conf.stores or conf.founders or conf.copies_needed
+    return FORMAT_VERSION if uses_new_fields else FORMAT_WITHOUT_STORES
 
 
 def encode_meta(meta: SnapshotMeta) -> bytes:
-    return seal(KEY_META, pack_meta(meta))
+    return append_checksum(KEY_META, pack_meta(meta))
 
 
 def decode_meta(value: bytes) -> SnapshotMeta:
-    return unpack_meta(unseal(KEY_META, value))
+    return unpack_meta(verify_checksum(KEY_META, value))
 
 
 def pack_meta(meta: SnapshotMeta) -> bytes:
-    """A snapshot's index, term and conf state without a checksum. Snapshot files contain this too."""
+    """Encode a snapshot's index, term and conf state, without a checksum. Snapshot files use the same encoding."""
     conf = meta.conf
     groups = (conf.voters, conf.outgoing, conf.learners, conf.learners_next)
-    head = _META.pack(meta.index, meta.term, conf.auto_leave, *map(len, groups))
-    packed = head + b"".join(_U64.pack(node) for group in groups for node in group)
+    header = _META.pack(meta.index, meta.term, conf.auto_leave, *map(len, groups))
+    packed = header + b"".join(_U64.pack(node) for group in groups for node in group)
     if format_for(conf) > FORMAT_WITHOUT_STORES:
-        packed += _META_MORE.pack(len(conf.joining), len(conf.stores), len(conf.founders), conf.copies_needed)
+        packed += _META_EXTENSION.pack(len(conf.joining), len(conf.stores), len(conf.founders), conf.copies_needed)
         packed += b"".join(_U64.pack(node) for node in (*conf.joining, *conf.founders))
         packed += b"".join(_STORE_RECORD.pack(*record) for record in conf.stores)
     return packed
 
 
 def unpack_meta(body: bytes) -> SnapshotMeta:
-    """The `SnapshotMeta` that `pack_meta` has packed.
+    """Decode the output of `pack_meta`.
 
     Raises:
-        BadRecord: `body` is no packed `SnapshotMeta`.
+        BadRecord: `body` is malformed.
     """
     if len(body) < _META.size:
-        raise BadRecord("too short")
+        raise BadRecord("the record is too short for its header")
     index, term, auto_leave, *counts = _META.unpack_from(body)
     end = _META.size + _U64.size * sum(counts)
     if len(body) < end:
-        raise BadRecord("length does not fit its counts")
+        raise BadRecord("the record's length does not match the counts in its header")
     voters, outgoing, learners, learners_next = _unpack_nodes(body[_META.size : end], counts)
     conf = ConfState(voters, outgoing, learners, learners_next, auto_leave)
     if len(body) > end:
-        conf = _unpack_more(conf, body[end:])
+        conf = _unpack_extension(conf, body[end:])
     return SnapshotMeta(index, term, conf)
 
 
@@ -229,53 +240,57 @@ def _unpack_nodes(body: bytes, counts: Sequence[int]) -> list[tuple[NodeId, ...]
     return [tuple(next(nodes) for _ in range(count)) for count in counts]
 
 
-def _unpack_more(conf: ConfState, body: bytes) -> ConfState:
-    if len(body) < _META_MORE.size:
-        raise BadRecord("length does not fit its counts")
-    joining, stores, founders, copies_needed = _META_MORE.unpack_from(body)
-    records = _META_MORE.size + _U64.size * (joining + founders)
-    if len(body) != records + _STORE_RECORD.size * stores:
-        raise BadRecord("length does not fit its counts")
-    groups = _unpack_nodes(body[_META_MORE.size : records], (joining, founders))
+def _unpack_extension(conf: ConfState, body: bytes) -> ConfState:
+    """Return `conf` with the fields that were added in format 3, decoded from `body`."""
+    if len(body) < _META_EXTENSION.size:
+        raise BadRecord("the record's length does not match the counts in its header")
+    joining_count, store_count, founder_count, copies_needed = _META_EXTENSION.unpack_from(body)
+    stores_offset = _META_EXTENSION.size + _U64.size * (joining_count + founder_count)
+    if len(body) != stores_offset + _STORE_RECORD.size * store_count:
+        raise BadRecord("the record's length does not match the counts in its header")
+    groups = _unpack_nodes(body[_META_EXTENSION.size : stores_offset], (joining_count, founder_count))
     return replace(
         conf,
         joining=groups[0],
         founders=groups[1],
-        stores=tuple([StoreRecord(*record) for record in _STORE_RECORD.iter_unpack(body[records:])]),
+        stores=tuple([StoreRecord(*record) for record in _STORE_RECORD.iter_unpack(body[stores_offset:])]),
         copies_needed=copies_needed,
     )
 
 
 def encode_identity(identity: Identity) -> bytes:
-    head = _IDENTITY.pack(identity.format_version, identity.cluster_id, identity.node_id, identity.created_unix_s)
-    return seal(KEY_IDENTITY, head + identity.name.encode())
+    header = _IDENTITY.pack(identity.format_version, identity.cluster_id, identity.node_id, identity.created_unix_s)
+    return append_checksum(KEY_IDENTITY, header + identity.name.encode())
 
 
 def identity_version(value: bytes) -> int:
-    """The format version in an identity record. Every format begins with it, so every version of raftkv can read it."""
+    """Return the format version of an identity record.
+
+    The version is the first field in every format, so it can be read even if the format is unknown.
+    """
     if len(value) < 4:
-        raise BadRecord("too short")
+        raise BadRecord("the identity record is too short for a format version")
     return int.from_bytes(value[:4], "big")
 
 
 def decode_identity(value: bytes) -> Identity:
-    body = unseal(KEY_IDENTITY, value)
+    body = verify_checksum(KEY_IDENTITY, value)
     if len(body) < _IDENTITY.size:
-        raise BadRecord("too short")
-    version, cluster_id, node_id, created = _IDENTITY.unpack_from(body)
-    return Identity(cluster_id, node_id, body[_IDENTITY.size :].decode(), created, version)
+        raise BadRecord("the record is too short for its header")
+    version, cluster_id, node_id, created_unix_s = _IDENTITY.unpack_from(body)
+    return Identity(cluster_id, node_id, body[_IDENTITY.size :].decode(), created_unix_s, version)
 
 
 def encode_number(key: bytes, number: int) -> bytes:
-    return seal(key, _U64.pack(number))
+    return append_checksum(key, _U64.pack(number))
 
 
 def decode_number(key: bytes, value: bytes) -> int:
-    number: int = _unpack(_U64, unseal(key, value))[0]
+    number: int = _unpack(_U64, verify_checksum(key, value))[0]
     return number
 
 
 def _unpack(layout: struct.Struct, body: bytes) -> tuple[int, ...]:
     if len(body) != layout.size:
-        raise BadRecord(f"has {len(body)} bytes, {layout.size} expected")
+        raise BadRecord(f"the record has {len(body)} bytes, expected {layout.size}")
     return layout.unpack(body)

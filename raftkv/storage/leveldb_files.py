@@ -1,16 +1,18 @@
 """Reads and repairs LevelDB's own files before LevelDB opens them.
 
-LevelDB replays its log files when it opens a database. For raftkv, LevelDB is too strict in one case and too lax in
-another. With paranoid checks, it refuses a log whose last record was torn by a power loss, although that record was
-never acknowledged. And it does not notice that an older log ends early while a newer one continues. This module finds
-both cases in the files:
+LevelDB replays its write-ahead log files when it opens a database. This module handles two problems there:
+- With paranoid checks, LevelDB rejects a log whose last record was torn by a power loss, even though that record was
+  never acknowledged.
+- An older log may lose its end while a newer log survives. LevelDB replays both without noticing the gap.
+
+The file formats, with sizes in bytes:
 
     log file  blocks of 32 KiB, filled with fragments
-    fragment  crc32c(4, masked) length(2) type(1) payload
-    record    the payload of a FULL fragment, or of a FIRST, any number of MIDDLE, and a LAST one
-    batch     a log's record: sequence number(8) of the first operation, count of operations(4), operations
-    MANIFEST  has the format of a log file; each record is an *edit* of the list of tables. It names tables that were
-              added or removed, and some numbers, such as the number of the oldest log that is still needed
+    fragment  masked CRC32C (4), payload length (2), type (1), payload
+    record    the payload of one fragment of type FULL, or the joined payloads of fragments FIRST, MIDDLE..., LAST
+    batch     a record in a log file: sequence number of the first operation (8), count of operations (4), operations
+    MANIFEST  has the format of a log file; each record is an *edit* of the list of SSTables. An edit adds or removes
+              tables, and sets fields such as the number of the oldest log that is still needed
 
 The sequence numbers of batches are contiguous across files. All numbers are little-endian.
 
@@ -31,14 +33,14 @@ from google_crc32c import value as crc32c
 from raftkv.storage.watermark import sync_directory
 
 _BLOCK_BYTES = 32768
-_HEADER = struct.Struct("<IHB")  # of a fragment
+_HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, type
 _BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
 # The tags of the fields in an edit of the manifest.
 _EDIT_COMPARATOR, _EDIT_LOG_NUMBER, _EDIT_COMPACT_POINTER, _EDIT_DELETED_TABLE, _EDIT_NEW_TABLE = 1, 2, 5, 6, 7
-_EDIT_NUMBERS = (_EDIT_LOG_NUMBER, 3, 4, 9)
-"""The tags that are followed by one number only. 3, 4 and 9 are the next file number, the last sequence number and the
-previous log number."""
+_SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, 3, 4, 9)
+"""The tags that are followed by one number only. Tag 3 is the next file number, tag 4 is the last sequence number, and
+tag 9 is the previous log number."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,9 +53,9 @@ class LogRecord:
 
     @property
     def sequences(self) -> tuple[int, int]:
-        """The sequence number of a batch's first operation, and the one with which the next batch begins."""
-        first, count = _BATCH_HEADER.unpack_from(self.payload)
-        return first, first + count
+        """The half-open range of sequence numbers that this batch uses."""
+        first_seq, count = _BATCH_HEADER.unpack_from(self.payload)
+        return first_seq, first_seq + count
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,21 +63,21 @@ class LogContent:
     """The readable part of a log file.
 
     Attributes:
-        records: the intact records from the start on.
-        fault: what is wrong after these records; None if LevelDB, too, takes this for the end of the log: the file ends
-            there or within the next record, or only zeros follow the last record.
+        records: the intact records, up to the first damaged one.
+        fault: a description of the corruption after these records. None if the log ends in a way that LevelDB accepts:
+            at a record boundary, with a truncated record, or with zero padding.
         end: the offset after the last intact record.
-        begins_another: whether yet another record begins after the damaged one.
+        has_later_record: whether another record starts after the damaged record.
     """
 
     records: list[LogRecord]
     fault: str | None
     end: int
-    begins_another: bool
+    has_later_record: bool
 
 
 def log_files(path: Path) -> list[Path]:
-    """LevelDB's log files in the directory, oldest first."""
+    """Return LevelDB's log files in the directory, oldest first."""
     files = [file for file in path.iterdir() if re.fullmatch(r"\d+\.log", file.name)]
     return sorted(files, key=lambda file: int(file.stem))
 
@@ -90,8 +92,8 @@ def read_log(path: Path) -> LogContent:
     while True:
         offset = _skip_trailer(offset)
         fragment = _read_fragment(data, offset)
-        if fragment is None:  # the end, perhaps within a record; LevelDB too takes that as the end
-            return LogContent(records, None, end, begins_another=False)
+        if fragment is None:  # end of file; LevelDB accepts this even in the middle of a record
+            return LogContent(records, None, end, has_later_record=False)
         if isinstance(fragment, str):
             fault = fragment
             break
@@ -111,18 +113,18 @@ def read_log(path: Path) -> LogContent:
             records.append(LogRecord(start, end, b"".join(parts)))
             parts = []
     if not parts and not any(data[offset:]):  # space that was allocated to the file and never written
-        return LogContent(records, None, end, begins_another=False)
-    return LogContent(records, f"{fault} at offset {offset}", end, _begins_record(data, offset))
+        return LogContent(records, None, end, has_later_record=False)
+    return LogContent(records, f"{fault} at offset {offset}", end, _has_record_start(data, offset))
 
 
 def _skip_trailer(offset: int) -> int:
-    """Where the next fragment begins. LevelDB leaves the end of a block unused if no header fits there."""
-    left = _BLOCK_BYTES - offset % _BLOCK_BYTES
-    return offset + left if left < _HEADER.size else offset
+    """Return the offset of the next fragment. LevelDB skips the end of a block if a header does not fit there."""
+    remaining_bytes = _BLOCK_BYTES - offset % _BLOCK_BYTES
+    return offset + remaining_bytes if remaining_bytes < _HEADER.size else offset
 
 
 def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
-    """Type and payload of the fragment at `offset`; None at the end of the file; a text if it is damaged."""
+    """Return (type, payload) of the fragment at `offset`, None at EOF, or an error message if it is damaged."""
     if offset + _HEADER.size > len(data):
         return None
     checksum, length, kind = _HEADER.unpack_from(data, offset)
@@ -133,20 +135,20 @@ def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
         return None
     if kind not in (_FULL, _FIRST, _MIDDLE, _LAST):
         return f"an unknown record type {kind}"
-    if _unmask(checksum) != crc32c(data[offset + 6 : end]):
+    if _unmask(checksum) != crc32c(data[offset + 6 : end]):  # covers the type byte and the payload
         return "a checksum that does not match"
     return kind, data[offset + _HEADER.size : end]
 
 
 def _unmask(masked: int) -> int:
-    """The CRC32C that a fragment's checksum stands for. LevelDB stores it rotated and with a constant added."""
+    """Recover the CRC32C from a fragment's masked checksum. Masking rotates the CRC and adds a constant."""
     rotated = (masked - 0xA282EAD8) & 0xFFFFFFFF
     return ((rotated >> 17) | (rotated << 15)) & 0xFFFFFFFF
 
 
-def _begins_record(data: bytes, offset: int) -> bool:
-    """Whether the intact first fragment of a record is anywhere from `offset` on."""
-    # A length may be damaged, so every offset is a candidate. The type byte rules out most of them at no cost.
+def _has_record_start(data: bytes, offset: int) -> bool:
+    """Return whether an intact FULL or FIRST fragment exists at or after `offset`."""
+    # Length fields may be damaged, so try every offset. Checking the type byte first rules out most offsets cheaply.
     while offset + _HEADER.size <= len(data):
         kind = data[offset + 6]
         fragment = _read_fragment(data, offset) if kind in (_FULL, _FIRST, _MIDDLE, _LAST) else None
@@ -163,9 +165,9 @@ def _begins_record(data: bytes, offset: int) -> bool:
 
 
 def oldest_needed_log(path: Path) -> int | None:
-    """Number of the oldest log file that LevelDB would replay; 0 if the manifest names none.
+    """Return the number of the oldest log file that LevelDB would replay, or 0 if the manifest does not name a log.
 
-    None if CURRENT or the manifest cannot be read, or the manifest is damaged.
+    Return None if CURRENT or the manifest cannot be read, or the manifest is damaged.
     """
     try:
         manifest = path / (path / "CURRENT").read_text().strip()
@@ -181,18 +183,18 @@ def oldest_needed_log(path: Path) -> int | None:
 
 
 def cut_manifest(manifest: Path, tables: set[int]) -> None:
-    """Truncate a manifest after the last edit after which the database has exactly these tables, given by number.
+    """Truncate a manifest to the latest point at which the live table numbers were exactly `tables`.
 
     Raises:
-        ValueError: there is no such edit.
+        ValueError: the manifest never listed exactly these tables.
     """
-    content, live, end = read_log(manifest), set[int](), 0
+    content, live_tables, end = read_log(manifest), set[int](), 0
     for record in content.records:
-        _apply_edit(live, record.payload)
-        if live == tables:
+        _apply_edit(live_tables, record.payload)
+        if live_tables == tables:
             end = record.end
     if not end:
-        raise ValueError(f"{manifest} never had the {len(tables)} tables that it should have")
+        raise ValueError(f"{manifest} never had exactly the {len(tables)} expected tables")
     os.truncate(manifest, end)
 
 
@@ -205,7 +207,10 @@ def _apply_edit(tables: set[int], edit: bytes) -> None:
 
 
 def _edited_tables(edit: bytes) -> Iterator[tuple[int, bool]]:
-    """The tables that an edit removes (False) or adds (True). A table that changes its level is removed, then added."""
+    """Yield (table number, is_new) for each table that an edit adds or removes.
+
+    A table that moves to another level is yielded twice: first as removed, then as added.
+    """
     offset = 0
     while offset < len(edit):
         tag, offset = _read_varint(edit, offset)
@@ -221,12 +226,12 @@ def _edited_tables(edit: bytes) -> Iterator[tuple[int, bool]]:
                 _, offset = _read_varint(edit, offset)  # the table's size
                 _, offset = _read_string(edit, offset)  # its smallest key
                 _, offset = _read_string(edit, offset)  # its greatest key
-        elif tag not in _EDIT_NUMBERS:
-            raise ValueError(f"an edit of a manifest has the unknown tag {tag}")
+        elif tag not in _SINGLE_NUMBER_TAGS:
+            raise ValueError(f"unknown tag {tag} in a manifest edit")
 
 
 def _log_number(edit: bytes) -> int | None:
-    """The log number that an edit sets, or None."""
+    """Return the log number that an edit sets, or None."""
     offset = 0
     while offset < len(edit):
         tag, offset = _read_varint(edit, offset)
@@ -254,60 +259,66 @@ def _read_string(data: bytes, offset: int) -> tuple[bytes, int]:
     return data[offset : offset + length], offset + length
 
 
-# Repairs. The callers run them before LevelDB opens the directory, and only if no process has it open.
+# Repairs. Run them only while no process has the database open.
 
 
 def repair_manifest(path: Path) -> None:
-    """Cut off the last edit of the manifest if a power loss has torn it, so that LevelDB opens the database.
+    """Cut off a torn last edit of the manifest, so that LevelDB can open the database after a power loss.
 
-    LevelDB removes a file only after the edit that replaces it is durable. So if all files before the edit are there,
-    they have everything. If any is missing, the edit was durable and is damaged in another way. Then this changes
-    nothing, and LevelDB will refuse the manifest.
+    The earlier edits list the files that the database needs. If all these files still exist, dropping the last edit
+    loses no data.
+
+    LevelDB deletes obsolete files only after an edit is durable. So a missing file means that the last edit was not
+    torn, but corrupted later. This function leaves such a manifest for LevelDB to reject.
     """
-    tables, log = set[int](), 0
+    tables, log_number = set[int](), 0
     try:
         manifest = path / (path / "CURRENT").read_text().strip()
         content = read_log(manifest)
-        if content.fault is None or content.begins_another or not content.records:
+        if content.fault is None or content.has_later_record or not content.records:
             return
         for record in content.records:
             _apply_edit(tables, record.payload)
-            log = _log_number(record.payload) or log
+            log_number = _log_number(record.payload) or log_number
     except (OSError, ValueError, IndexError):
         return
-    present = {int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)}
-    if tables | {log} <= present | {0}:  # 0: the manifest names no log yet
+    existing_file_numbers = {
+        int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)
+    }
+    if tables | {log_number} <= existing_file_numbers | {0}:  # log number 0 means that there is no log yet
         _truncate(manifest, content.end, content.fault)
 
 
 def repair_unsynced_tail(path: Path) -> str | None:
-    """Cut off everything after the first gap in the logs of a state.
+    """Discard all writes after the first gap in LevelDB's log files.
 
-    Use this only for a `StateStore`. It syncs its oldest log first and its newest last, so nothing after a gap was
-    synced.
+    This is only safe for the state database (`StateStore`). That class syncs its log files from oldest to newest.
+    Syncing a write therefore makes all earlier writes durable too, so a write that follows a gap was never synced.
 
     Returns:
-        What was cut, or None.
+        A description of what was discarded, or None.
     """
-    needed = oldest_needed_log(path)
-    if needed is None:
+    oldest_log_number = oldest_needed_log(path)
+    if oldest_log_number is None:
         return None
-    files = [file for file in log_files(path) if int(file.stem) >= needed]
-    if needed and (not files or int(files[0].stem) != needed):
-        return _cut(files, 0, 0, "the log before it is missing")
-    expected: int | None = None
+    files = [file for file in log_files(path) if int(file.stem) >= oldest_log_number]
+    if oldest_log_number and (not files or int(files[0].stem) != oldest_log_number):
+        return _truncate_logs(files, 0, 0, "the log before it is missing")
+    expected_seq: int | None = None
     for index, file in enumerate(files):
         content = read_log(file)
         for record in content.records:
-            first, after = record.sequences
-            if expected is not None and first != expected:
-                return _cut(files, index, record.start, f"writes {expected} to {first - 1} are missing before it")
-            expected = after
+            first_seq, next_seq = record.sequences
+            if expected_seq is not None and first_seq != expected_seq:
+                return _truncate_logs(
+                    files, index, record.start, f"writes {expected_seq} to {first_seq - 1} are missing before it"
+                )
+            expected_seq = next_seq
         if content.fault is not None:
-            return _cut(files, index, content.end, content.fault)
-        # LevelDB starts a new log only when the old one is full. An empty log before a newer one has lost its content.
+            return _truncate_logs(files, index, content.end, content.fault)
+        # LevelDB starts a new log only when the old one is full. So an empty older log has lost its content.
         if not content.records and index + 1 < len(files):
-            return _cut(files, index + 1, 0, f"{file.name} before it is empty")
+            return _truncate_logs(files, index + 1, 0, f"{file.name} before it is empty")
     return None
 
 
@@ -320,31 +331,35 @@ class TornTail:
     fault: str
 
     def cut(self) -> str:
-        """Cut the record off; returns what was cut."""
+        """Truncate the file before the record, and return a description of the repair."""
         return _truncate(self.file, self.offset, self.fault)
 
 
 def find_torn_tail(path: Path) -> TornTail | None:
-    """A last write that a power loss may have torn, and that LevelDB would refuse; None if there is none.
+    """Return the last record if it appears torn by a power loss and LevelDB would reject it. Otherwise return None.
 
-    Use this only for a `LogStore`. It begins a write only after the previous one is durable, so only the last can be
-    torn. If another record follows the damaged one, the file is damaged in another way. LevelDB then refuses it.
+    This is only valid for the Raft log (`LogStore`). That class starts a write only after the previous write is
+    durable, so only the last record can be torn. A damaged record that is followed by another record is real
+    corruption, which is left for LevelDB to reject.
     """
-    needed = oldest_needed_log(path)
+    oldest_log_number = oldest_needed_log(path)
     files = log_files(path)
-    if needed is None or not files or int(files[-1].stem) < needed:
+    if oldest_log_number is None or not files or int(files[-1].stem) < oldest_log_number:
         return None
     content = read_log(files[-1])
-    if content.fault is None or content.begins_another:
+    if content.fault is None or content.has_later_record:
         return None
     return TornTail(files[-1], content.end, content.fault)
 
 
-def _cut(files: list[Path], index: int, offset: int, reason: str) -> str | None:
-    """Cut `files[index]` at `offset` and remove all files after it; returns what was cut, or None if nothing was."""
+def _truncate_logs(files: list[Path], index: int, offset: int, reason: str) -> str | None:
+    """Truncate `files[index]` at `offset` and delete all later files.
+
+    Return a description, or None if nothing changed.
+    """
     if index >= len(files) or (index == len(files) - 1 and files[index].stat().st_size == 0):
         return None
-    # Remove the newest file first: if the process ends meanwhile, the other files are still a prefix of the history.
+    # Delete the newest file first, so that a crash during the repair still leaves a prefix of the history.
     for file in reversed(files[index + 1 :]):
         file.unlink()
         sync_directory(file.parent)

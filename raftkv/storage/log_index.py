@@ -1,17 +1,14 @@
-"""The log store's memory of terms and newest entries, so that consensus rarely reads the disk.
+"""Keeps the Raft log's terms and newest entries in memory, so that Raft rarely has to read the disk.
 
-Terms change rarely, so they are kept as *runs* of entries with the same term: (first index, term). The newest entries
-are kept whole in `recent`, because they are about to be sent and applied.
+The log holds the entries from index `first` to index `last`. The *compacted index* is `first - 1`.
 
-    compacted | first ........................ last
-               run of term 1 | run of term 4 |
-                                     recent ...
+Terms change rarely, so they are kept as *runs* of entries with the same term. Only the start index and the term of each
+run are stored. The newest entries are cached whole in `_recent`, because they are about to be sent and applied.
 
-The index of the last compacted entry, `first - 1`, is called the compacted index.
+Invariants: the first run starts at the compacted index, whose term must stay known. The start indexes and terms of the
+runs increase. `_recent` is contiguous and ends at `last`.
 
-Invariants: the first run begins at the compacted index, because its term must be known. Indexes and terms of the runs
-rise. `recent` is contiguous and ends at `last`. The disk thread writes and the event loop reads, so each public call is
-atomic.
+A background thread writes the log while the event loop reads it, so each public method takes a lock.
 """
 
 from __future__ import annotations
@@ -23,8 +20,8 @@ from collections.abc import Sequence
 from raftkv.raft.types import Compacted, Entry
 
 RECENT_BYTES_MAX = 2 << 20
-"""When the newest entries take more memory than this, the older ones are dropped until half of it is left."""
-_ENTRY_OVERHEAD_BYTES = 128  # about the memory that an entry takes besides its data
+"""Above this limit, the cache evicts its oldest entries until it is half full."""
+_ENTRY_OVERHEAD_BYTES = 128  # approximate memory use of an entry, excluding its data
 
 
 class LogIndex:
@@ -33,19 +30,19 @@ class LogIndex:
     def __init__(self, compacted_index: int, compacted_term: int) -> None:
         self.first = compacted_index + 1
         self.last = compacted_index
-        self._run_starts = [compacted_index]  # for each run of entries with the same term, its first index
-        self._run_terms = [compacted_term]  # the terms of these runs
+        self._run_starts = [compacted_index]  # the first index of each run
+        self._run_terms = [compacted_term]
         self._recent: list[Entry] = []
         self._recent_bytes = 0
         self._lock = threading.Lock()
 
     @property
     def last_term(self) -> int:
-        """The term of the last entry, or of the compacted index if there is none."""
+        """The term of the last entry, or the term at the compacted index if the log is empty."""
         return self._run_terms[-1]
 
     def term(self, index: int) -> int:
-        """The term of the entry at `index`, or of the compacted index.
+        """Return the term of the entry at `index`. The lowest valid `index` is the compacted index.
 
         Raises:
             Compacted: `index` is below the compacted index.
@@ -56,15 +53,15 @@ class LogIndex:
 
     def _term(self, index: int) -> int:
         if index > self.last:
-            raise LookupError(f"index {index} is after the last, {self.last}")
+            raise LookupError(f"index {index} is beyond the last index {self.last}")
         if index >= self._run_starts[-1]:
             return self._run_terms[-1]
         if index < self.first - 1:
-            raise Compacted(f"index {index} is compacted; the first is {self.first}")
+            raise Compacted(f"index {index} is compacted; the log starts at {self.first}")
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def recent(self, low: int, high: int) -> tuple[int, list[Entry]]:
-        """The first index in [low, high) that is in memory, and the entries from there; `high` if there are none.
+        """Return the cached part of [low, high) as (first index, entries). Return (high, []) if nothing is cached.
 
         Raises:
             Compacted: `low` is compacted.
@@ -72,15 +69,15 @@ class LogIndex:
         """
         with self._lock:
             if low < self.first:
-                raise Compacted(f"index {low} is compacted; the first is {self.first}")
+                raise Compacted(f"index {low} is compacted; the log starts at {self.first}")
             if low > self.last:
-                raise LookupError(f"index {low} is after the last, {self.last}")
+                raise LookupError(f"index {low} is beyond the last index {self.last}")
             high = min(high, self.last + 1)
-            recent_from = self.last + 1 - len(self._recent)
-            start = max(low, recent_from)
+            recent_start = self.last + 1 - len(self._recent)
+            start = max(low, recent_start)
             if start >= high:
                 return high, []
-            return start, self._recent[start - recent_from : high - recent_from]
+            return start, self._recent[start - recent_start : high - recent_start]
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries. All existing entries from `entries[0].index` on are replaced."""
@@ -102,7 +99,7 @@ class LogIndex:
                 self._shrink_recent(RECENT_BYTES_MAX // 2)
 
     def extend_run(self, index: int, term: int) -> None:
-        """Note the term of the next entry without keeping the entry; used while the store is being opened."""
+        """Record the term of the next entry without caching the entry. This is used while the log is loaded."""
         with self._lock:
             if term != self._run_terms[-1]:
                 self._run_starts.append(index)
@@ -113,13 +110,13 @@ class LogIndex:
         """Forget all entries up to `index`, but keep the term of the entry at `index`."""
         with self._lock:
             term = self._term(index)
-            keep = bisect_right(self._run_starts, index)
-            self._run_starts[:keep] = [index]
-            self._run_terms[:keep] = [term]
+            first_kept_run = bisect_right(self._run_starts, index)
+            self._run_starts[:first_kept_run] = [index]
+            self._run_terms[:first_kept_run] = [term]
             self.first = index + 1
-            recent_from = self.last + 1 - len(self._recent)
-            if recent_from <= index:
-                self._drop_recent(index + 1 - recent_from)
+            recent_start = self.last + 1 - len(self._recent)
+            if recent_start <= index:
+                self._drop_recent(index + 1 - recent_start)
 
     def reset(self, index: int, term: int) -> None:
         """Forget everything. The log continues after (index, term)."""
@@ -133,18 +130,21 @@ class LogIndex:
 
     def _truncate(self, index: int) -> None:
         """Remove the entry at `index` and all after it."""
-        keep = max(1, bisect_right(self._run_starts, index - 1))
-        del self._run_starts[keep:]
-        del self._run_terms[keep:]
-        recent_from = self.last + 1 - len(self._recent)
-        cut = max(0, index - recent_from)
-        for entry in self._recent[cut:]:
+        kept_run_count = max(1, bisect_right(self._run_starts, index - 1))
+        del self._run_starts[kept_run_count:]
+        del self._run_terms[kept_run_count:]
+        recent_start = self.last + 1 - len(self._recent)
+        kept_entry_count = max(0, index - recent_start)
+        for entry in self._recent[kept_entry_count:]:
             self._recent_bytes -= len(entry.data) + _ENTRY_OVERHEAD_BYTES
-        del self._recent[cut:]
+        del self._recent[kept_entry_count:]
         self.last = index - 1
 
     def _shrink_recent(self, bytes_max: int) -> None:
-        """Drop the oldest entries until the rest takes at most `bytes_max`. The last one stays, as it is read next."""
+        """Evict the oldest entries until the cache fits `bytes_max`.
+
+        The newest entry is kept even if it is too large, because it is about to be read.
+        """
         count, size = 0, self._recent_bytes
         while size > bytes_max and count < len(self._recent) - 1:
             size -= len(self._recent[count].data) + _ENTRY_OVERHEAD_BYTES

@@ -1,14 +1,16 @@
 """The Raft log on disk: identity, hard state, entries, the compacted prefix, and the name of the state directory.
 
-Hard state, truncation and entries are written as one batch (Z4 in docs/invariants.md). Each of these batches has a
-`Tail`: the batch's number, the hard state and the end of the log. So after a crash, the log is exactly as it was after
-some batch. `LogStore.open` reads the whole log. It checks each entry's checksum, its index and the term of its
-predecessor, then the last entry against the tail, and the tail against the watermark, a file beside the log with the
-number of the last synced batch. A log that fails a check is refused with the reason. Nothing that was acknowledged is
-ever removed to make a log pass (`log_opening`).
+The hard state, any truncation and the new entries are written as one atomic batch, so a crash never leaves a partial
+update. Each batch includes a *tail*, a record of the batch's number, the hard state and the last entry's position.
+A tail belongs to that last entry, and is stored directly after it. A separate file, the *watermark*, holds the number
+of the last synced batch.
 
-Threads: one thread writes (`append`, `compact`, `install`), and any thread may read. Compacted entries are removed from
-memory first and from the disk later. So a reader that is too late gets `Compacted` and never sees a gap.
+`LogStore.open` reads the whole log. It verifies each entry's checksum, index and predecessor term. It then checks the
+last entry against the tail, and the tail against the watermark. If a check fails, the log is not opened. Acknowledged
+data is never discarded to make a check pass.
+
+One thread writes (`append`, `compact`, `install`), and any thread may read. A reader that races with a compaction gets
+the exception `Compacted`, and never sees a gap.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from raftkv.storage import keys, log_opening
 from raftkv.storage._leveldb import leveldb
 from raftkv.storage.engine import Engine, EngineOptions, error_text
 from raftkv.storage.errors import (
-    DAMAGED_WAY_OUT,
+    DAMAGED_STORE_ADVICE,
     CorruptRecord,
     NodeFatal,
     StoreDamaged,
@@ -37,14 +39,14 @@ LOG_OPTIONS = EngineOptions(
     write_buffer_bytes=4 << 20, cache_bytes=1 << 20, open_files_max=32, compression=None, block_bytes=64 << 10
 )
 
-GIVEN_BACK_BYTES = 16 << 20
-"""About how much disk space one call of `give_back` frees at most."""
+RECLAIM_STEP_BYTES = 16 << 20
+"""The approximate limit on the disk space that one call of `reclaim_space` frees."""
 
 _PURGE_CHUNK = 16_384  # how many compacted entries are deleted in one batch, so that no batch gets large
 
 
 class LogStore:
-    """The durable log of one node; a `raftkv.raft.types.LogReader`."""
+    """The durable log of one node. Implements `raftkv.raft.types.LogReader`."""
 
     def __init__(
         self,
@@ -54,19 +56,20 @@ class LogStore:
         loaded: LoadedLog,
         repaired: str | None,
     ) -> None:
-        self.identity = identity
+        self.identity = identity  # the cluster and node that own the log, and its format version
         self.boots = loaded.boots + 1
-        """How often this store was opened, including this time. So no earlier process of the node had this number."""
+        """How often this log has been opened. The count includes the current run, and is unique to that run."""
         self.repaired = repaired
-        """What `open` cut off: a last write that a power loss had torn before it was durable. None if nothing was."""
+        """A description of the torn last write that `open` discarded, or None if no repair was needed."""
+        self.path = engine.path
         self._engine = engine
         self._watermark = watermark
-        self._tail = loaded.tail  # of the last batch
+        self._tail = loaded.tail  # the tail of the last batch
         self._meta = loaded.meta  # the end of the compacted prefix
         self._state_name = loaded.state_name
-        self._index = loaded.index
-        self._directory = _DirectorySync(engine.path)
-        self._given_back = 0  # the last index whose disk space `give_back` has freed
+        self._index = loaded.index  # an in-memory cache of the newest entries and of every entry's term
+        self._directory_sync = _DirectorySync(engine.path)
+        self._reclaimed_index = 0  # the last index whose disk space `reclaim_space` has freed
 
     @classmethod
     def open(cls, path: Path, identity: Identity, *, create: bool) -> LogStore:
@@ -81,7 +84,7 @@ class LogStore:
             StoreLocked: the log is already open, in another process or in this one.
             StoreForeign: the log belongs to another node.
             StoreFormatUnknown: this version does not know the log's format.
-            StoreDamaged: the content of the log is not what was written.
+            StoreDamaged: the log is corrupt.
         """
         if create:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -89,16 +92,16 @@ class LogStore:
         engine = Engine.open(path, LOG_OPTIONS, create=create)
         watermark: Watermark | None = None
         try:
-            recorded = log_opening.check_identity(engine, identity, create=create)
-            watermark = log_opening.open_watermark(path, identity, new=recorded is None)
-            if recorded is None:
-                recorded = log_opening.write_empty_log(engine, identity)
+            stored_identity = log_opening.check_identity(engine, identity, create=create)
+            watermark = log_opening.open_watermark(path, identity, new=stored_identity is None)
+            if stored_identity is None:
+                stored_identity = log_opening.write_empty_log(engine, identity)
             sync_directory(path)
-            store = cls(engine, watermark, recorded, log_opening.load(engine, watermark), repaired)
-            store._count_boot()
+            store = cls(engine, watermark, stored_identity, log_opening.load(engine, watermark), repaired)
+            store._save_boot_count()
         except (leveldb.Error, BadRecord) as error:
             log_opening.close(engine, watermark)
-            raise StoreDamaged(path, error_text(error), DAMAGED_WAY_OUT) from error
+            raise StoreDamaged(path, error_text(error), DAMAGED_STORE_ADVICE) from error
         except BaseException:
             log_opening.close(engine, watermark)
             raise
@@ -107,19 +110,19 @@ class LogStore:
     # Reading.
 
     def initial_state(self) -> tuple[HardState, ConfState]:
-        """The hard state, and the conf state at `snapshot().index`."""
+        """Return the hard state, and the conf state (the membership) at `snapshot().index`."""
         return self.hard_state, self._meta.conf
 
     def first_index(self) -> int:
-        """The index after the compacted prefix."""
+        """Return the first index that is not compacted."""
         return self._index.first
 
     def last_index(self) -> int:
-        """The index of the last entry, or the end of the compacted prefix if there is none."""
+        """Return the index of the last entry, or the end of the compacted prefix if there is none."""
         return self._index.last
 
     def term(self, index: int) -> int:
-        """The term of an entry, or of the last compacted one. Needs no disk access.
+        """Return the term of an entry, or of the last compacted one. Needs no disk access.
 
         Raises:
             LookupError: the log does not have the entry (`Compacted`, or not yet written).
@@ -127,22 +130,24 @@ class LogStore:
         return self._index.term(index)
 
     def entries(self, low: int, high: int, bytes_max: int) -> list[Entry]:
-        """The entries in [low, high), limited to `bytes_max` of data but at least one.
+        """Return the entries in [low, high), up to `bytes_max` of data.
+
+        The first entry is returned even if it is larger.
 
         Raises:
             LookupError: the log does not have `low` (`Compacted`, or not yet written).
-            CorruptRecord: the disk returned something else than was written.
+            CorruptRecord: the stored data is corrupt.
         """
         if high <= low:
             return []
-        recent_from, recent = self._index.recent(low, high)
-        if recent_from > low:
-            result, bytes_left = self._read(low, recent_from, bytes_max)
+        cached_start, cached_entries = self._index.recent(low, high)  # the part of the range that is in memory
+        if cached_start > low:
+            result, bytes_left = self._read(low, cached_start, bytes_max)
             if bytes_left < 0:
                 return result
         else:
             result, bytes_left = [], bytes_max
-        for entry in recent:
+        for entry in cached_entries:
             bytes_left -= len(entry.data)
             if bytes_left < 0 and result:
                 break
@@ -150,7 +155,10 @@ class LogStore:
         return result
 
     def snapshot(self) -> SnapshotMeta:
-        """The end of the compacted prefix; index 0 and the first conf state if nothing is compacted."""
+        """Return the end of the compacted prefix.
+
+        If nothing is compacted, this is index 0 with the initial conf state.
+        """
         return self._meta
 
     @property
@@ -161,11 +169,11 @@ class LogStore:
 
     @property
     def state_name(self) -> str:
-        """Name of the directory that holds the current state."""
+        """Name of the directory that holds the state machine's current data."""
         return self._state_name
 
     def size_bytes(self) -> int:
-        """Size on disk."""
+        """Return the size of the log on disk."""
         return self._engine.size_bytes()
 
     @property
@@ -177,7 +185,7 @@ class LogStore:
 
     def bootstrap(self, conf: ConfState) -> None:
         """Record the conf state with which an empty log begins. Allowed only before the first entry."""
-        assert self._tail.last_index == 0, "only an empty log is bootstrapped"
+        assert self._tail.last_index == 0, "only an empty log can be bootstrapped"
         meta = SnapshotMeta(0, 0, conf)
         batch = self._engine.batch(sync=True)
         self._put_meta(batch, meta)
@@ -185,11 +193,11 @@ class LogStore:
         self._meta = meta
 
     def needs_format_for(self, conf: ConfState) -> bool:
-        """Whether `use_format_for` has something to do."""
+        """Return whether storing `conf` requires a newer format version than the log has."""
         return keys.format_for(conf) > self.identity.format_version
 
     def use_format_for(self, conf: ConfState) -> None:
-        """Record a newer format version if `conf` needs one, so that no older version opens the log and misreads it."""
+        """Upgrade the log's format version if `conf` requires it. Older versions of raftkv then refuse the log."""
         if self.needs_format_for(conf):
             batch = self._engine.batch(sync=True)
             self._put_format(batch, conf)
@@ -212,7 +220,7 @@ class LogStore:
             hard_state: None leaves the hard state unchanged.
             entries: contiguous; the first must not leave a gap after the last entry of the log.
         Raises:
-            NodeFatal: the write has failed, or an earlier one had.
+            NodeFatal: this write or an earlier write failed.
         """
         tail = self._tail
         if hard_state is not None:
@@ -226,77 +234,80 @@ class LogStore:
             self._index.append(entries)
 
     def compact(self, meta: SnapshotMeta) -> None:
-        """Drop the entries up to `meta.index`. The state must be durable at `meta.index` or later.
+        """Drop the entries up to `meta.index`. The state machine must be durable at `meta.index` or later.
 
         Raises:
-            NodeFatal: the write has failed, or an earlier one had.
+            NodeFatal: this write or an earlier write failed.
         """
         first = self._index.first
         if meta.index < first:
             return  # already compacted that far
         assert meta.index <= self._index.last, f"compaction at {meta.index} is after the last index {self._index.last}"
-        assert meta.term == self._index.term(meta.index), f"compaction at {meta.index} with another term"
+        assert meta.term == self._index.term(meta.index), f"cannot compact to {meta.index}: the terms differ"
         batch = self._engine.batch(sync=True)
         self._put_meta(batch, meta)
         self._write_batch(batch, replace(self._tail, commit=max(self._tail.commit, meta.index)))
         self._meta = meta
-        # Compact the index in memory first. A reader that misses an entry on disk then finds that it is compacted.
+        # Update `_index` before deleting from disk. Otherwise a concurrent `_read` would report a deleted entry as
+        # corruption.
         self._index.compact(meta.index)
         self._purge(first, meta.index)
 
-    def give_back(self) -> bool:
-        """Free some of the disk space of compacted entries; returns whether there is more to free.
+    def reclaim_space(self) -> bool:
+        """Reclaim some of the disk space of compacted entries, and return whether there is more to reclaim.
 
-        LevelDB hardly ever frees this space by itself: entries arrive in key order, so it need not merge their tables.
-        Writes have to wait while LevelDB merges, so each call handles only `GIVEN_BACK_BYTES`.
+        LevelDB rarely reclaims this space by itself, because entries arrive in key order and their tables never need
+        merging. A forced merge blocks writes, so each call is limited to `RECLAIM_STEP_BYTES`.
 
-        This call blocks. One thread may make it while others read and write.
+        This method blocks. One thread may call it while other threads read and write.
         """
-        low, high = self._given_back, self._index.first - 1
+        low, high = self._reclaimed_index, self._index.first - 1
         stop = high
         while (
-            stop > low + 1 and self._engine.size_between(keys.entry_key(low), keys.entry_key(stop)) > GIVEN_BACK_BYTES
+            stop > low + 1 and self._engine.size_between(keys.entry_key(low), keys.entry_key(stop)) > RECLAIM_STEP_BYTES
         ):
             stop = (low + stop) // 2
         self._engine.compact(keys.entry_key(low), keys.entry_key(stop))
-        self._given_back = stop
+        self._reclaimed_index = stop
         return stop < high
 
     def install(self, meta: SnapshotMeta, hard_state: HardState | None, state_name: str) -> None:
-        """Make a received state the current one, and let the log begin after it. Both are written as one batch.
+        """Install a snapshot: atomically switch to its state directory and make the log start after `meta.index`.
 
-        Entries after `meta.index` are kept only if the log has the last entry of the snapshot, with the same index and
-        term (Ongaro 5.1).
+        Later entries are kept only if the log contains the snapshot's last entry, with the same index and term (section
+        5.1 of Ongaro's Raft dissertation).
 
-        The recorded commit index is at most the end of the log. If `hard_state` has a greater one, pass `hard_state` to
-        `append` again, with the entries that follow the snapshot.
+        The stored commit index is capped at the end of the log. If `hard_state.commit` is higher, pass `hard_state`
+        again when you `append` the entries that follow the snapshot.
 
         Args:
             meta: the index, term and conf state of the snapshot.
             hard_state: None leaves the hard state unchanged.
             state_name: the name of the received state's directory.
         Raises:
-            NodeFatal: the write has failed, or an earlier one had.
+            NodeFatal: this write or an earlier write failed.
         """
         first, last = self._index.first, self._index.last
         assert meta.index >= first - 1, f"snapshot at {meta.index} is older than the compacted prefix"
-        keeps_rest = meta.index <= last and self._index.term(meta.index) == meta.term
-        assert keeps_rest or meta.index >= self._tail.commit, f"snapshot at {meta.index} contradicts committed entries"
+        keeps_suffix = meta.index <= last and self._index.term(meta.index) == meta.term
+        assert keeps_suffix or meta.index >= self._tail.commit, (
+            f"snapshot at {meta.index} contradicts committed entries"
+        )
         tail = self._tail
         if hard_state is not None:
             tail = _with_hard_state(tail, hard_state)
         batch = self._engine.batch(sync=True)
-        if not keeps_rest:
-            _delete(batch, meta.index + 1, last)
+        if not keeps_suffix:
+            _delete_entries(batch, meta.index + 1, last)
             tail = replace(tail, last_index=meta.index, last_term=meta.term)
         self._put_meta(batch, meta)
-        batch.put(keys.KEY_STATE_NAME, keys.seal(keys.KEY_STATE_NAME, state_name.encode()))
-        # The commit index may belong to an entry that is appended next.
+        batch.put(keys.KEY_STATE_NAME, keys.append_checksum(keys.KEY_STATE_NAME, state_name.encode()))
+        # Cap the commit index, which may refer to an entry that has not been appended yet.
         commit = min(max(tail.commit, meta.index), tail.last_index)
         self._write_batch(batch, replace(tail, commit=commit))
         self._meta = meta
         self._state_name = state_name
-        if keeps_rest:
+        if keeps_suffix:
             self._index.compact(meta.index)
         else:
             self._index.reset(meta.index, meta.term)
@@ -310,59 +321,63 @@ class LogStore:
 
     def _put_entries(self, batch: leveldb.WriteBatch, tail: Tail, entries: Sequence[Entry]) -> Tail:
         next_index, last = entries[0].index, self._index.last
-        assert self._tail.commit < next_index, f"entry {next_index} is committed"
-        assert self._index.first <= next_index <= last + 1, f"entry {next_index} does not join {last}"
+        assert self._tail.commit < next_index, f"entry {next_index} is committed and cannot be replaced"
+        assert self._index.first <= next_index <= last + 1, (
+            f"entry {next_index} is compacted or leaves a gap after {last}"
+        )
         prev_term = self._index.term(next_index - 1)
         put, encode = batch.put, keys.encode_entry
         for entry in entries:
             term = entry.term
-            assert entry.index == next_index, f"entry {entry.index} where {next_index} must follow"
+            assert entry.index == next_index, f"expected entry {next_index}, but got entry {entry.index}"
             assert term >= prev_term, f"entry {entry.index} of term {term} follows one of term {prev_term}"
             put(*encode(entry, prev_term))
             prev_term = term
             next_index += 1
-        _delete(batch, next_index, last)  # the rest of the replaced suffix
-        assert prev_term <= tail.term, f"an entry of term {prev_term} in term {tail.term}"
+        _delete_entries(batch, next_index, last)  # the rest of the replaced suffix
+        assert prev_term <= tail.term, f"entry term {prev_term} is above the current term {tail.term}"
         return Tail(tail.batch, tail.term, tail.vote, tail.commit, next_index - 1, prev_term)
 
     def _write_batch(self, batch: leveldb.WriteBatch, tail: Tail) -> None:
-        """Write a batch, with `tail` under the next batch number. It is durable on return. Then advance the watermark.
+        """Number the batch, write it durably together with `tail`, and advance the watermark.
 
-        A second write never begins before the first is durable: `find_torn_tail` relies on that.
+        A write never starts before the previous write is durable. A power loss can therefore tear only the last write,
+        and `open` relies on this.
         """
         tail = Tail(self._tail.batch + 1, tail.term, tail.vote, tail.commit, tail.last_index, tail.last_term)
         batch.put(*keys.encode_tail(tail))
         self._engine.write(batch, sync=True)
         try:
-            self._directory.sync_if_changed()
+            self._directory_sync.sync_if_changed()
             self._watermark.advance(tail.batch)
         except (OSError, NodeFatal) as error:
             raise self._engine.poison(error, sync=True) from error
         self._tail = tail
 
     def _purge(self, low: int, high: int) -> None:
-        """Delete the compacted entries in [low, high] from the disk, and the tails whose keys follow theirs."""
-        # If these deletes are lost, the next open repeats them. The tail of the log's last entry has to stay. So the
-        # previous call may have left the tail of `low - 1`, and this call deletes it.
+        """Delete the compacted entries in [low, high] and their tail records from disk."""
+        # A purge keeps the last entry's tail, which holds the current hard state. Start at `low - 1` to delete any tail
+        # that the previous purge kept. After a crash, `open` completes the purge.
         last = self._tail.last_index
-        assert high <= last, f"entries up to {high} are dropped from a log that ends at {last}"
+        assert high <= last, f"cannot drop entries up to {high} from a log that ends at {last}"
         for start in range(max(low - 1, 0), high + 1, _PURGE_CHUNK):
             end = min(start + _PURGE_CHUNK - 1, high)
             batch = self._engine.batch(sync=True)
-            _delete(batch, start, min(end, last - 1))
+            _delete_entries(batch, start, min(end, last - 1))
             if start <= last <= end:
                 batch.delete(keys.entry_key(last))  # but not its tail
             self._engine.write(batch, sync=True)
 
-    def _count_boot(self) -> None:
+    def _save_boot_count(self) -> None:
         batch = self._engine.batch(sync=True)
-        batch.put(keys.KEY_BOOTS, keys.encode_number(keys.KEY_BOOTS, self.boots))
+        batch.put(keys.KEY_BOOT_COUNT, keys.encode_number(keys.KEY_BOOT_COUNT, self.boots))
         self._write_batch(batch, self._tail)
 
     def _read(self, low: int, high: int, bytes_max: int) -> tuple[list[Entry], int]:
-        """Entries in [low, high) from the disk, and how much of `bytes_max` is left: less than 0 if one did not fit.
+        """Read the entries in [low, high) from disk, and return (entries, bytes left of `bytes_max`).
 
-        The first entry is returned even if it does not fit.
+        The number of bytes left is negative if an entry did not fit. The first entry is returned even if it does not
+        fit.
         """
         result: list[Entry] = []
         path = self._engine.path
@@ -374,15 +389,16 @@ class LogStore:
                 bytes_max -= len(value) - keys.ENTRY_OVERHEAD_BYTES
                 if bytes_max < 0 and result:
                     return result, bytes_max
+                # `decode_next` verifies the entry, appends it to `result`, and returns its term.
                 prev_term = decode_next(result, path, key, value, low + len(result), prev_term)
             if len(result) < high - low:
-                missing = low + len(result)
-                raise CorruptRecord(path, keys.entry_key(missing), "the entry is missing", index=missing)
+                missing_index = low + len(result)
+                raise CorruptRecord(path, keys.entry_key(missing_index), "the entry is missing", index=missing_index)
         except leveldb.Error as error:
             raise CorruptRecord(path, keys.entry_key(low), error_text(error), index=low + len(result)) from error
         except CorruptRecord:
             if low < self._index.first:  # the entries were compacted while they were read
-                raise Compacted(f"index {low} is compacted; the first is {self._index.first}") from None
+                raise Compacted(f"index {low} is compacted; the log starts at {self._index.first}") from None
             raise
         return result, bytes_max
 
@@ -391,38 +407,40 @@ class _DirectorySync:
     """Makes the name of a new `.log` file durable before anything in the file is acknowledged.
 
     LevelDB starts a new file when its memtable is full. It syncs the content at once, but the directory only later. On
-    ext4, XFS and Btrfs, syncing a new file also makes its name durable, but POSIX does not promise that. Checking the
-    directory's modification time takes a microsecond.
+    ext4, XFS and Btrfs, syncing a new file also makes its name durable, but POSIX does not promise that. This class
+    therefore syncs the directory whenever its mtime has changed. Checking the mtime takes only a microsecond.
     """
 
     _CLOCK_TICK_NS = 50_000_000
-    """Longer than a tick of any file system's clock. Two changes within one tick get the same modification time, so an
-    unchanged time proves nothing until it is this old."""
+    """An upper bound for the resolution of file timestamps. Two changes within one tick get the same mtime, so the
+    second change could go unnoticed. The directory is therefore synced on every call until its mtime is older than one
+    tick.
+    """
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._seen_ns = 0  # the directory is synced, and this was its modification time
+        self._synced_mtime_ns = 0  # the directory's mtime when it was last synced
 
     def sync_if_changed(self) -> None:
-        changed_ns = os.stat(self._path).st_mtime_ns  # noqa: PTH116, half the cost of Path.stat on every append
-        if changed_ns == self._seen_ns:
+        mtime_ns = os.stat(self._path).st_mtime_ns  # noqa: PTH116, half the cost of Path.stat on every append
+        if mtime_ns == self._synced_mtime_ns:
             return
         sync_directory(self._path)
-        if time.time_ns() - changed_ns > self._CLOCK_TICK_NS:
-            self._seen_ns = changed_ns
+        if time.time_ns() - mtime_ns > self._CLOCK_TICK_NS:
+            self._synced_mtime_ns = mtime_ns
 
 
-def _delete(batch: leveldb.WriteBatch, low: int, high: int) -> None:
-    """Delete the entries in [low, high], and the tails whose keys follow theirs."""
+def _delete_entries(batch: leveldb.WriteBatch, low: int, high: int) -> None:
+    """Delete the entries in [low, high] and their tail records."""
     for index in range(low, high + 1):
         batch.delete(keys.entry_key(index))
         batch.delete(keys.tail_key(index))
 
 
 def _with_hard_state(tail: Tail, hard_state: HardState) -> Tail:
-    """`tail` with a newer hard state."""
+    """Return a copy of `tail` with a newer hard state."""
     term, vote = hard_state.term, hard_state.vote
-    assert term >= tail.term, f"term falls from {tail.term} to {term}"
+    assert term >= tail.term, f"term decreases from {tail.term} to {term}"
     if term == tail.term:
         assert vote == tail.vote or tail.vote == 0, f"a second vote in term {term}"
     return Tail(tail.batch, term, vote, hard_state.commit, tail.last_index, tail.last_term)

@@ -1,7 +1,9 @@
 """The file of a snapshot that is being received, and the state directory built from it.
 
-If the received file does not fit on the disk, the transfer fails and removes its files, but the node goes on. The new
-state is written through LevelDB, where every failed write is fatal to the node.
+A *state directory* holds the state machine's LevelDB database.
+
+A full disk aborts the transfer. The node removes the received files and keeps running. Once the node is building the
+new state, however, a failed write is fatal, like every failed LevelDB write.
 """
 
 from __future__ import annotations
@@ -11,78 +13,85 @@ import re
 import shutil
 import weakref
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed
+from raftkv.storage.large_files import start_writeback
 from raftkv.storage.snapshot_format import UNIT_BYTES, SnapshotParser
 from raftkv.storage.sparse import free_beginning
-from raftkv.storage.state_store import StateStore
+from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 from raftkv.storage.watermark import sync_directory
 
 DISK_RESERVE_BYTES = 64 << 20
-"""A snapshot leaves this much free on the disk, because the log needs it more."""
+"""Disk space that is reserved for the Raft log. A snapshot is refused if it would leave less than this free."""
 
-FREED_BYTES = 8 << 20
-"""While the new state grows, the space of the received file is given back in steps of this size."""
+FREE_STEP_BYTES = 2 << 20
+"""`build_state` frees the consumed part of the received file in steps of this size."""
 
-Build = Callable[[Path, Path], tuple[SnapshotMeta, bytes]]
+BUILD_OPTIONS = replace(STATE_OPTIONS, write_buffer_bytes=1 << 20)
+"""While LevelDB syncs a full write buffer, other syncs on the same disk must wait. A small buffer keeps these waits
+short. It causes no extra LevelDB compactions, because a snapshot's records are sorted."""
+
+BuildStateFunction = Callable[[Path, Path], tuple[SnapshotMeta, bytes]]
 """A function with the contract of `build_state`."""
 
-_ID = re.compile(rb"[0-9a-f]{16}-[0-9a-f]{16}-[0-9a-f]{16}")  # index, term, first 8 bytes of the snapshot's SHA-256
+# A snapshot id consists of the index, the term, and the first 8 bytes of the snapshot's SHA-256.
+_SNAPSHOT_ID_PATTERN = re.compile(rb"[0-9a-f]{16}-[0-9a-f]{16}-[0-9a-f]{16}")
 
 
 class ReceivedFile:
-    """The file of an incoming snapshot. A data directory has one at a time."""
+    """The file of an incoming snapshot. A node receives only one snapshot at a time."""
 
     def __init__(self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int) -> None:
         self._data_dir = data_dir
         self._meta = meta  # as announced by the sender
-        self._total = total  # size of the snapshot in bytes
-        self._part = data_dir / "incoming" / f"{snapshot_id}.part"
-        self._descriptor = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._total_bytes = total  # size of the snapshot in bytes
+        self._part_path = data_dir / "incoming" / f"{snapshot_id}.part"
+        self._descriptor = os.open(self._part_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._close = weakref.finalize(self, os.close, self._descriptor)  # a second call does nothing
 
-    def build(self, make: Build) -> str:
-        """Verify the snapshot and build a state directory from it, durable on return.
+    def build(self, builder: BuildStateFunction) -> str:
+        """Verify the snapshot and build a durable state directory from it.
 
         Args:
-            make: runs `build_state`, in this process or in another one.
+            builder: runs `build_state`, in this process or in another one.
         Returns:
-            The directory's name, for `LogStore.install`.
+            The directory's name. Pass it to `LogStore.install` to switch to the new state.
         Raises:
             SnapshotFailed: the snapshot is incomplete, or not the one announced. The received data was dropped, so
                 the transfer must start again.
             NodeFatal: the new state could not be written.
         """
         name = next_state_name(self._data_dir)
-        building = self._data_dir / f"{name}.tmp"
+        build_dir = self._data_dir / f"{name}.tmp"
         try:
-            meta, digest = make(self._part, building)
+            meta, digest = builder(self._part_path, build_dir)
             if meta != self._meta:
-                raise SnapshotFailed("the snapshot stands for something else than was announced")
-            if not self._part.name.endswith(f"-{digest[:8].hex()}.part"):
+                raise SnapshotFailed("the snapshot's metadata differs from what was announced")
+            if not self._part_path.name.endswith(f"-{digest[:8].hex()}.part"):
                 raise SnapshotFailed("the snapshot's digest is not the one that was announced")
         except (SnapshotFailed, OSError) as error:
-            shutil.rmtree(building, ignore_errors=True)
+            shutil.rmtree(build_dir, ignore_errors=True)
             self.discard()
             if isinstance(error, OSError):
-                raise SnapshotFailed(f"{self._part}: {error}") from error
+                raise SnapshotFailed(f"{self._part_path}: {error}") from error
             raise
         try:
             # A directory name without .tmp means a complete state, so rename last.
-            building.rename(self._data_dir / name)
+            build_dir.rename(self._data_dir / name)
             sync_directory(self._data_dir)
         except OSError as error:
-            raise SyncFailed(f"{self._data_dir / name}: {error}; the node stops; look after the disk") from error
+            raise SyncFailed(f"{self._data_dir / name}: {error}; the node stops; check the disk") from error
         self.discard()
         return name
 
     def discard(self) -> None:
         """Close the file and remove all received data."""
         self.release()
-        for path in self._part.parent.glob(f"{self._part.stem}.*"):
+        for path in self._part_path.parent.glob(f"{self._part_path.stem}.*"):
             path.unlink(missing_ok=True)
 
     def release(self) -> None:
@@ -102,16 +111,17 @@ class ReceivedFile:
                 written = os.pwrite(self._descriptor, view, offset)
                 offset += written
                 view = view[written:]
+            start_writeback(self._descriptor, offset - len(data), len(data))  # flush in the background
         except OSError as error:
             self.discard()
-            raise SnapshotFailed(f"{self._part}: {error}") from error
+            raise SnapshotFailed(f"{self._part_path}: {error}") from error
 
 
 def build_state(part: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
-    """Build a state from a received snapshot, durable on return; returns the snapshot's meta data and digest.
+    """Build a durable state directory from a received snapshot, and return the snapshot's metadata and digest.
 
-    The space of the file is freed step by step as the state grows. So the two together need little more space than one
-    of them, unless the file system cannot free part of a file.
+    The file's disk space is freed as the file is read, so peak disk usage is little more than one copy of the data.
+    This requires a file system that can punch holes in files.
 
     Args:
         part: the received file; unusable afterwards.
@@ -123,44 +133,49 @@ def build_state(part: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
     shutil.rmtree(directory, ignore_errors=True)
     with part.open("r+b", buffering=1 << 20) as file:
         parser = SnapshotParser(file)
-        store = StateStore.open(directory, create=True)
-        freed = 0
+        store = StateStore.open(directory, create=True, options=BUILD_OPTIONS)
+        freed_bytes = 0
         try:
             for records in parser:
                 store.write(records, ())
-                if file.tell() - freed >= FREED_BYTES:
-                    freed = file.tell()
-                    free_beginning(file.fileno(), freed)
+                if file.tell() - freed_bytes >= FREE_STEP_BYTES:
+                    freed_bytes = file.tell()
+                    free_beginning(file.fileno(), freed_bytes)
             store.sync()
         finally:
             store.close()
     return parser.meta, parser.digest
 
 
-def check_announced(snapshot_id: bytes, meta: SnapshotMeta, total: int) -> str:
-    """Check the announcement of a snapshot; returns its id as text.
+def validated_snapshot_id(snapshot_id: bytes, meta: SnapshotMeta, total: int) -> str:
+    """Validate the id and size that the sender announced for a snapshot, and return the id as a string.
 
     Raises:
         SnapshotFailed: no valid snapshot has such an id or size.
     """
-    if not _ID.fullmatch(snapshot_id) or snapshot_id[:33] != f"{meta.index:016x}-{meta.term:016x}".encode():
-        raise SnapshotFailed(f"{snapshot_id[:80]!r} is no id of a snapshot at index {meta.index}, term {meta.term}")
-    if total < UNIT_BYTES or total % UNIT_BYTES:
+    if (
+        not _SNAPSHOT_ID_PATTERN.fullmatch(snapshot_id)
+        or snapshot_id[:33] != f"{meta.index:016x}-{meta.term:016x}".encode()
+    ):
+        raise SnapshotFailed(
+            f"{snapshot_id[:80]!r} is not a valid id for a snapshot at index {meta.index}, term {meta.term}"
+        )
+    if total < UNIT_BYTES or total % UNIT_BYTES:  # every snapshot is padded to a multiple of UNIT_BYTES
         raise SnapshotFailed(f"total of {total} bytes is not a positive multiple of {UNIT_BYTES}")
     return snapshot_id.decode()
 
 
-def check_space(directory: Path, total: int, present: int) -> None:
-    """Check that the disk has room for the rest of a snapshot and for the state built from it, which is about as large.
+def check_space(directory: Path, total: int, received_bytes: int) -> None:
+    """Check that there is disk space for the rest of a snapshot, plus a state directory of about the snapshot's size.
 
     Args:
         directory: where the snapshot is received.
         total: size of the snapshot in bytes.
-        present: how many of these bytes have been received.
+        received_bytes: how many of these bytes have been received.
     Raises:
-        SnapshotFailed: there is too little room.
+        SnapshotFailed: there is not enough free space.
     """
-    needed = (total - present) + total + DISK_RESERVE_BYTES
-    free = shutil.disk_usage(directory).free
-    if free < needed:
-        raise SnapshotFailed(f"{directory}: {free} bytes are free, {needed} are needed for the snapshot")
+    needed_bytes = (total - received_bytes) + total + DISK_RESERVE_BYTES
+    free_bytes = shutil.disk_usage(directory).free
+    if free_bytes < needed_bytes:
+        raise SnapshotFailed(f"{directory}: {free_bytes} bytes are free, {needed_bytes} are needed for the snapshot")

@@ -1,12 +1,12 @@
-"""Creates the data directory DIR of a node that starts with the state of an old cluster.
+"""Creates a node's data directory DIR from an old cluster's *state* (state machine data).
 
-    1. Copy the state of a backup, or of an old data directory, to DIR.restoring-…/state-1.
-    2. Convert it for the new cluster (`Renew`).
+    1. Copy the state of a backup, or of an old data directory, to DIR.restoring-…/state-1 (`FIRST_STATE_NAME`).
+    2. Convert it for the new cluster, with the caller's `renew` function.
     3. Create DIR.restoring-…/log, which begins after that state.
     4. Sync everything, then rename DIR.restoring-… to DIR.
 
-So DIR is complete and durable, or it does not exist. It looks like the directory of a node that has installed a
-snapshot and then stopped, and the node opens it like any other.
+DIR is therefore either complete and durable, or absent. A complete DIR looks as if a node had installed a snapshot and
+then stopped, so the node needs no special handling to open it.
 """
 
 from __future__ import annotations
@@ -29,48 +29,48 @@ from raftkv.storage.state_store import StateStore
 from raftkv.storage.watermark import sync_directory
 
 Renew = Callable[[StateStore], tuple[Index, Term]]
-"""Converts the old cluster's state for the new one; returns the index and term after which the new log begins."""
+"""Converts the old cluster's state in place. The new log begins after the returned (index, term)."""
 
 
 def restore_data_dir(data_dir: Path, backup: Backup, identity: Identity, conf: ConfState, renew: Renew) -> None:
-    """Create the data directory of one node of a new cluster. After an error, nothing is left of it.
+    """Create the data directory for one node of a new cluster. On failure, no files are left behind.
 
     Args:
         data_dir: the directory to create. It must be empty, or not exist.
         backup: a backup of any cluster.
-        identity: the identity of the node that will open the directory.
+        identity: the name, node id and cluster id of the node that will open the directory.
         conf: the members of the new cluster.
-        renew: see `Renew`; its errors are passed on.
+        renew: converts the state for the new cluster. Its exceptions propagate.
     Raises:
         StoreOccupied: the directory is not empty, or cannot be replaced.
         SnapshotFailed: the backup is damaged.
         OSError, NodeFatal: the disk is full or fails.
     """
-    with new_data_dir(data_dir) as building:
-        with closing(StateStore.open(building / FIRST_STATE_NAME, create=True)) as state:
+    with new_data_dir(data_dir) as staging_dir:
+        with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
             for records in backup:
-                state.write(records, ())
-        create_log(building, identity, conf, renew)
+                state.write(records, ())  # puts the records, and deletes nothing
+        create_log(staging_dir, identity, conf, renew)
 
 
-def create_log(building: Path, identity: Identity, conf: ConfState, renew: Renew) -> None:
-    """Convert the state `FIRST_STATE_NAME` in `building` and create the new cluster's log, which begins after it.
+def create_log(staging_dir: Path, identity: Identity, conf: ConfState, renew: Renew) -> None:
+    """Convert the state in `staging_dir` with `renew`, and create a log that begins after the converted state.
 
     For the arguments, see `restore_data_dir`.
     """
-    with closing(StateStore.open(building / FIRST_STATE_NAME, create=False)) as state:
+    with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=False)) as state:
         index, term = renew(state)
-        state.sync()  # a log may only begin after a durable state
-    with closing(LogStore.open(building / "log", identity, create=True)) as log:
+        state.sync()  # the state must be durable before the log refers to it
+    with closing(LogStore.open(staging_dir / "log", identity, create=True)) as log:
         log.install(SnapshotMeta(index, term, conf), HardState(term, 0, index), FIRST_STATE_NAME)
 
 
-def copy_owner(building: Path, original: Path) -> None:
-    """Give `building` and all files in it to the owner of `original`. Does nothing unless called by root."""
+def copy_owner(staging_dir: Path, original: Path) -> None:
+    """Recursively change the owner of `staging_dir` to the owner of `original`. Do nothing unless running as root."""
     if os.geteuid() != 0:
         return
     owner = original.stat()
-    for path in (building, *building.rglob("*")):
+    for path in (staging_dir, *staging_dir.rglob("*")):
         os.chown(path, owner.st_uid, owner.st_gid)
 
 
@@ -78,53 +78,52 @@ def copy_owner(building: Path, original: Path) -> None:
 def new_data_dir(target: Path) -> Iterator[Path]:
     """Create a directory beside `target` for the caller to fill.
 
-    At the end of the `with` block, the new directory is synced and renamed to `target`; after an exception, it is
-    removed.
+    If the `with` block succeeds, sync the directory and rename it to `target`. Otherwise remove the directory.
 
     Raises:
         StoreOccupied: `target` is not empty, or cannot be replaced.
     """
     target = target.resolve()
     _check_vacant(target)
-    parents = [parent for parent in target.parents if not parent.exists()]  # the deepest first
-    building = None
+    missing_parents = [parent for parent in target.parents if not parent.exists()]  # the deepest first
+    staging_dir = None
     try:
         target.parent.mkdir(parents=True, exist_ok=True)
-        # The name is new each time. A killed command may have left its directory, even one with the same process id.
-        building = Path(tempfile.mkdtemp(prefix=f"{target.name}.restoring-", dir=target.parent))
-        yield building
-        _sync_all(building)
-        building.rename(target)
+        # Use a random name, not the pid. A killed earlier run with the same pid may have left its directory behind.
+        staging_dir = Path(tempfile.mkdtemp(prefix=f"{target.name}.restoring-", dir=target.parent))
+        yield staging_dir
+        _sync_all(staging_dir)
+        staging_dir.rename(target)
         try:
-            for path in (target, *parents):
+            for path in (target, *missing_parents):
                 sync_directory(path.parent)
         except BaseException:
-            target.rename(building)
+            target.rename(staging_dir)
             raise
     except BaseException:
-        if building is not None:
-            shutil.rmtree(building, ignore_errors=True)
-        for parent in parents:
+        if staging_dir is not None:
+            shutil.rmtree(staging_dir, ignore_errors=True)
+        for parent in missing_parents:
             with contextlib.suppress(OSError):  # not created yet, or no longer empty
                 parent.rmdir()
         raise
 
 
 def _check_vacant(target: Path) -> None:
-    way_out = "name a directory that is empty or does not exist yet"
+    advice = "specify a directory that is empty or does not exist yet"
     if not target.exists():
         return
     if not target.is_dir():
-        raise StoreOccupied(target, "is not a directory", way_out)
-    if found := sorted(path.name for path in target.iterdir()):
-        shown = ", ".join(found[:3]) + (", …" if len(found) > 3 else "")
-        raise StoreOccupied(target, f"is not empty ({shown}); nothing was changed", way_out)
+        raise StoreOccupied(target, "is not a directory", advice)
+    if names := sorted(path.name for path in target.iterdir()):
+        preview = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
+        raise StoreOccupied(target, f"is not empty ({preview}); nothing was changed", advice)
     if target.is_mount():  # a rename works only within one file system
-        raise StoreOccupied(target, "is a mount point", "name a directory in it that does not exist yet")
+        raise StoreOccupied(target, "is a mount point", "specify a directory inside it that does not exist yet")
 
 
 def _sync_all(directory: Path) -> None:
-    """Make a directory and all files in it durable. LevelDB does not sync all of its files. None may be open."""
+    """Recursively sync a directory, because LevelDB does not sync all of its files. The databases must be closed."""
     for path in directory.iterdir():
         if path.is_dir():
             _sync_all(path)

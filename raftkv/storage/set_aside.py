@@ -1,14 +1,15 @@
-"""Moves the data of a node whose state differs from the other nodes' out of the way, and keeps the data as evidence.
+"""Quarantines the data of a node whose state has diverged from the cluster, and keeps it as evidence for debugging.
 
-    mark -> the node stops -> the next start calls set_aside before it opens anything -> the node starts empty
+The node calls `mark` and stops. On its next start, it calls `set_aside` before opening any database, and then
+starts with no data. The data directory DIR gets these entries:
 
-    DIR/differs                        the facts passed to `mark`; exists until everything has been moved
-    DIR/evidence-<term>-<index>/       log and state as they were; only the newest `EVIDENCE_MAX` are kept
+    DIR/differs                        a marker file that describes the divergence; it is moved with the data
+    DIR/evidence-<term>-<index>/       the old log and state; only the newest `EVIDENCE_MAX` such directories are kept
 
 The files are renamed, so `set_aside` takes no disk space. If it is interrupted, the next start completes it.
 
-Afterwards the node receives a snapshot. Most records of the old state are usually right. So the node reads them with
-`open_evidence`, and only the blocks of the snapshot that differ are transferred.
+The empty node then needs a snapshot. Most of its old state is usually still correct, so the node reuses that state
+(`open_evidence`) and fetches only the blocks that differ.
 """
 
 from __future__ import annotations
@@ -26,17 +27,18 @@ from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.watermark import sync_directory
 
-EVIDENCE_MAX = 2  # each takes as much disk space as the node's data
-_MARK = "differs"  # the file that `mark` writes
-_READABLE = "comparing"  # the directory that `open_evidence` creates
+EVIDENCE_MAX = 2  # each evidence directory is as large as the node's data
+_MARKER_FILE = "differs"  # the file that `mark` writes
+_SCRATCH_DIR = "comparing"  # the directory that `open_evidence` creates
 
 
 def open_evidence(data_dir: Path) -> StateStore | None:
-    """Open the state that was set aside last, for reading; None if none can be opened.
+    """Open the most recently quarantined state for reading. Return None if it is missing or cannot be opened.
 
-    LevelDB writes to any directory that it opens, and the evidence must not change. So this opens another directory,
-    with links to the tables, which never change, and copies of the other files. `drop_evidence` removes that directory.
+    LevelDB writes to any directory that it opens, but the evidence must not change. This function therefore opens a
+    scratch copy, in which the immutable table files are hard links. `close_evidence` removes the copy.
     """
+    # Each `state-N` directory is a state database, and the highest N is the newest.
     states = [
         state
         for evidence in sorted(data_dir.glob("evidence-*"), key=lambda path: path.stat().st_mtime)
@@ -45,65 +47,66 @@ def open_evidence(data_dir: Path) -> StateStore | None:
     ]
     if not states:
         return None
-    readable = data_dir / _READABLE
-    shutil.rmtree(readable, ignore_errors=True)
-    readable.mkdir()
+    scratch_dir = data_dir / _SCRATCH_DIR
+    shutil.rmtree(scratch_dir, ignore_errors=True)
+    scratch_dir.mkdir()
     try:
         for path in states[-1].iterdir():
             if path.suffix in (".ldb", ".sst"):
-                os.link(path, readable / path.name)
+                os.link(path, scratch_dir / path.name)
             else:
-                shutil.copyfile(path, readable / path.name)
-        return StateStore.open(readable, create=False)
+                shutil.copyfile(path, scratch_dir / path.name)
+        return StateStore.open(scratch_dir, create=False)
     except (OSError, StoreUnusable):
-        shutil.rmtree(readable, ignore_errors=True)
+        shutil.rmtree(scratch_dir, ignore_errors=True)
         return None
 
 
-def drop_evidence(state: StateStore) -> None:
-    """Close the state from `open_evidence` and remove its directory."""
+def close_evidence(state: StateStore) -> None:
+    """Close the state from `open_evidence` and remove its scratch copy. The evidence itself is kept."""
     state.close()
     shutil.rmtree(state.path, ignore_errors=True)
 
 
 def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
-    """Record that this node's state is wrong; durable on return.
+    """Durably record that this node's state has diverged.
 
     Args:
         data_dir: the node's data directory.
-        facts: `term` and `index` of the comparison, and anything else to keep with the evidence.
+        facts: the `term` and `index` at which the divergence was found, plus any details to keep with the evidence.
     """
-    temporary = data_dir / f"{_MARK}.tmp"
-    with temporary.open("w") as file:
+    temp_path = data_dir / f"{_MARKER_FILE}.tmp"
+    with temp_path.open("w") as file:
         json.dump(dict(facts), file)
         file.flush()
         os.fsync(file.fileno())
-    temporary.replace(data_dir / _MARK)
+    temp_path.replace(data_dir / _MARKER_FILE)
     sync_directory(data_dir)
 
 
 def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
-    """Move the files of a marked node to an evidence directory; returns that directory and the facts of the mark.
+    """Move the files of a marked node to an evidence directory. Return that directory and the facts passed to `mark`.
 
-    Returns None if there is no mark, or if another process has the directory open.
+    Returns None if there is no marker file, or if another process has `data_dir` open.
     """
     try:
-        facts: Mapping[str, Any] = json.loads((data_dir / _MARK).read_bytes())
+        facts: Mapping[str, Any] = json.loads((data_dir / _MARKER_FILE).read_bytes())
     except FileNotFoundError:
         return None
     if is_locked(data_dir / "log"):
         return None
     target = data_dir / f"evidence-{facts['term']}-{facts['index']}"
     target.mkdir(mode=0o700, exist_ok=True)
-    others = sorted(
+    older_dirs = sorted(
         (path for path in data_dir.glob("evidence-*") if path != target), key=lambda path: path.stat().st_mtime
     )
-    for old in others[: max(0, len(others) + 1 - EVIDENCE_MAX)]:
-        shutil.rmtree(old)
+    for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:
+        shutil.rmtree(old_dir)
     for path in node_files(data_dir):
         path.rename(target / path.name)
     sync_directory(target)
     sync_directory(data_dir)
-    (data_dir / _MARK).rename(target / _MARK)  # last: until then, the next start would continue the move
+    # Move the marker last, so that an interrupted move is resumed on the next start.
+    (data_dir / _MARKER_FILE).rename(target / _MARKER_FILE)
     sync_directory(data_dir)
     return target, facts

@@ -1,17 +1,20 @@
-"""A snapshot that the receiver assembles from its own data and from what the sender adds.
+"""The receiving side of a delta snapshot transfer, which reuses local data and requests only what is missing.
 
-    list of blocks --next_wants--> blocks that are here --> incoming/<id>.part --finish--> state-<n>/
-                          \\--> wants --(sender)--> add --/
+A snapshot consists of a header, *blocks* of sorted key-value records, and a trailer. A transfer has these steps:
 
-The sender's list of blocks gives the digest of each block. Blocks are taken from an earlier transfer, of this snapshot
-or another, and from the records of this node's state. Blocks that cannot be read there, or that differ from the list,
-are requested. If a block differs, the node names the *pieces* of it that it has. The sender then answers with a
-*recipe*: how to build the block from these pieces and some new bytes (see `snapshot_blocks`).
+1. `open` takes the sender's block list, which has the digest of each block of the snapshot.
+2. `next_wants` copies locally available blocks to incoming/<id>.part, and returns a `Want` for each missing range.
+3. `add` writes the sender's responses to the file.
+4. `finish` builds the node's new state database, the directory state-<n>/, from the file.
+
+Local blocks come from an earlier unfinished transfer (of any snapshot) or from this node's current state. If the local
+version of a block differs, the receiver splits it into *pieces* and sends their digests. The sender responds with a
+*recipe*, which describes how to build the block from those pieces and some new bytes (see `snapshot_blocks`).
 
 The .part file is never synced, and no progress is recorded. When a transfer is resumed, a block in the file is used if
 its digest is right. So after a power loss, some blocks may have to be sent again. Only the new state is synced.
 
-All calls block, so use them from a thread, one at a time.
+All methods do blocking I/O. Call them from a worker thread, one at a time.
 """
 
 from __future__ import annotations
@@ -27,15 +30,21 @@ from google_crc32c import value as crc32c
 
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import ChunkRefused, CorruptRecord, SnapshotFailed
-from raftkv.storage.received_file import Build, ReceivedFile, build_state, check_announced, check_space
-from raftkv.storage.snapshot_blocks import Block, Pieces, block_digest, read_list
+from raftkv.storage.received_file import (
+    BuildStateFunction,
+    ReceivedFile,
+    build_state,
+    check_space,
+    validated_snapshot_id,
+)
+from raftkv.storage.snapshot_blocks import Pieces, SnapshotBlock, block_digest, read_list
 from raftkv.storage.snapshot_format import BLOCK_HEADER, Records, pack_block, pack_payload
 
 CHECK_BYTES = 4 << 20
-"""Once a call of `next_wants` has checked this much of the snapshot, it returns."""
+"""How much of the snapshot one call of `next_wants` checks."""
 WANT_BYTES_MAX = 1 << 20
-"""Neighbouring ranges are requested as one up to this size. A single larger block is one request."""
-_ANY_TOTAL = 1 << 62  # for the list of a snapshot whose size is not known
+"""Adjacent ranges are merged into one request up to this size. A single block is never split, even if it is larger."""
+_UNKNOWN_SIZE = 1 << 62  # a placeholder for a snapshot size that is not known
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,13 +54,16 @@ class Want:
     offset: int
     length: int
     digest: bytes = b""
-    """Digest of the block's payload, if there are `pieces`."""
+    """The digest of the sender's version of the block. Only set together with `pieces`."""
     pieces: Pieces | None = None
-    """If the range is one block that differs: what this node has in the key range of that block."""
+    """This node's version of the block. Only set if the range is a single block that differs from the local data."""
 
 
 class AssembledSnapshot(ReceivedFile):
-    """A snapshot that is being assembled. `open` takes over the blocks of other transfers and drops their files."""
+    """A snapshot that is being assembled. `open` reuses blocks from unfinished transfers, then deletes the old files.
+
+    The base class manages the .part file: `put` writes to it, and `_descriptor` is its file descriptor.
+    """
 
     def __init__(
         self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int, block_list: bytes, state: Records
@@ -59,12 +71,12 @@ class AssembledSnapshot(ReceivedFile):
         super().__init__(data_dir, snapshot_id, meta, total)
         start, self._blocks = read_list(block_list, total)  # the offset of the first block, and all blocks in order
         self._state = state
-        self._pending = [Want(0, start)]  # what the next call of `next_wants` returns first: now the snapshot's header
-        self._requested: deque[Want] = deque()  # in the order in which the answers arrive
-        self._received = 0  # bytes received for the first of `_requested`
-        self._checked_to = start  # the offset after the last block that `next_wants` has looked for on this node
+        self._unsent_wants = [Want(0, start)]  # the first request is for the snapshot's header
+        self._requested_wants: deque[Want] = deque()  # in flight; responses arrive in this order
+        self._received_bytes = 0  # bytes received for `_requested_wants[0]`
+        self._checked_offset = start  # the end of the last block that `next_wants` has checked
         self._all_checked = False
-        self._reused_bytes = 0  # size of the file when it was opened
+        self._initial_file_bytes = 0  # size of the file when it was opened
         self.requested_bytes = 0
         """Total length of the requested ranges that have not been received completely."""
 
@@ -76,26 +88,27 @@ class AssembledSnapshot(ReceivedFile):
 
         Args:
             data_dir: the node's data directory.
-            snapshot_id: the sender's `SnapshotFile.snapshot_id`.
-            meta: the index, term and conf state of the snapshot.
+            snapshot_id: the id that the sender gave the snapshot.
+            meta: the index, term and cluster membership of the snapshot.
             total: size of the snapshot in bytes.
-            block_list: the sender's `SnapshotFile.blocks`.
+            block_list: the sender's encoded block list.
             state: a consistent view of this node's state.
         Raises:
             SnapshotFailed: the id, size or list is invalid, there is too little space, or the disk fails.
         """
-        name = check_announced(snapshot_id, meta, total)
+        name = validated_snapshot_id(snapshot_id, meta, total)
         directory = data_dir / "incoming"
         try:
             directory.mkdir(parents=True, exist_ok=True)
             incoming = cls(data_dir, name, meta, total, block_list, state)
             incoming._reuse_blocks(directory, block_list)
-            status = os.fstat(incoming._descriptor)
+            file_stat = os.fstat(incoming._descriptor)
         except OSError as error:
             raise SnapshotFailed(f"{directory}: {error}") from error
-        incoming._reused_bytes = status.st_size
+        incoming._initial_file_bytes = file_stat.st_size
         try:
-            check_space(directory, total, min(total, status.st_blocks * 512))  # the file is sparse
+            # The file is sparse, so only its disk usage shows how much has been received.
+            check_space(directory, total, min(total, file_stat.st_blocks * 512))
         except SnapshotFailed:
             incoming.discard()
             raise
@@ -104,26 +117,27 @@ class AssembledSnapshot(ReceivedFile):
     @property
     def has_more_wants(self) -> bool:
         """Whether `next_wants` has more to return."""
-        return not self._all_checked or bool(self._pending)
+        return not self._all_checked or bool(self._unsent_wants)
 
     def next_wants(self) -> list[Want]:
-        """Check some more blocks; returns the ranges that the caller must request, in this order.
+        """Check the next blocks against local data, and return the ranges that the caller must request, in order.
 
         Raises:
-            SnapshotFailed: the list does not fit this snapshot, or the disk is full.
+            SnapshotFailed: the block list does not match this snapshot, or the disk is full.
         """
-        wants, self._pending = self._pending, []
-        begin = self._checked_to
-        while not self._all_checked and self._checked_to - begin < CHECK_BYTES:
+        wants, self._unsent_wants = self._unsent_wants, []
+        start_offset = self._checked_offset
+        while not self._all_checked and self._checked_offset - start_offset < CHECK_BYTES:
             block = next(self._blocks, None)
             if block is None:
                 self._all_checked = True
-                _add(wants, Want(self._checked_to, self._total - self._checked_to))  # what follows the last block
+                # Request the snapshot's trailer, which follows the last block.
+                _append_or_merge(wants, Want(self._checked_offset, self._total_bytes - self._checked_offset))
                 break
-            self._checked_to = block.end
+            self._checked_offset = block.end
             if not self._has_block(block) and (want := self._fill_from_state(block)) is not None:
-                _add(wants, want)
-        self._requested.extend(wants)
+                _append_or_merge(wants, want)
+        self._requested_wants.extend(wants)
         self.requested_bytes += sum(want.length for want in wants)
         return wants
 
@@ -132,60 +146,66 @@ class AssembledSnapshot(ReceivedFile):
 
         Args:
             offset: where the bytes belong in the snapshot.
-            data: the bytes. For a `Want` with pieces, these are only the bytes that come with the recipe.
+            data: the bytes. For a `Want` with pieces, these are only the new bytes that the recipe inserts.
             checksum: CRC32C of `data`.
             recipe: see `Pieces.build`; empty for a `Want` without pieces.
         Raises:
-            ChunkRefused: the bytes are damaged, or not the next ones.
+            ChunkRefused: the bytes are damaged or out of order.
             SnapshotFailed: the disk is full.
         """
-        if not self._requested:
-            raise SnapshotFailed(f"{len(data)} bytes at offset {offset} came unasked")
-        want = self._requested[0]
-        expected = want.offset + self._received
+        if not self._requested_wants:
+            raise SnapshotFailed(f"received {len(data)} unrequested bytes at offset {offset}")
+        want = self._requested_wants[0]
+        expected_offset = want.offset + self._received_bytes
         if crc32c(data) != checksum:
-            raise ChunkRefused("the chunk's checksum does not match", expected)
+            raise ChunkRefused("the chunk's checksum does not match", expected_offset)
         if want.pieces is not None:
-            if offset != expected:
-                raise ChunkRefused(f"a block at offset {offset} was not asked for", expected)
+            if offset != expected_offset:
+                raise ChunkRefused(f"a block at offset {offset} was not requested", expected_offset)
             payload = want.pieces.build(recipe, data, want.length - BLOCK_HEADER.size)
             if block_digest(payload) == want.digest:
                 self.put(offset, pack_block(payload))
-            else:  # different pieces had the same short digest, so request the whole block
-                self._pending.append(Want(offset, want.length))
+            else:  # two different pieces had the same short digest, so request the whole block
+                self._unsent_wants.append(Want(offset, want.length))
         else:
-            if offset != expected or not 0 < len(data) <= want.length - self._received:
-                raise ChunkRefused(f"a chunk of {len(data)} bytes at offset {offset} was not asked for", expected)
+            if offset != expected_offset or not 0 < len(data) <= want.length - self._received_bytes:
+                raise ChunkRefused(
+                    f"a chunk of {len(data)} bytes at offset {offset} was not requested", expected_offset
+                )
             self.put(offset, data)
-            self._received += len(data)
-            if self._received < want.length:
+            self._received_bytes += len(data)
+            if self._received_bytes < want.length:
                 return
-        self._received = 0
-        self._requested.popleft()
+        self._received_bytes = 0
+        self._requested_wants.popleft()
         self.requested_bytes -= want.length
 
-    def finish(self, make: Build = build_state) -> str:
-        """After the last chunk, verify the snapshot and build the state; see `build`.
+    def finish(self, builder: BuildStateFunction = build_state) -> str:
+        """After the last chunk, verify the snapshot and build the state directory. Return the directory's name.
 
         Raises:
-            SnapshotFailed: as `build`, or chunks are missing.
+            SnapshotFailed: chunks are missing, or `ReceivedFile.build` failed.
         """
-        if self.has_more_wants or self._requested:
-            raise SnapshotFailed(f"{self.requested_bytes} bytes that were asked for are not here")
-        return self.build(make)
+        if self.has_more_wants or self._requested_wants:
+            raise SnapshotFailed(f"{self.requested_bytes} requested bytes have not arrived")
+        return self.build(builder)
 
-    def _has_block(self, block: Block) -> bool:
-        """Whether the file has the block from an earlier transfer."""
-        if block.end > self._reused_bytes:
+    def _has_block(self, block: SnapshotBlock) -> bool:
+        """Return whether the file has the block from an earlier transfer."""
+        if block.end > self._initial_file_bytes:
             return False
-        head = os.pread(self._descriptor, BLOCK_HEADER.size, block.offset)
-        if BLOCK_HEADER.unpack(head)[0] != block.length:
+        header = os.pread(self._descriptor, BLOCK_HEADER.size, block.offset)
+        if BLOCK_HEADER.unpack(header)[0] != block.length:
             return False
         return block_digest(os.pread(self._descriptor, block.length, block.offset + BLOCK_HEADER.size)) == block.digest
 
-    def _fill_from_state(self, block: Block) -> Want | None:
-        """Write a block from the state's records. If they differ from the block, return a request for it instead."""
+    def _fill_from_state(self, block: SnapshotBlock) -> Want | None:
+        """Try to write a block from the local state's records.
+
+        Return None on success. Otherwise return a `Want` for the block.
+        """
         length = BLOCK_HEADER.size + block.length
+        # This node may have far more data in the block's key range, so stop reading at twice the block's length.
         payload = pack_payload(_readable_records(self._state, block), 2 * block.length)
         if not payload:
             return Want(block.offset, length)
@@ -196,21 +216,22 @@ class AssembledSnapshot(ReceivedFile):
 
     def _reuse_blocks(self, directory: Path, block_list: bytes) -> None:
         """Copy the blocks that other unfinished transfers share with this one, and drop those transfers."""
-        name = self._part.stem
-        others = {path.stem for path in directory.iterdir()} - {name}
-        if others:
-            offsets = {block.digest: block.offset for block in read_list(block_list, self._total)[1]}
-            for other in others:
-                for digest, payload in _blocks_in(directory / f"{other}.part"):
+        name = self._part_path.stem
+        other_ids = {path.stem for path in directory.iterdir()} - {name}
+        if other_ids:
+            offsets = {block.digest: block.offset for block in read_list(block_list, self._total_bytes)[1]}
+            for other_id in other_ids:
+                for digest, payload in _blocks_in(directory / f"{other_id}.part"):
                     if digest in offsets:
                         self.put(offsets[digest], pack_block(payload))
-                for path in directory.glob(f"{other}.*"):
+                for path in directory.glob(f"{other_id}.*"):
                     path.unlink()
-        self._part.with_suffix(".list").write_bytes(block_list)
+        # A later transfer needs the list to find these blocks.
+        self._part_path.with_suffix(".list").write_bytes(block_list)
 
 
-def _add(wants: list[Want], want: Want) -> None:
-    """Append a want, or merge it into the last one."""
+def _append_or_merge(wants: list[Want], want: Want) -> None:
+    """Append `want` to the list, or merge it into the last item if their ranges are adjacent."""
     if wants and wants[-1].pieces is None and want.pieces is None:
         last = wants[-1]
         if last.offset + last.length == want.offset and last.length + want.length <= WANT_BYTES_MAX:
@@ -219,19 +240,19 @@ def _add(wants: list[Want], want: Want) -> None:
     wants.append(want)
 
 
-def _readable_records(state: Records, block: Block) -> Iterator[tuple[bytes, bytes]]:
-    """The state's records in the key range of a block, up to the first damaged one."""
+def _readable_records(state: Records, block: SnapshotBlock) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the state's records in the key range of a block, up to the first damaged one."""
     with contextlib.suppress(CorruptRecord):
         yield from state.iterate(block.first_key, block.end_key)
 
 
 def _blocks_in(part: Path) -> Iterator[tuple[bytes, bytes]]:
-    """Digests and payloads of the blocks that an unfinished transfer has received."""
+    """Yield (digest, payload) for each intact block that an unfinished transfer has received."""
     with contextlib.suppress(OSError, SnapshotFailed), part.open("rb") as file:
-        for block in read_list(part.with_suffix(".list").read_bytes(), _ANY_TOTAL)[1]:
+        for block in read_list(part.with_suffix(".list").read_bytes(), _UNKNOWN_SIZE)[1]:
             file.seek(block.offset)
-            head = file.read(BLOCK_HEADER.size)
-            if len(head) == BLOCK_HEADER.size and BLOCK_HEADER.unpack(head)[0] == block.length:
+            header = file.read(BLOCK_HEADER.size)
+            if len(header) == BLOCK_HEADER.size and BLOCK_HEADER.unpack(header)[0] == block.length:
                 payload = file.read(block.length)
                 if block_digest(payload) == block.digest:
                     yield block.digest, payload

@@ -1,14 +1,22 @@
-"""Finds out which parts of a snapshot a receiver lacks. The sender lists the blocks, the receiver compares them.
+"""Delta encoding for snapshot transfers.
 
-    list: offset of the first block(8), then for each block: payload length(4) digest(16) key length(4) first key
+A snapshot consists of key-value *records*, sorted by key and grouped into *blocks*. A block's records are its
+*payload*. The sender lists the blocks, and the receiver compares the list with its own data. The list has this layout:
 
-A block holds the records from its first key up to the first key of the next block. So the receiver can check whether it
-has the same records there, independently of other blocks.
+    offset of the first block       8 bytes
+    for each block:
+        length of the payload       4 bytes
+        digest of the payload      16 bytes
+        length of the first key     4 bytes
+        the first key
 
-A block that differs usually differs little: a put changes one short record, and the block has the records of many other
-keys, too. The receiver cuts its own data for the block's key range into pieces and sends their digests. The sender
-answers with a recipe: which pieces to use, and which bytes to put between them. The receiver builds the block from the
-recipe and compares the block's digest with the one in the list.
+A block holds the records from its first key up to the first key of the next block. So the receiver can compare each
+block's key range separately.
+
+Two versions of a block are usually similar, because a put changes only one of the block's many records. The receiver
+therefore splits its version into *pieces* and sends their digests. The sender responds with a *recipe*, which says
+which pieces to reuse and which new bytes to insert between them. The receiver builds the block from the recipe and
+verifies it against the digest in the list.
 
 Digests are truncated SHA-256. Numbers are big-endian.
 """
@@ -35,22 +43,23 @@ from raftkv.storage.snapshot_format import (
 BLOCK_DIGEST_BYTES = 16
 PIECE_DIGEST_BYTES = 8
 PIECE_BYTES = 400
-"""Average size of a piece. With smaller pieces, more digests would be sent; with larger ones, more unchanged bytes
-would be sent along with a changed record."""
+"""Average size of a piece. Smaller pieces would require more digests. Larger pieces would resend more unchanged bytes
+around each changed record.
+"""
 
 _U32 = struct.Struct(">I")
-_START = struct.Struct(">Q")
-_ENTRY = struct.Struct(">I16sI")  # of the list, before the first key
+_FIRST_BLOCK_OFFSET = struct.Struct(">Q")
+_LIST_ENTRY = struct.Struct(">I16sI")  # payload length, digest, key length; the key follows
 
 
 @dataclass(frozen=True, slots=True)
-class Block:
+class SnapshotBlock:
     """One block of a snapshot, as the list describes it."""
 
     offset: int
-    """Offset of its header; the payload follows."""
+    """Offset of the block's header."""
     length: int
-    """Length of its payload."""
+    """Length of the payload, which follows the header."""
     digest: bytes
     first_key: bytes
     end_key: bytes | None
@@ -63,31 +72,31 @@ class Block:
 
 
 def list_blocks(file: Readable) -> bytes:
-    """Read a snapshot from its start; returns the list of its blocks.
+    """Read a snapshot from its start, and return its encoded block list.
 
     Raises:
-        SnapshotFailed: the file is no snapshot, or ends too early.
+        SnapshotFailed: the file is not a snapshot, or is truncated.
     """
-    head = _read(file, len(MAGIC) + _U32.size)
-    (meta_bytes,) = _U32.unpack_from(head, len(MAGIC))
-    if not head.startswith(MAGIC) or meta_bytes > META_BYTES_MAX:
-        raise SnapshotFailed("this is no snapshot")
-    _read(file, meta_bytes + _U32.size)
-    parts = [_START.pack(len(head) + meta_bytes + _U32.size)]
-    while length := _U32.unpack(_read(file, _U32.size))[0]:
+    header = _read_exactly(file, len(MAGIC) + _U32.size)
+    (meta_bytes,) = _U32.unpack_from(header, len(MAGIC))
+    if not header.startswith(MAGIC) or meta_bytes > META_BYTES_MAX:
+        raise SnapshotFailed("the file does not begin with a valid snapshot header")
+    _read_exactly(file, meta_bytes + _U32.size)  # skip the snapshot's metadata and its checksum
+    parts = [_FIRST_BLOCK_OFFSET.pack(len(header) + meta_bytes + _U32.size)]
+    while length := _U32.unpack(_read_exactly(file, _U32.size))[0]:
         if length > READ_BLOCK_BYTES_MAX:
-            raise SnapshotFailed(f"the snapshot is damaged: a block of {length} bytes")
-        payload = _read(file, _U32.size + length)[_U32.size :]  # after its checksum
+            raise SnapshotFailed(f"the snapshot is damaged: a block of {length} bytes exceeds the limit")
+        payload = _read_exactly(file, _U32.size + length)[_U32.size :]  # skip the checksum
         (key_bytes, _) = RECORD_HEADER.unpack_from(payload)
         parts += (
-            _ENTRY.pack(length, block_digest(payload), key_bytes),
+            _LIST_ENTRY.pack(length, block_digest(payload), key_bytes),
             payload[RECORD_HEADER.size : RECORD_HEADER.size + key_bytes],
         )
     return b"".join(parts)
 
 
-def read_list(block_list: bytes, total: int) -> tuple[int, Iterator[Block]]:
-    """The offset of the first block, and the blocks.
+def read_list(block_list: bytes, total: int) -> tuple[int, Iterator[SnapshotBlock]]:
+    """Decode a block list into (offset of the first block, iterator over the blocks).
 
     Args:
         block_list: the result of `list_blocks`.
@@ -95,41 +104,42 @@ def read_list(block_list: bytes, total: int) -> tuple[int, Iterator[Block]]:
     Raises:
         SnapshotFailed: the list is damaged or belongs to another snapshot. Also raised while the blocks are iterated.
     """
-    if len(block_list) < _START.size:
+    if len(block_list) < _FIRST_BLOCK_OFFSET.size:
         raise SnapshotFailed("the list of the snapshot's blocks is damaged")
-    (start,) = _START.unpack_from(block_list)
+    (start,) = _FIRST_BLOCK_OFFSET.unpack_from(block_list)
     return start, _blocks(block_list, start, total)
 
 
-def _blocks(block_list: bytes, offset: int, total: int) -> Iterator[Block]:
-    position = _START.size
-    previous: tuple[int, int, bytes, bytes] | None = None  # the previous block, whose end key is the next block's first
+def _blocks(block_list: bytes, offset: int, total: int) -> Iterator[SnapshotBlock]:
+    position = _FIRST_BLOCK_OFFSET.size
+    # (offset, length, digest, first key) of the previous block, whose end key is not known yet.
+    previous: tuple[int, int, bytes, bytes] | None = None
     while position < len(block_list):
-        if position + _ENTRY.size > len(block_list):
+        if position + _LIST_ENTRY.size > len(block_list):
             raise SnapshotFailed("the list of the snapshot's blocks is damaged: it ends within an entry")
-        length, digest, key_bytes = _ENTRY.unpack_from(block_list, position)
-        position += _ENTRY.size
+        length, digest, key_bytes = _LIST_ENTRY.unpack_from(block_list, position)
+        position += _LIST_ENTRY.size
         key = block_list[position : position + key_bytes]
         position += key_bytes
         if previous is not None:
             if key <= previous[3]:
                 raise SnapshotFailed("the list of the snapshot's blocks is damaged: it is not in order")
-            yield Block(*previous, key)
+            yield SnapshotBlock(*previous, key)
         previous = offset, length, digest, key
         offset += BLOCK_HEADER.size + length
         if not length or position > len(block_list) or offset >= total:
-            raise SnapshotFailed("the list of the snapshot's blocks is damaged: it is not of this snapshot")
+            raise SnapshotFailed("the list of the snapshot's blocks is damaged: it does not match this snapshot")
     if previous is not None:
-        yield Block(*previous, None)
+        yield SnapshotBlock(*previous, None)
 
 
 def block_digest(payload: bytes) -> bytes:
-    """The digest of a payload, as in the list."""
+    """Return the digest of a payload, as in the list."""
     return hashlib.sha256(payload).digest()[:BLOCK_DIGEST_BYTES]
 
 
 class Pieces:
-    """The receiver's own data in place of a block that differs, cut into pieces."""
+    """The receiver's version of a block, split into pieces."""
 
     def __init__(self, payload: bytes) -> None:
         """
@@ -142,23 +152,23 @@ class Pieces:
         """The digests of all pieces, PIECE_DIGEST_BYTES each."""
 
     def build(self, recipe: Sequence[int], data: bytes, length: int) -> bytes:
-        """Build a block's payload by a recipe. The recipe may be wrong, so the caller must check the payload's digest.
+        """Build a block's payload from a recipe. The recipe may be wrong, so the caller must verify the digest.
 
         Args:
             recipe: numbers in groups of three, as `make_recipe` returns them.
-            data: the bytes that came with the recipe.
+            data: the new bytes that came with the recipe.
             length: the payload's expected length. Building stops once the result is that long.
         """
         parts: list[bytes] = []
-        used = size = 0
+        data_offset = size = 0
         for position in range(0, len(recipe) - 2, 3):
-            new_bytes, first, count = recipe[position : position + 3]
-            stop = min(first + count, len(self._bounds) - 1)
+            new_bytes, first_piece, piece_count = recipe[position : position + 3]
+            stop = min(first_piece + piece_count, len(self._bounds) - 1)
             parts += (
-                data[used : used + new_bytes],
-                self.payload[self._bounds[min(first, stop)] : self._bounds[stop]],
+                data[data_offset : data_offset + new_bytes],
+                self.payload[self._bounds[min(first_piece, stop)] : self._bounds[stop]],
             )
-            used += new_bytes
+            data_offset += new_bytes
             size += len(parts[-2]) + len(parts[-1])
             if size >= length:
                 break
@@ -166,44 +176,45 @@ class Pieces:
 
 
 def make_recipe(payload: bytes, digests: bytes) -> tuple[list[int], bytes]:
-    """How a receiver can build `payload` from its pieces, which have these digests, and from bytes that it lacks.
+    """Compute how to build `payload` from the receiver's pieces, whose concatenated digests are `digests`.
 
     Returns:
-        The recipe, and the missing bytes. Each group of three numbers (n, first, count) in the recipe means: append the
-        next n of the missing bytes, then `count` pieces, beginning with piece number `first`.
+        The recipe, and the new bytes. The recipe is a flat list of triples (new_bytes, first_piece, piece_count).
+        For example, (10, 4, 2) means: append the next 10 new bytes, then the receiver's pieces 4 and 5.
     Raises:
         SnapshotFailed: the payload is damaged.
     """
-    known = {  # digest -> number of the receiver's piece
+    piece_by_digest = {  # digest -> number of the receiver's piece
         digests[position : position + PIECE_DIGEST_BYTES]: position // PIECE_DIGEST_BYTES
         for position in range(0, len(digests), PIECE_DIGEST_BYTES)
     }
     bounds = [0, *_piece_ends(payload)]
     recipe: list[int] = []
-    new: list[bytes] = []
-    new_bytes = first = count = 0
+    missing_parts: list[bytes] = []
+    new_bytes = first_piece = piece_count = 0
     for number, digest in enumerate(_piece_digests(payload, bounds)):
-        piece = known.get(digest)
-        if piece is not None and count and piece == first + count:
-            count += 1
+        piece = piece_by_digest.get(digest)
+        if piece is not None and piece_count and piece == first_piece + piece_count:
+            piece_count += 1
             continue
-        if count:
-            recipe += (new_bytes, first, count)
-            new_bytes = count = 0
+        if piece_count:
+            recipe += (new_bytes, first_piece, piece_count)
+            new_bytes = piece_count = 0
         if piece is None:
-            new.append(payload[bounds[number] : bounds[number + 1]])
-            new_bytes += len(new[-1])
+            missing_parts.append(payload[bounds[number] : bounds[number + 1]])
+            new_bytes += len(missing_parts[-1])
         else:
-            first, count = piece, 1
-    recipe += (new_bytes, first if count else 0, count)
-    return recipe, b"".join(new)
+            first_piece, piece_count = piece, 1
+    recipe += (new_bytes, first_piece if piece_count else 0, piece_count)
+    return recipe, b"".join(missing_parts)
 
 
 def _piece_ends(payload: bytes) -> Iterator[int]:
-    """The offsets at which pieces end.
+    """Yield the offsets at which pieces end.
 
-    The key and the size of a record decide whether a piece ends after it, so both sides cut equal data at the same
-    places. The probability is the size of the record / PIECE_BYTES.
+    Boundaries depend only on a record's key and size, so both sides split equal data at the same places. The
+    probability that a piece ends after a record is `record size / PIECE_BYTES`. The key's CRC32C serves as the 32-bit
+    random number for this decision.
     """
     start = 0
     while start < len(payload):
@@ -226,7 +237,7 @@ def _piece_digests(payload: bytes, bounds: Sequence[int]) -> Iterator[bytes]:
         yield hashlib.sha256(payload[bounds[number] : bounds[number + 1]]).digest()[:PIECE_DIGEST_BYTES]
 
 
-def _read(file: Readable, length: int) -> bytes:
+def _read_exactly(file: Readable, length: int) -> bytes:
     data = file.read(length)
     if len(data) != length:
         raise SnapshotFailed("the snapshot ends too early")

@@ -1,13 +1,21 @@
 """The byte format of snapshots. Equal states give equal bytes.
 
-    header     "rkvSNAP1"  length(4)  meta  crc32c of meta(4)
-    block*     length(4) > 0  crc32c of the payload(4)  payload: (key length(4) value length(4) key value)*
-    end        0(4)  records(8)  padding length(4)  zeros  sha256 of everything before(32)
+A snapshot consists of a header, any number of blocks, and a trailer. A block's payload is a sequence of *records*, each
+holding one key and its value. Sizes in bytes are in parentheses:
 
-Records are sorted by key. A block has BLOCK_BYTES_MIN to BLOCK_BYTES_MAX bytes. Between these limits, the key and the
-size of a record decide whether the block ends after it (`_ends_block`). So a change of the state moves only the block
-ends nearby, and two snapshots have most blocks in common. Padding makes the length of a snapshot a multiple of 512
-bytes, because etcdctl refuses a backup otherwise. Numbers are big-endian.
+    header     "rkvSNAP1" | metadata length (4) | metadata | CRC32C of the metadata (4)
+    block      payload length, never 0 (4) | CRC32C of the payload (4) | payload
+    record     key length (4) | value length (4) | key | value
+    trailer    0 (4) | record count (8) | padding length (4) | zero padding | SHA-256 of all preceding bytes (32)
+
+The metadata is the index and term of the last entry that the snapshot includes, and the membership after that entry.
+
+Records are sorted by key. Blocks use content-defined chunking. Once a block has reached BLOCK_BYTES_MIN, it may end
+after any record. The decision depends only on that record's key and size. A block that reaches BLOCK_BYTES_MAX always
+ends. With these rules, a change of the state moves only nearby block boundaries, and two snapshots share most of their
+blocks.
+
+A snapshot is padded to a multiple of 512 bytes, as etcdctl requires for backups. Numbers are big-endian.
 """
 
 from __future__ import annotations
@@ -30,22 +38,24 @@ MAGIC = b"rkvSNAP1"
 UNIT_BYTES = 512  # the length of a snapshot is a multiple of this
 DIGEST_BYTES = 32
 BLOCK_BYTES_MIN = 32 << 10  # only the last block may be smaller
-BLOCK_BYTES_MAX = 256 << 10  # a block ends after the record with which it reaches this size
+BLOCK_BYTES_MAX = 256 << 10  # once a block has reached this size, no more records are added to it
 READ_BLOCK_BYTES_MAX = 256 << 20
-"""A reader takes a larger block for damaged. This is more than BLOCK_BYTES_MAX, because one record may exceed that."""
+"""A larger block is treated as corrupt. The limit is far above BLOCK_BYTES_MAX, because a record is never split across
+blocks, however large it is.
+"""
 META_BYTES_MAX = 1 << 20
-"""A reader takes longer meta data for damaged."""
+"""Longer metadata is treated as corrupt."""
 
 _U32 = struct.Struct(">I")
 BLOCK_HEADER = struct.Struct(">II")
 """The header of a block: length and checksum of the payload."""
 RECORD_HEADER = struct.Struct(">II")
 """The header of a record: length of the key, length of the value. Key and value follow."""
-_END = struct.Struct(">IQI")  # zero, number of records, length of the padding
+_TRAILER = struct.Struct(">IQI")  # zero, number of records, length of the padding
 
 
 class Records(Protocol):
-    """A consistent view of the state; `raftkv.state.store.KeyValueView` is one."""
+    """A consistent view of the state, such as `raftkv.state.store.KeyValueView`."""
 
     def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]: ...
 
@@ -57,18 +67,18 @@ class Readable(Protocol):
 
 
 def write_snapshot(file: IO[bytes], view: Records, meta: SnapshotMeta) -> bytes:
-    """Write a snapshot of `view`; returns the snapshot's SHA-256."""
+    """Write a snapshot of `view`, and return the snapshot's SHA-256."""
     digest = hashlib.sha256()
     size = count = 0
 
-    def put(data: bytes) -> None:
+    def write_and_hash(data: bytes) -> None:
         nonlocal size
         file.write(data)
         digest.update(data)
         size += len(data)
 
-    packed = pack_meta(meta)
-    put(MAGIC + _U32.pack(len(packed)) + packed + _U32.pack(crc32c(packed)))
+    packed_meta = pack_meta(meta)
+    write_and_hash(MAGIC + _U32.pack(len(packed_meta)) + packed_meta + _U32.pack(crc32c(packed_meta)))
     parts: list[bytes] = []
     block_bytes = 0
     for key, value in view.iterate(b"", None):
@@ -77,36 +87,37 @@ def write_snapshot(file: IO[bytes], view: Records, meta: SnapshotMeta) -> bytes:
         block_bytes += record_bytes
         count += 1
         if block_bytes >= BLOCK_BYTES_MIN and (block_bytes >= BLOCK_BYTES_MAX or _ends_block(key, record_bytes)):
-            put(_block(parts))
+            write_and_hash(_pack_block_parts(parts))
             parts, block_bytes = [], 0
             time.sleep(0)  # let the event loop run; otherwise this thread would hold the GIL for 5 ms at a time
     if parts:
-        put(_block(parts))
-    padding = -(size + _END.size + DIGEST_BYTES) % UNIT_BYTES
-    put(_END.pack(0, count, padding) + bytes(padding))
+        write_and_hash(_pack_block_parts(parts))
+    padding = -(size + _TRAILER.size + DIGEST_BYTES) % UNIT_BYTES
+    write_and_hash(_TRAILER.pack(0, count, padding) + bytes(padding))
     file.write(digest.digest())
     return digest.digest()
 
 
 def _ends_block(key: bytes, record_bytes: int) -> bool:
-    """Whether a block of at least BLOCK_BYTES_MIN ends after this record.
+    """Return whether a block of at least BLOCK_BYTES_MIN ends after this record.
 
-    The probability is record_bytes / BLOCK_BYTES_MIN, so blocks have about twice their least size.
+    The block ends with probability `record_bytes / BLOCK_BYTES_MIN`. The key's CRC32C serves as the 32-bit random
+    number. The average block is thus twice the minimum size.
     """
     return bool(crc32c(key) * BLOCK_BYTES_MIN < record_bytes << 32)
 
 
-def _block(parts: list[bytes]) -> bytes:
+def _pack_block_parts(parts: list[bytes]) -> bytes:
     return pack_block(b"".join(parts))
 
 
 def pack_block(payload: bytes) -> bytes:
-    """A block with its header."""
+    """Return a block with its header."""
     return BLOCK_HEADER.pack(len(payload), crc32c(payload)) + payload
 
 
 def pack_payload(records: Iterable[tuple[bytes, bytes]], bytes_max: int) -> bytes:
-    """The payload of a block with these records, up to the first one with which it is larger than `bytes_max`."""
+    """Encode records as a block payload. Stop once the payload exceeds `bytes_max`."""
     parts: list[bytes] = []
     size = 0
     for key, value in records:
@@ -121,7 +132,7 @@ class SnapshotParser:
     """Reads a snapshot from start to end, in bounded memory, and verifies everything.
 
     Iteration yields one list of records for each block, after checking the block's checksum. The digest is checked
-    after the last block, so the records may be used only if iteration has ended without an error.
+    last, so do not trust the records until iteration has succeeded.
     """
 
     def __init__(self, file: Readable) -> None:
@@ -133,11 +144,11 @@ class SnapshotParser:
         self._digest = hashlib.sha256()
         if self._read(len(MAGIC)) != MAGIC:
             raise SnapshotFailed("not a raftkv snapshot, or one in a format this version does not know")
-        packed = self._read(self._length(META_BYTES_MAX))
-        if _U32.unpack(self._read(_U32.size))[0] != crc32c(packed):
+        packed_meta = self._read(self._read_length(META_BYTES_MAX))
+        if _U32.unpack(self._read(_U32.size))[0] != crc32c(packed_meta):
             raise SnapshotFailed("the snapshot's header is damaged")
         try:
-            self.meta = unpack_meta(packed)
+            self.meta = unpack_meta(packed_meta)
         except BadRecord as error:
             raise SnapshotFailed(f"the snapshot's header is damaged: {error}") from error
         self.digest = b""
@@ -146,13 +157,13 @@ class SnapshotParser:
         """The number of records read so far."""
 
     def __iter__(self) -> Iterator[list[tuple[bytes, bytes]]]:
-        """The records of each block.
+        """Yield the records of each block.
 
         Raises:
             SnapshotFailed: the snapshot is damaged.
         """
         last_key: bytes | None = None
-        while (length := self._length(READ_BLOCK_BYTES_MAX)) > 0:
+        while (length := self._read_length(READ_BLOCK_BYTES_MAX)) > 0:
             (checksum,) = _U32.unpack(self._read(_U32.size))
             payload = self._read(length)
             if crc32c(payload) != checksum:
@@ -167,21 +178,22 @@ class SnapshotParser:
         self._read_end()
 
     def _read_end(self) -> None:
+        # Read the rest of `_TRAILER`. The caller has already consumed its leading zero.
         count, padding = struct.unpack(">QI", self._read(12))
         if count != self.count or padding >= UNIT_BYTES or any(self._read(padding)):
-            raise SnapshotFailed(f"the snapshot ends wrongly: {self.count} records, {count} expected")
-        expected = self._digest.digest()
-        found = self._file.read(DIGEST_BYTES)
-        if found != expected:
+            raise SnapshotFailed(f"the snapshot's trailer is invalid: {self.count} records, {count} expected")
+        computed_digest = self._digest.digest()
+        stored_digest = self._file.read(DIGEST_BYTES)
+        if stored_digest != computed_digest:
             raise SnapshotFailed("the snapshot's digest does not match its content")
         if self._file.read(1):
-            raise SnapshotFailed("something follows the snapshot's end")
-        self.digest = expected
+            raise SnapshotFailed("unexpected data after the end of the snapshot")
+        self.digest = computed_digest
 
-    def _length(self, most: int) -> int:
+    def _read_length(self, length_max: int) -> int:
         (length,) = _U32.unpack(self._read(_U32.size))
-        if length > most:
-            raise SnapshotFailed(f"the snapshot is damaged: a part of {length} bytes, at most {most}")
+        if length > length_max:
+            raise SnapshotFailed(f"the snapshot is damaged: a part of {length} bytes exceeds the limit of {length_max}")
         return int(length)
 
     def _read(self, length: int) -> bytes:
@@ -194,12 +206,12 @@ class SnapshotParser:
 
 def _parse_block(payload: bytes) -> list[tuple[bytes, bytes]]:
     records = []
-    unpack, head_bytes, total = RECORD_HEADER.unpack_from, RECORD_HEADER.size, len(payload)
+    unpack, header_bytes, total = RECORD_HEADER.unpack_from, RECORD_HEADER.size, len(payload)
     offset = 0
     with contextlib.suppress(struct.error):  # the payload ends within a record header
         while offset < total:
             key_length, value_length = unpack(payload, offset)
-            key_start = offset + head_bytes
+            key_start = offset + header_bytes
             value_start = key_start + key_length
             offset = value_start + value_length
             records.append((payload[key_start:value_start], payload[value_start:offset]))

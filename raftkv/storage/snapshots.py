@@ -1,23 +1,27 @@
-"""Snapshots of the state on their way from one node's disk to another's. Both sides can resume a transfer.
+"""The files of a resumable snapshot transfer, on the sending and on the receiving node.
 
-    sender      view --SnapshotSpool.create--> snapshots/<index>-<term>.snap --SnapshotFile.read--> chunks
-    receiver    chunks --IncomingSnapshot.write--> incoming/<id>.part --finish--> state-<n>/, ready for LogStore.install
+    sender      SnapshotSpool.create      writes the state to snapshots/<index>-<term>.snap
+                SnapshotFile.read         reads that file in chunks
 
-`IncomingSnapshot` receives a snapshot from the first byte to the last, as senders of older versions transfer it.
-`snapshot_assembly` fetches only what differs from the receiver's data.
+    receiver    IncomingSnapshot.write    appends the chunks to incoming/<id>.part
+                IncomingSnapshot.finish   turns that file into the directory state-<n>/, ready for `LogStore.install`
 
-The sender's file is written once. It serves every follower, also after a restart, until a newer one replaces it. The
-receiver records how much of the file is durable and continues from there. The snapshot's id (index, term, start of the
-digest) identifies its bytes. So another sender can continue the transfer if it has a snapshot with the same id. If its
-snapshot has another id, the transfer starts again.
+`IncomingSnapshot` receives a whole snapshot sequentially, which is how older versions of raftkv send it. For delta
+transfers, which fetch only what the receiver lacks, see `snapshot_assembly`.
 
-All calls block, so use them from a thread. An object must not be used by two threads at once, except for
-`SnapshotFile.read`.
+The sender reuses one file for all followers, even across restarts, until it creates a newer snapshot.
+
+The receiver records how much of the file is durable and resumes from there. A snapshot's id (index, term, digest
+prefix) identifies its exact bytes, so any sender with the same snapshot id can resume the transfer. With a different
+id, the transfer restarts.
+
+All methods do blocking I/O, so call them from a worker thread. Only `SnapshotFile.read` is thread-safe.
 """
 
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import struct
 import weakref
@@ -29,15 +33,23 @@ from google_crc32c import value as crc32c
 
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
+from raftkv.storage.large_files import WritebackFile, close_gradually
 from raftkv.storage.received_file import DISK_RESERVE_BYTES as DISK_RESERVE_BYTES
-from raftkv.storage.received_file import Build, ReceivedFile, build_state, check_announced, check_space
+from raftkv.storage.received_file import (
+    BuildStateFunction,
+    ReceivedFile,
+    build_state,
+    check_space,
+    validated_snapshot_id,
+)
 from raftkv.storage.snapshot_blocks import list_blocks, make_recipe
 from raftkv.storage.snapshot_format import BLOCK_HEADER, Records, SnapshotParser, write_snapshot
 
 SYNC_BYTES = 4 << 20
 """The receiver syncs its file after this many bytes. A power loss costs at most what arrived after the last sync."""
 
-_PROGRESS = struct.Struct(">QQI")  # durable offset, total, crc32c of both
+# The receiver's progress file holds the number of durable bytes, the snapshot's size, and a CRC32C of both numbers.
+_PROGRESS = struct.Struct(">QQI")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +71,10 @@ class SnapshotFile:
         """In bytes; a multiple of 512."""
         self.digest = digest  # SHA-256 of the snapshot
         self.snapshot_id = f"{meta.index:016x}-{meta.term:016x}-{digest[:8].hex()}".encode()
-        self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        self._close = weakref.finalize(self, os.close, self._descriptor)
-        self._blocks = b""  # the result of `blocks`, once it was built
+        # `close_gradually` needs write access to truncate the file.
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+        self._close = weakref.finalize(self, close_gradually, self._descriptor)
+        self._blocks = b""  # the cached result of `blocks`
 
     @classmethod
     def open(cls, path: Path) -> SnapshotFile:
@@ -80,7 +93,7 @@ class SnapshotFile:
             raise SnapshotFailed(f"{path}: {error}") from error
 
     def read(self, offset: int, length: int) -> Chunk:
-        """The `length` bytes from `offset` on, or fewer at the end of the snapshot.
+        """Return the `length` bytes from `offset` on, or fewer at the end of the snapshot.
 
         Raises:
             SnapshotFailed: the offset is beyond the end, or the disk fails.
@@ -96,20 +109,23 @@ class SnapshotFile:
         return Chunk(offset, data, crc32c(data))
 
     def blocks(self) -> bytes:
-        """The list of the snapshot's blocks, see `snapshot_blocks`; built at the first call.
+        """Return the encoded list of the snapshot's blocks and their digests, for a delta transfer. The list is cached.
 
         Raises:
             SnapshotFailed: the file is damaged, or the disk fails.
         """
         if not self._blocks:
             try:
-                self._blocks = list_blocks(_FromStart(self._descriptor))
+                self._blocks = list_blocks(_SequentialReader(self._descriptor))
             except OSError as error:
                 raise SnapshotFailed(f"{self.path}: {error}") from error
         return self._blocks
 
     def recipe(self, offset: int, length: int, pieces: bytes) -> tuple[list[int], bytes]:
-        """A recipe for one block; see `snapshot_blocks.make_recipe`.
+        """Return (recipe, missing bytes) for one block of a delta transfer.
+
+        The receiver has split its own version of the block into *pieces*. The recipe says how to combine those pieces
+        with the missing bytes. See `snapshot_blocks.make_recipe` for the format.
 
         Args:
             offset: the offset of the block's header.
@@ -125,7 +141,7 @@ class SnapshotFile:
         self._close()
 
 
-class _FromStart:
+class _SequentialReader:
     """Reads a file from its start, independently of other readers of the same descriptor."""
 
     def __init__(self, descriptor: int) -> None:
@@ -154,11 +170,11 @@ class SnapshotSpool:
             path.unlink()
 
     def latest(self) -> SnapshotFile | None:
-        """The newest snapshot, if there is one."""
+        """Return the newest snapshot, if there is one."""
         return self._latest
 
     def create(self, view: Records, meta: SnapshotMeta) -> SnapshotFile:
-        """Write a snapshot of `view` in place of all others.
+        """Write a snapshot of `view` and delete all other snapshots.
 
         Args:
             view: a consistent view of the state.
@@ -169,59 +185,65 @@ class SnapshotSpool:
         return self.create_with(meta, lambda path: write_file(path, view, meta))
 
     def create_with(self, meta: SnapshotMeta, write: Callable[[Path], tuple[int, bytes]]) -> SnapshotFile:
-        """As `create`, but `write` writes the file at the given path, and returns and raises the same as
-        `write_file`."""
+        """Create a snapshot like `create`, but let `write(path)` produce the file.
+
+        `write` must return (size, digest) or raise OSError, like `write_file`.
+        """
         path = self._directory / f"{meta.index:016x}-{meta.term:016x}.snap"
-        temporary = path.with_suffix(".tmp")
+        temp_path = path.with_suffix(".tmp")
         try:
-            size, digest = write(temporary)
+            size, digest = write(temp_path)
             # Not synced, because after a restart the file is verified before it is used.
-            temporary.replace(path)
+            temp_path.replace(path)
             snapshot = SnapshotFile(path, meta, size, digest)
         except OSError as error:
-            temporary.unlink(missing_ok=True)
-            raise SnapshotFailed(f"{temporary}: {error}") from error
+            temp_path.unlink(missing_ok=True)
+            raise SnapshotFailed(f"{temp_path}: {error}") from error
         except BaseException:
-            temporary.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
             raise
+        for other_path in self._directory.iterdir():
+            if other_path != path:
+                other_path.unlink()
+        # This assignment may close the previous file. It comes last: `close_gradually` shrinks only deleted files.
         self._latest = snapshot
-        for other in self._directory.iterdir():
-            if other != path:
-                other.unlink()
         return snapshot
 
     def discard(self) -> None:
-        """Drop the snapshot. Transfers under way continue with the open file."""
+        """Delete the snapshot. Transfers in progress continue to read from the open file."""
         if self._latest is not None:
             self._latest.path.unlink(missing_ok=True)
             self._latest = None
 
 
 def write_file(path: Path, view: Records, meta: SnapshotMeta) -> tuple[int, bytes]:
-    """Write a snapshot of `view` to a file; returns its size and its digest.
+    """Write a snapshot of `view` to a file, and return its size and its digest.
 
     Raises:
         OSError: the disk is full or fails.
     """
-    with path.open("wb", buffering=1 << 20) as file:
+    with io.BufferedWriter(WritebackFile(path, "w"), buffer_size=512 << 10) as file:
         digest = write_snapshot(file, view, meta)
         return file.tell(), digest
 
 
 class IncomingSnapshot(ReceivedFile):
-    """A snapshot that is received from the first byte to the last. `open` drops the files of all other transfers."""
+    """A snapshot that is received sequentially. `open` deletes the files of all other transfers.
+
+    The base class manages the .part file, and its `build` method turns that file into a state directory.
+    """
 
     def __init__(self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int) -> None:
         super().__init__(data_dir, snapshot_id, meta, total)
-        self._progress = self._part.with_suffix(".offset")
+        self._progress_path = self._part_path.with_suffix(".offset")
         self.offset = self._load_progress()
         """How many bytes were received. The next chunk begins there."""
-        self._durable = self.offset  # how many of them are synced
+        self._synced_offset = self.offset  # how many of the received bytes are synced
         os.ftruncate(self._descriptor, self.offset)
 
     @classmethod
     def open(cls, data_dir: Path, snapshot_id: bytes, meta: SnapshotMeta, total: int) -> IncomingSnapshot:
-        """Start a transfer, or resume one. Either continues at the attribute `offset`.
+        """Start or resume a transfer. The `offset` of the returned object is where the next chunk must begin.
 
         Args:
             data_dir: the node's data directory.
@@ -231,13 +253,13 @@ class IncomingSnapshot(ReceivedFile):
         Raises:
             SnapshotFailed: the id or size is invalid, there is too little space, or the disk fails.
         """
-        name = check_announced(snapshot_id, meta, total)
+        name = validated_snapshot_id(snapshot_id, meta, total)
         directory = data_dir / "incoming"
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            for other in directory.iterdir():
-                if other.stem != name:
-                    other.unlink()
+            for other_path in directory.iterdir():
+                if other_path.stem != name:
+                    other_path.unlink()
             incoming = cls(data_dir, name, meta, total)
         except OSError as error:
             raise SnapshotFailed(f"{directory}: {error}") from error
@@ -252,7 +274,7 @@ class IncomingSnapshot(ReceivedFile):
         """Write the next chunk. A chunk that was received before is skipped.
 
         Raises:
-            ChunkRefused: the chunk is damaged or not the next one; nothing was written.
+            ChunkRefused: the chunk is damaged or out of order. Nothing was written.
             SnapshotFailed: the disk is full.
             SyncFailed: the disk fails.
         """
@@ -260,42 +282,45 @@ class IncomingSnapshot(ReceivedFile):
             raise ChunkRefused("the chunk's checksum does not match", self.offset)
         if offset + len(data) <= self.offset:
             return
-        if offset != self.offset or offset + len(data) > self._total:
-            raise ChunkRefused(f"a chunk of {len(data)} bytes at offset {offset} is not the next one", self.offset)
-        self.put(offset, data)
+        if offset != self.offset or offset + len(data) > self._total_bytes:
+            raise ChunkRefused(
+                f"a chunk of {len(data)} bytes at offset {offset} is not the expected chunk", self.offset
+            )
+        self.put(offset, data)  # write to the .part file
         self.offset += len(data)
-        if self.offset - self._durable >= SYNC_BYTES or self.offset == self._total:
+        if self.offset - self._synced_offset >= SYNC_BYTES or self.offset == self._total_bytes:
             self._sync()
 
-    def finish(self, make: Build = build_state) -> str:
-        """After the last chunk, verify the snapshot and build the state; see `build`.
+    def finish(self, builder: BuildStateFunction = build_state) -> str:
+        """After the last chunk, verify the snapshot and build the state. Return the name of the state's directory.
 
         Raises:
-            SnapshotFailed: as `build`, or chunks are missing.
+            SnapshotFailed: chunks are missing, or `build` failed.
         """
-        if self.offset != self._total:
-            raise SnapshotFailed(f"only {self.offset} of {self._total} bytes are here")
-        self._progress.unlink(missing_ok=True)  # building the state consumes the file, so no transfer can resume it
-        return self.build(make)
+        if self.offset != self._total_bytes:
+            raise SnapshotFailed(f"only {self.offset} of {self._total_bytes} bytes have arrived")
+        # Building the state destroys the received file, so the transfer cannot be resumed from here on.
+        self._progress_path.unlink(missing_ok=True)
+        return self.build(builder)
 
     def close(self) -> None:
         """Close the file, so that the transfer can be resumed later."""
         try:
-            if self._close.alive and self.offset > self._durable:
+            if self._close.alive and self.offset > self._synced_offset:  # `alive` means that the file is open
                 self._sync()
         finally:
-            self.release()
+            self.release()  # close the file, but keep it on disk
 
     def _load_progress(self) -> int:
         try:
-            raw = self._progress.read_bytes()
+            raw = self._progress_path.read_bytes()
         except FileNotFoundError:
             return 0
         if len(raw) != _PROGRESS.size:
             return 0
         offset, total, checksum = _PROGRESS.unpack(raw)
         size = os.fstat(self._descriptor).st_size
-        if checksum != crc32c(raw[:-4]) or total != self._total or offset > min(size, total):
+        if checksum != crc32c(raw[:-4]) or total != self._total_bytes or offset > min(size, total):
             return 0
         return int(offset)
 
@@ -303,13 +328,13 @@ class IncomingSnapshot(ReceivedFile):
         try:
             os.fsync(self._descriptor)
         except OSError as error:
-            raise SyncFailed(f"{self._part}: sync failed: {error}; the node stops; look after the disk") from error
-        self._durable = self.offset
-        head = struct.pack(">QQ", self.offset, self._total)
+            raise SyncFailed(f"{self._part_path}: sync failed: {error}; the node stops; check the disk") from error
+        self._synced_offset = self.offset
+        progress = struct.pack(">QQ", self.offset, self._total_bytes)
         try:
-            # The progress is written after the data is synced, so it is never ahead of the data. It is not synced
-            # itself, so after a power loss it may be behind.
-            self._progress.write_bytes(head + struct.pack(">I", crc32c(head)))
+            # Writing the progress after the sync ensures that it never overstates the durable data. The progress file
+            # is not synced, so it may lag after a power loss.
+            self._progress_path.write_bytes(progress + struct.pack(">I", crc32c(progress)))
         except OSError as error:
             self.discard()
-            raise SnapshotFailed(f"{self._progress}: {error}") from error
+            raise SnapshotFailed(f"{self._progress_path}: {error}") from error

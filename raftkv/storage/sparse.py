@@ -1,4 +1,4 @@
-"""Frees the disk space of the beginning of a file while the rest is still needed."""
+"""Frees the disk space at the start of a file, and keeps the rest."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ import ctypes
 import functools
 from collections.abc import Callable
 
-_KEEP_SIZE, _PUNCH_HOLE = 1, 2  # of <linux/falloc.h>
+_KEEP_SIZE, _PUNCH_HOLE = 1, 2  # fallocate flags from <linux/falloc.h>
 
 
 def free_beginning(descriptor: int, length: int) -> None:
-    """Turn the first `length` bytes of a file into a hole. Does nothing if the system or the file system cannot."""
+    """Punch a hole over the first `length` bytes of a file.
+
+    Do nothing if the OS or file system does not support this.
+    """
     if (fallocate := _fallocate()) is not None:
         fallocate(descriptor, _KEEP_SIZE | _PUNCH_HOLE, 0, length)
 
@@ -18,7 +21,7 @@ def free_beginning(descriptor: int, length: int) -> None:
 @functools.cache
 def _fallocate() -> Callable[[int, int, int, int], int] | None:
     library = ctypes.CDLL(None)
-    # `fallocate64` takes 64-bit lengths everywhere. A C library without it has a `fallocate` that takes them too.
+    # Lengths must be 64-bit. If a C library lacks `fallocate64`, its `fallocate` is already 64-bit.
     for name in ("fallocate64", "fallocate"):
         function = getattr(library, name, None)
         if function is not None:

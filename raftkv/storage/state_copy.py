@@ -1,10 +1,14 @@
-"""A copy of an open state for another process to read, because only one process can have a LevelDB directory open.
+"""Creates a cheap copy of the open state database, so that another process can read it.
 
-    event loop         StateCopy(state, DIR)     lists the state's files, and notes the length of LevelDB's own logs
+A copy is needed because only one process can open a LevelDB directory. Here, a *log* is one of LevelDB's write-ahead
+logs, not the Raft log. The steps are:
+
+    event loop         StateCopy(state, DIR)     lists the state's files, and notes the lengths of its logs
     another process    opened_copy(DIR, ...)     adds hard links to the tables, which never change, and reads the copy
-    event loop         StateCopy.close()         removes the copy; LevelDB may remove old tables of the state again
+    event loop         StateCopy.close()         removes the copy, and lets LevelDB resume deleting old tables
 
-A copy takes a few MiB for LevelDB's logs. It also keeps tables on the disk that the state itself no longer needs.
+A copy takes a few MiB for LevelDB's logs. While the copy exists, its tables stay on disk even if the live database no
+longer needs them.
 """
 
 from __future__ import annotations
@@ -22,9 +26,10 @@ from raftkv.storage.leveldb_files import cut_manifest, log_files
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 
 _CURRENT = "CURRENT"
-_WHOLE = ".whole"
-"""The end of the name of a hard link to one of LevelDB's logs. The state goes on appending to the log, so only its
-beginning belongs to the copy."""
+_LINK_SUFFIX = ".whole"
+"""The suffix for a hard link to one of LevelDB's log files. The live database keeps appending to the file, so only a
+prefix of it belongs to the copy.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +50,7 @@ class StateCopy:
     def __init__(self, state: StateStore, directory: Path) -> None:
         """
         Args:
-            state: the caller must not write to it during this call.
+            state: the database to copy. The caller must not write to it during this call.
             directory: where to put the copy, on the file system of the state; an existing directory is replaced.
         Raises:
             OSError: the file system is full or has no hard links.
@@ -54,19 +59,21 @@ class StateCopy:
         self.directory = directory
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
-        # LevelDB's own thread may turn a log into a table and remove it at any time, so link the logs first.
+        # LevelDB's background thread may convert a log to a table and delete the log at any time. Link the logs before
+        # listing the tables. This order loses nothing: if a log is deleted before it is linked, its table already
+        # exists and will be listed.
         logs = {}
         for path in log_files(self.source):
             with contextlib.suppress(FileNotFoundError):
-                link = directory / f"{path.name}{_WHOLE}"
+                link = directory / f"{path.name}{_LINK_SUFFIX}"
                 os.link(path, link)
                 logs[path.name] = link.stat().st_size
-        self._held = state.hold_tables()  # LevelDB removes none of these tables before `close`
-        self.content = CopyContent(logs, (self.source / _CURRENT).read_text().strip(), sorted(self._held.tables))
+        self._held_tables = state.hold_tables()  # LevelDB removes none of these tables before `close`
+        self.content = CopyContent(logs, (self.source / _CURRENT).read_text().strip(), sorted(self._held_tables.tables))
 
     def close(self) -> None:
         """Remove the copy, and let LevelDB remove old tables of the state."""
-        self._held.close()
+        self._held_tables.close()
         shutil.rmtree(self.directory, ignore_errors=True)
 
 
@@ -78,26 +85,28 @@ def opened_copy(directory: Path, source: Path, content: CopyContent, mark: tuple
         directory: `StateCopy.directory`.
         source: `StateCopy.source`, the directory of the state.
         content: `StateCopy.content`.
-        mark: key and value of a record that every write changes, read from the state when the copy was made.
+        mark: a key and its expected value in the copy. Choose a key that changes with every write.
     Raises:
         OSError: the disk is full.
-        ValueError, StoreUnusable: the copy cannot be opened, or it contains another value of `mark`.
+        ValueError, StoreUnusable: the copy cannot be opened, or it contains a different value for `mark`.
     """
     for name, size in content.logs.items():
-        with (directory / f"{name}{_WHOLE}").open("rb") as whole, (directory / name).open("wb") as beginning:
-            beginning.write(whole.read(size))
+        with (directory / f"{name}{_LINK_SUFFIX}").open("rb") as live_log, (directory / name).open("wb") as log_copy:
+            log_copy.write(live_log.read(size))
     shutil.copyfile(source / content.manifest, directory / content.manifest)
+    # The manifest may have grown since the copy was made. Cut off the newer records.
     cut_manifest(directory / content.manifest, set(content.tables))
     (directory / _CURRENT).write_text(f"{content.manifest}\n")
-    # Link no other tables. LevelDB may write a new table to the copy, and would overwrite a linked one of that name.
+    # Link only the listed tables, not newer tables of the live database. Opening the copy may create a table with the
+    # same name as a newer table. If that name were a hard link, LevelDB would overwrite the live database's file.
     for number in content.tables:
         os.link(source / f"{number:06}.ldb", directory / f"{number:06}.ldb")
-    # `StateStore.open` would also look for damage by a power loss and repair it. A copy needs no such repair.
+    # Bypass `StateStore.open`, which repairs damage from a power loss. A copy needs no such repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)
     try:
-        copy = StateStore(engine, engine.handle, b"")
+        copy = StateStore(engine, engine.handle, filtered=b"")  # without the in-memory Bloom filter
         if copy.get(mark[0]) != mark[1]:
-            raise StoreDamaged(directory, "the copy is of another moment", "nothing is lost: it is a copy")
+            raise StoreDamaged(directory, "the copy is from a different point in time", "the original is unaffected")
         yield copy
     finally:
         engine.close()

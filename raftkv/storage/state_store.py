@@ -1,27 +1,26 @@
 """The state machine's key-value store in LevelDB. Batches are atomic but not synced; `sync` makes them durable.
 
-    write ... write ... sync() ... write ... write ... <power loss>
+After a power loss, the store has all writes made before the last sync, plus a prefix of the later ones.
 
-After a power loss, the store has all writes before the last sync, and a prefix of the later ones.
+LevelDB's own synced write is not enough to implement `sync`. LevelDB appends each batch to its newest `NNNNNN.log`.
+When the memtable is full, LevelDB starts a new log and flushes the old memtable to a table in the background. Until
+that table is synced, those writes are on disk only in the old log. A synced write would miss them, because it syncs
+only the newest log.
 
-How `sync` works. LevelDB appends each batch to its newest `NNNNNN.log`. When its memtable is full, it begins a new log
-and turns the old memtable into a table in the background. Until that table is synced, the old log holds the only copy.
-LevelDB's own synced write syncs only the newest log, so it does *not* make earlier unsynced writes durable once a new
-log has begun. `StateStore.sync` therefore syncs every log file, oldest first, then the directory. If a log disappears
-meanwhile, LevelDB has replaced it by a table, and has synced table and manifest before removing the log. If a log
-appears meanwhile, it holds later writes, which this sync need not make durable.
+`StateStore.sync` therefore syncs every log file, oldest first, and then the directory. A log that disappears during the
+sync is safe to skip, because LevelDB has already synced the table and manifest that replace it. A log that appears
+during the sync only holds later writes.
 
-Why a prefix. After a power loss, an older log may end early although a newer one is complete. LevelDB would replay both
-and show a state with a gap in its history. So `StateStore.open` checks the logs first (`repair_unsynced_tail`): it
-follows LevelDB's sequence numbers through the logs and drops all writes after the first record that is missing or
-damaged. The dropped writes were never synced, because a sync would have synced the missing part first. Every batch
-records the applied index, so the node replays the Raft log from the index at which the state ends.
+After a power loss, an older log may be truncated while a newer log is complete. LevelDB would replay both, leaving a
+gap in the history. To prevent this, `StateStore.open` first discards all writes after the first missing or damaged
+record. Those writes cannot have been synced, because a sync would have covered the missing record first. Every batch
+includes the applied index, so the node can replay the discarded writes from the Raft log.
 
 Assumptions about the file system: fsync makes a file's content and size durable, and reports a failure to do so; a
 rename is atomic; after a sync of the directory, its names are durable. ext4, XFS and Btrfs do this with their default
 options.
 
-Every value ends with a checksum of key and value: see `raftkv.storage.keys.seal`.
+Every value ends with a CRC32C of key and value. The CRC32C of a whole intact record is the constant `RESIDUE`.
 """
 
 from __future__ import annotations
@@ -38,30 +37,33 @@ from google_crc32c import value as crc32c
 
 from raftkv.storage._leveldb import leveldb
 from raftkv.storage.engine import AFTER_EVERY_KEY, Engine, EngineOptions, error_text, is_locked
-from raftkv.storage.errors import DAMAGED_WAY_OUT, CorruptRecord, StoreDamaged
+from raftkv.storage.errors import DAMAGED_STORE_ADVICE, CorruptRecord, StoreDamaged
 from raftkv.storage.key_filter import KeyFilter
 from raftkv.storage.keys import RESIDUE
 from raftkv.storage.leveldb_files import log_files, repair_manifest, repair_unsynced_tail
 from raftkv.storage.watermark import sync_directory
 
 STATE_OPTIONS = EngineOptions(
-    # With LevelDB's default, there would be twice as many flushes and merges. This saves 7 % of a put's cost, and takes
-    # 5 MB of memory per node.
+    # Twice LevelDB's default, which halves the number of flushes and merges. This makes a put 7% cheaper and costs 5 MB
+    # of memory per node.
     write_buffer_bytes=8 << 20,
     cache_bytes=4 << 20,
-    open_files_max=80,  # tables of 2 MiB, mapped: this bounds the resident memory of a node with a million keys
+    open_files_max=80,  # each open table maps 2 MiB, so this bounds resident memory, even with a million keys
     compression=None,  # halves the cost of a put; the state is small enough for any disk
     block_bytes=16 << 10,
     bloom_filter_bits=10,
 )
-READ_AT_ONCE = 200
-COUNTED_AT_ONCE = 1000
+READ_BATCH_SIZE = 200
+COUNT_BATCH_SIZE = 1000
 PAUSE_S = 0.0001
-"""A thread that reads a view pauses this long after every READ_AT_ONCE records (COUNTED_AT_ONCE if it only counts
-them), about 0.2 ms of work. Otherwise it would hold the GIL for 5 ms each time the event loop needs it, and every
-client would wait."""
+"""A `StateView` reader sleeps this long after each batch of records, to release the GIL.
+
+A batch has READ_BATCH_SIZE records, or COUNT_BATCH_SIZE when counting, and takes about 0.2 ms. Without the pauses, the
+event loop would wait 5 ms whenever it needs the GIL, which would delay every client.
+"""
 FILTERED_AT_OPEN = 50_000
-"""`open` adds this many keys to the filter, which takes 50 ms at most. `fill_filter` adds the others later."""
+"""How many keys `open` loads into `KeyFilter`, an in-memory Bloom filter that is separate from LevelDB's filters.
+Loading them takes up to 50 ms. `fill_filter` loads the remaining keys."""
 
 
 class StateView:
@@ -74,43 +76,46 @@ class StateView:
         self._path = path
         self._snapshot = snapshot
         self._on_close = on_close  # called once, when the view is closed
-        self._open = True
+        self._is_open = True
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of `key`, or None.
+        """Return the value of `key`, or None.
 
         Raises:
-            CorruptRecord: the disk returned something else than was written.
+            CorruptRecord: the stored data is corrupt.
         """
         return _get(self._snapshot, self._path, key)
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Pairs with start <= key < stop in key order (`stop` None: to the end), or from the end if `reverse`."""
+        """Yield the pairs with start <= key < stop in key order, descending if `reverse`.
+
+        A `stop` of None is unbounded.
+        """
         return _with_pauses(_iterate(self._snapshot, self._path, start, stop, reverse, fill_cache=False))
 
     def count(self, start: bytes, stop: bytes | None) -> int:
-        """The number of pairs that `iterate` would yield.
+        """Return the number of pairs that `iterate` would yield.
 
         Raises:
-            CorruptRecord: the disk returned something else than was written.
+            CorruptRecord: the stored data is corrupt.
         """
         keys = self._snapshot.iterator(
             start=start, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
         )
         total = 0
         try:
-            while count := len(list(itertools.islice(keys, COUNTED_AT_ONCE))):
+            while count := len(list(itertools.islice(keys, COUNT_BATCH_SIZE))):
                 total += count
-                if count == COUNTED_AT_ONCE:
+                if count == COUNT_BATCH_SIZE:
                     time.sleep(PAUSE_S)
         except leveldb.Error as error:
-            raise CorruptRecord(self._path, start, f"a record behind it: {error_text(error)}") from error
+            raise CorruptRecord(self._path, start, f"a record at or after it: {error_text(error)}") from error
         return total
 
     def close(self) -> None:
         """Release the view. Repeated calls do nothing."""
-        if self._open:
-            self._open = False
+        if self._is_open:
+            self._is_open = False
             self._snapshot.close()
             self._on_close()
 
@@ -120,8 +125,8 @@ class HeldTables:
 
     def __init__(self, tables: set[int], iterator: leveldb.RawIterator, on_close: Callable[[], None]) -> None:
         self.tables = tables
-        """The numbers of the tables."""
-        self._iterator: leveldb.RawIterator | None = iterator  # never read: while it is open, LevelDB keeps the tables
+        """The tables' LevelDB file numbers."""
+        self._iterator: leveldb.RawIterator | None = iterator  # an open iterator pins the tables
         self._on_close = on_close  # called once, when the tables are released
 
     def close(self) -> None:
@@ -136,34 +141,39 @@ class StateStore:
     """A `raftkv.state.store.KeyValueStore` on disk."""
 
     def __init__(self, engine: Engine, handle: leveldb.DB, filtered: bytes) -> None:
-        self._engine = engine
+        self._engine = engine  # the LevelDB wrapper, which rejects all writes after a failed write
         self._handle = handle
-        self._filtered = filtered  # the filter has all keys that begin with this byte; empty: there is no filter
+        self._filter_prefix = filtered  # the Bloom filter covers the keys with this first byte; empty if disabled
         self._filter = KeyFilter(_keys(engine, filtered) if filtered else iter(()))
         self._may_have = self._filter.may_have
         self.path = engine.path
-        # Held by `sync` and `compact`. A compaction may leave an empty log before a newer one. The repair at open takes
-        # the empty log for one that has lost its writes, and drops the newer log. So no write may be reported as
-        # durable during a compaction.
-        self._maintenance = threading.Lock()
+        # `sync` must not run during `compact`, which can temporarily leave an empty log file before a newer log. After
+        # a crash, `open` would mistake the empty file for lost writes and discard the newer log, even if it was synced.
+        self._maintenance_lock = threading.Lock()
         self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
-        self._views = 0  # open `StateView`s and `HeldTables`; `retire` waits for them
+        self._open_view_count = 0  # open `StateView`s and `HeldTables`; `retire` waits for them
         self._views_changed = threading.Condition()
         self.repaired: str | None = None
-        """What `open` cut off: writes after a gap that a power loss had left. They are replayed from the Raft log."""
+        """A description of the writes that `open` discarded after a power loss, or None. Raft replays those writes."""
 
     @classmethod
-    def open(cls, path: Path, *, create: bool, filtered: bytes = b"") -> StateStore:
-        """Open the state in the directory `path`, and repair its unsynced end after a power loss.
+    def open(
+        cls, path: Path, *, create: bool, filtered: bytes = b"", options: EngineOptions | None = None
+    ) -> StateStore:
+        """Open the state in the directory `path`. After a power loss, discard any writes that follow a lost write.
 
         Args:
             path: the state's directory.
             create: create a new state if there is none.
-            filtered: keys with this first byte are often looked up before they exist, so they get a filter; see
-                `key_filter`. If this is empty, there is no filter.
+            filtered: a one-byte key prefix. Keys with this prefix are tracked in a Bloom filter, because they
+                are often looked up before they exist. An empty prefix disables the filter.
+            options: LevelDB's settings; `STATE_OPTIONS` by default.
         Raises:
-            StoreMissing, StoreLocked, StoreForeign, StoreDamaged: as `Engine.open`.
-            CorruptRecord: as `get`.
+            StoreMissing: there is no database, and `create` is false.
+            StoreLocked: the database is already open.
+            StoreForeign: `path` is not a directory, or the database belongs to another program.
+            StoreDamaged: the database cannot be opened.
+            CorruptRecord: the stored data is corrupt.
         """
         repaired = None
         try:
@@ -171,14 +181,14 @@ class StateStore:
                 repair_manifest(path)
                 repaired = repair_unsynced_tail(path)
         except OSError as error:
-            raise StoreDamaged(path, str(error), DAMAGED_WAY_OUT) from error
-        engine = Engine.open(path, STATE_OPTIONS, create=create)
+            raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
+        engine = Engine.open(path, options or STATE_OPTIONS, create=create)
         try:
             sync_directory(path)
             sync_directory(path.parent)
         except OSError as error:
             engine.close()
-            raise StoreDamaged(path, str(error), DAMAGED_WAY_OUT) from error
+            raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
         store = cls(engine, engine.handle, filtered)
         store.repaired = repaired
         try:
@@ -191,61 +201,61 @@ class StateStore:
     @property
     def filter_incomplete(self) -> bool:
         """Whether the filter still lacks some keys. Until it has all of them, every lookup reads the database."""
-        return bool(self._filtered) and not self._filter.complete
+        return bool(self._filter_prefix) and not self._filter.complete
 
     def fill_filter(self, budget: int) -> bool:
-        """Add the next `budget` keys to the filter; returns whether there are more.
+        """Add the next `budget` keys to the filter, and return whether there are more.
 
         Raises:
-            CorruptRecord: as `get`.
+            CorruptRecord: the stored data is corrupt.
         """
         return self.filter_incomplete and self._filter.step(budget)
 
     def get(self, key: bytes) -> bytes | None:
-        """The value of `key`, or None.
+        """Return the value of `key`, or None.
 
         Raises:
-            CorruptRecord: the disk returned something else than was written.
+            CorruptRecord: the stored data is corrupt.
         """
-        if key[:1] == self._filtered and not self._may_have(key):
+        if key[:1] == self._filter_prefix and not self._may_have(key):
             return None
         return _get(self._handle, self.path, key)
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """As `StateView.iterate`, for the current state. The iterator does not see later writes."""
+        """Iterate over the current state like `StateView.iterate`. The iterator does not see later writes."""
         return _iterate(self._handle, self.path, start, stop, reverse, fill_cache=True)
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
         """Write all puts and deletes as one atomic batch, without a sync. No key may be in both.
 
         Raises:
-            NodeFatal: the write failed, or an earlier one had.
+            NodeFatal: this write or an earlier write failed.
         """
         batch = self._engine.batch(sync=False)
         put = batch.put
-        filtered = self._filtered
-        added = []
+        filter_prefix = self._filter_prefix
+        filter_keys = []
         for key, value in puts:
-            # The value as `keys.seal` makes it. One checksum call with a copy is faster than two without.
+            # Append the checksum. One CRC call on `key + value` is faster than a call for each of them.
             put(key, value + crc32c(key + value).to_bytes(4, "little"))
-            if key[:1] == filtered:
-                added.append(key)
-        self._filter.add_all(added)
+            if key[:1] == filter_prefix:
+                filter_keys.append(key)
+        self._filter.add_all(filter_keys)
         for key in deletes:
             batch.delete(key)
         self._engine.write(batch, sync=False)
 
     def view(self) -> StateView:
-        """A consistent view of the current state. Another thread may read it while writes go on."""
+        """Return a consistent view of the current state, which another thread may read concurrently with writes."""
         with self._views_changed:
-            self._views += 1
+            self._open_view_count += 1
         return StateView(self.path, self._engine.view(), self._view_closed)
 
     def hold_tables(self) -> HeldTables:
-        """Keep the current tables on disk, and the state open, until the result is closed."""
+        """Keep the current tables on disk until the returned object is closed, even after `retire`."""
         with self._views_changed:
-            self._views += 1
-        while True:  # repeat if LevelDB's own thread changed the tables meanwhile
+            self._open_view_count += 1
+        while True:  # retry if LevelDB's background thread changes the tables in between
             tables = self._engine.tables()
             iterator = self._handle.raw_iterator()
             if tables == self._engine.tables():
@@ -258,26 +268,26 @@ class StateStore:
         Raises:
             SyncFailed: the file system has reported a failure. The store accepts no more writes.
         """
-        with self._maintenance:
+        with self._maintenance_lock:
             if not self._retired:
                 self._sync()
 
     def compact(self, cuts: Sequence[bytes] = ()) -> None:
-        """Give space back to the file system. Blocks the calling thread and `sync`; reads and writes may go on.
+        """Reclaim disk space. This blocks the calling thread and `sync`, but not reads and writes.
 
         Args:
-            cuts: ascending keys that divide the work into parts. `sync` and `close` can run between two parts. The keys
-                `cut` + zero byte are deleted, so they must be unused.
+            cuts: ascending keys that divide the work into parts. `sync` and `close` can run between two parts. The
+                compaction writes a tombstone at `cut + bytes([0])` for each cut, so those keys must be unused.
         """
         for start, stop in itertools.pairwise((b"", *cuts, AFTER_EVERY_KEY)):
-            with self._maintenance:
+            with self._maintenance_lock:
                 if self._retired:
                     return
                 self._sync()
-                self._engine.rewrite(start, stop)
+                self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
 
     def retire(self) -> threading.Thread:
-        """Close this state and remove its directory as soon as no view of it is open. Another state has replaced it.
+        """Close and delete this state, which has been replaced, as soon as all of its views are closed.
 
         Do not use this object after the call. A `sync` or `compact` that another thread begins later does nothing.
 
@@ -290,7 +300,7 @@ class StateStore:
         return thread
 
     def size_bytes(self) -> int:
-        """Size of all files of the state."""
+        """Return the total size of the state's files."""
         return self._engine.size_bytes()
 
     @property
@@ -301,26 +311,26 @@ class StateStore:
     def close(self) -> None:
         """Close the state without a sync. After a failed write, this does nothing.
 
-        No other thread may be using the state, except in `sync` or `compact`: this call waits for their end.
+        This waits for a running `sync` or `compact`. No other method may be running in another thread.
         """
         self._retired = True
-        with self._maintenance:
+        with self._maintenance_lock:
             self._engine.close()
 
     def _view_closed(self) -> None:
         with self._views_changed:
-            self._views -= 1
+            self._open_view_count -= 1
             self._views_changed.notify_all()
 
     def _remove(self) -> None:
         with self._views_changed:
-            self._views_changed.wait_for(lambda: not self._views)
-        with self._maintenance:
+            self._views_changed.wait_for(lambda: not self._open_view_count)
+        with self._maintenance_lock:
             self._engine.close()
-            shutil.rmtree(self.path, ignore_errors=True)  # any rest is removed at the next start
+            shutil.rmtree(self.path, ignore_errors=True)  # leftovers are removed at the next start
 
     def _sync(self) -> None:
-        self._engine.raise_failure()
+        self._engine.raise_if_poisoned()
         try:
             for file in log_files(self.path):
                 _sync_file(file)
@@ -333,7 +343,7 @@ def _sync_file(path: Path) -> None:
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
-        return  # replaced by a synced table in the meantime
+        return  # a synced table has replaced this log
     try:
         os.fsync(descriptor)
     finally:
@@ -353,7 +363,7 @@ def _get(source: leveldb.DB | leveldb.Snapshot, path: Path, key: bytes) -> bytes
 
 
 def _keys(engine: Engine, first_byte: bytes) -> Iterator[bytes]:
-    """The keys that begin with `first_byte` and exist at the first call of `next`."""
+    """Yield the keys that begin with `first_byte`. Keys written after the iteration starts are not included."""
     key = first_byte
     try:
         for key, _ in engine.iterate(first_byte, bytes((first_byte[0] + 1,)), fill_cache=False):
@@ -363,13 +373,13 @@ def _keys(engine: Engine, first_byte: bytes) -> Iterator[bytes]:
 
 
 def _with_pauses(pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """Let other threads run after every READ_AT_ONCE pairs."""
-    left = READ_AT_ONCE
+    """Let other threads run after every READ_BATCH_SIZE pairs."""
+    pairs_until_pause = READ_BATCH_SIZE
     for pair in pairs:
         yield pair
-        left -= 1
-        if not left:
-            left = READ_AT_ONCE
+        pairs_until_pause -= 1
+        if not pairs_until_pause:
+            pairs_until_pause = READ_BATCH_SIZE
             time.sleep(PAUSE_S)
 
 
@@ -382,14 +392,15 @@ def _iterate(
     *,
     fill_cache: bool,
 ) -> Iterator[tuple[bytes, bytes]]:
-    # No generator: LevelDB's iterator must be created now, so that it does not see writes before the first `next`.
+    # This must not be a generator function. LevelDB's iterator has to be created now, or it would see writes made
+    # between this call and the first `next`.
     if reverse:
-        # plyvel's reverse iterator finds nothing if the only record in the range is the one at `start`. So it gets no
-        # start, and `_down_to` ends the iteration.
+        # Work around plyvel: its reverse iterator finds nothing if `start` is the only key in the range. Omit `start`
+        # here, and let `_down_to` enforce the lower bound.
         pairs = source.iterator(reverse=True, stop=stop, verify_checksums=True, fill_cache=fill_cache)
-        return _down_to(start, _checked(pairs, path, start))
+        return _down_to(start, _verify_checksums(pairs, path, start))
     pairs = source.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=fill_cache)
-    return _checked(pairs, path, start)
+    return _verify_checksums(pairs, path, start)
 
 
 def _down_to(start: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
@@ -399,7 +410,7 @@ def _down_to(start: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tup
         yield pair
 
 
-def _checked(pairs: Iterator[tuple[bytes, bytes]], path: Path, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _verify_checksums(pairs: Iterator[tuple[bytes, bytes]], path: Path, start: bytes) -> Iterator[tuple[bytes, bytes]]:
     key = start
     try:
         for key, value in pairs:

@@ -1,15 +1,20 @@
-"""The identity of a store, which is a node's data directory: a random id, and the proof that the directory is no copy.
+"""Gives each *store* (a node's data directory) a random id, and detects when the directory has been copied.
 
-A copy lacks what the original has acknowledged since the copy was made, so a copy must not pass for the original. The
-file `store` therefore records when two files were created: `store` itself, and the log's watermark. The file system
-sets these times, and no program can change them. If a file has another time than the record says, the directory or its
-log was copied. Then the store gets a new id and remembers the old one.
+A copy lacks the original's later writes, so the two must not share an id.
+The *identity file* records its own birth (creation) time. It also records the birth time of the *watermark*, a file
+that is created together with the Raft log. A copied file gets a new birth time, which no program can change. If a
+file's birth time differs from the recorded time, the directory or its log must therefore be a copy. The store then gets
+a new id, and its old id is added to its *origins*, the list of its earlier ids.
 
-    DIR/store    {"store": ID, "origins": [EARLIER ID, ...], "born": [NS of `store`, NS of the watermark]}, ids in hex
+The identity file holds a JSON object:
 
-The times do not reveal a disk that was set back as a whole (a snapshot of a volume or of a virtual machine). The other
-nodes detect that, because they remember what the store acknowledged. On a file system without times of creation, this
-module detects no copy.
+    "store"     the current id, in hex
+    "origins"   the earlier ids, in hex
+    "born"      two birth times in nanoseconds: first the identity file's, then the watermark's
+
+Birth times do not reveal that a whole disk was rolled back to a volume or VM snapshot. The other nodes detect that
+case, because they remember what the store acknowledged. On a file system without birth times, this module cannot detect
+copies.
 """
 
 from __future__ import annotations
@@ -29,44 +34,44 @@ from raftkv.storage.watermark import sync_directory
 FILE_NAME = "store"
 
 _AT_FDCWD = -100
-_STATX_BTIME = 0x800  # asks statx(2) for the time of creation, and says in the answer that it is there
+_STATX_BTIME = 0x800  # the birth time bit in the request and result masks of statx(2)
 _STATX_BYTES = 256
 _BTIME = struct.Struct("=qI")  # seconds, nanoseconds
 _BTIME_OFFSET = 80  # in struct statx
 
 
 @dataclass(frozen=True, slots=True)
-class Claimed:
+class ClaimedIdentity:
     """The identity of a store, from `claim`."""
 
-    store: Store
+    store: Store  # the id and the origins
     copied: bool
-    """Whether the store is a copy and has therefore got a new id."""
+    """Whether the store was found to be a copy and was given a new id."""
 
 
-def claim(data_dir: Path, watermark: Path, *, new: bool) -> Claimed:
-    """Read the identity of the store in `data_dir`. A copy, or a store without identity, gets a new one.
+def claim(data_dir: Path, watermark: Path, *, new: bool) -> ClaimedIdentity:
+    """Read the identity of the store in `data_dir`. Assign a new id if the store has none or is a copy.
 
     The identity is durable on return.
 
     Args:
-        data_dir: the node's data directory. Its log must be open, which keeps other processes out.
+        data_dir: the node's data directory. The caller must hold the log open, to lock out other processes.
         watermark: a file that is created with the log and never replaced.
         new: the log has just been created, so an existing identity belongs to another log.
     """
     path = data_dir / FILE_NAME
-    known = None if new else _read(path)
-    if known is None:
-        return Claimed(_write(data_dir, watermark, Store(_new_id())), copied=False)
-    store, born = known
-    for recorded_ns, file in zip(born, (path, watermark), strict=True):
-        if recorded_ns and (found_ns := born_ns(file)) and found_ns != recorded_ns:
-            return Claimed(renew(data_dir, watermark, store), copied=True)
-    return Claimed(store, copied=False)
+    saved_identity = None if new else _read(path)
+    if saved_identity is None:
+        return ClaimedIdentity(_write(data_dir, watermark, Store(_new_id())), copied=False)
+    store, birth_times_ns = saved_identity
+    for recorded_ns, file in zip(birth_times_ns, (path, watermark), strict=True):
+        if recorded_ns and (actual_ns := birth_time_ns(file)) and actual_ns != recorded_ns:
+            return ClaimedIdentity(renew(data_dir, watermark, store), copied=True)
+    return ClaimedIdentity(store, copied=False)
 
 
 def renew(data_dir: Path, watermark: Path, store: Store) -> Store:
-    """Give a store a new id because it is a copy, or lacks what it had acknowledged. Durable on return."""
+    """Durably give a store a new id. Use this if the store is a copy or has lost acknowledged writes."""
     return _write(data_dir, watermark, store.renewed(_new_id()))
 
 
@@ -75,41 +80,42 @@ def _new_id() -> StoreId:
 
 
 def _read(path: Path) -> tuple[Store, list[int]] | None:
+    """Return the saved identity and birth times, or None if the file is missing or damaged."""
     try:
         record = json.loads(path.read_bytes())
         origins = tuple([int(origin, 16) for origin in record["origins"]])
         return Store(int(record["store"], 16), origins), [int(ns) for ns in record["born"]]
     except (FileNotFoundError, ValueError, KeyError, TypeError):
-        return None  # the directory is from an older version, or the record is damaged: the store gets a new identity
+        return None  # older versions wrote no identity file
 
 
 def _write(data_dir: Path, watermark: Path, store: Store) -> Store:
     path = data_dir / FILE_NAME
-    temporary = path.with_suffix(".tmp")
-    temporary.unlink(missing_ok=True)
-    with temporary.open("x") as file:
-        born = [born_ns(temporary), born_ns(watermark)]
+    temp_path = path.with_suffix(".tmp")
+    temp_path.unlink(missing_ok=True)
+    with temp_path.open("x") as file:
+        birth_times_ns = [birth_time_ns(temp_path), birth_time_ns(watermark)]
         origins = [f"{origin:x}" for origin in store.origins]
-        json.dump({"store": f"{store.id:x}", "origins": origins, "born": born}, file)
+        json.dump({"store": f"{store.id:x}", "origins": origins, "born": birth_times_ns}, file)
         file.flush()
         os.fsync(file.fileno())
-    temporary.rename(path)  # the same file, with the same time of creation
+    temp_path.rename(path)  # renaming preserves the birth time
     sync_directory(data_dir)
     return store
 
 
-def born_ns(path: Path) -> int:
-    """When a file was created, in nanoseconds; 0 if the system does not tell."""
+def birth_time_ns(path: Path) -> int:
+    """Return a file's birth time in nanoseconds, or 0 if it is unavailable."""
     if sys.platform != "linux":
         return int(getattr(path.stat(), "st_birthtime", 0) * 1_000_000_000)
     statx = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)
     if statx is None:
         return 0
-    answer = ctypes.create_string_buffer(_STATX_BYTES)
-    if statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, answer) != 0:
+    statx_buffer = ctypes.create_string_buffer(_STATX_BYTES)
+    if statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, statx_buffer) != 0:
         return 0
-    (mask,) = struct.unpack_from("=I", answer)
+    (mask,) = struct.unpack_from("=I", statx_buffer)
     if not mask & _STATX_BTIME:
         return 0
-    seconds, nanoseconds = _BTIME.unpack_from(answer, _BTIME_OFFSET)
+    seconds, nanoseconds = _BTIME.unpack_from(statx_buffer, _BTIME_OFFSET)
     return int(seconds) * 1_000_000_000 + int(nanoseconds)

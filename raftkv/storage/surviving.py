@@ -1,7 +1,9 @@
-"""Reads the data directory of a stopped node without changing it: its files are copied, and the copies are opened.
+"""Read-only access to a stopped node's data directory, for recovering a lost cluster.
 
-Opening a LevelDB writes to its directory, and so does the repair after a power loss. But the node's files may be all
-that is left of a cluster's data, and their disk may be failing or mounted read-only.
+Opening or repairing a LevelDB database modifies its directory. However, the node's files may be the last remaining data
+of the cluster, and the disk may be failing or mounted read-only. This module therefore opens copies of the files.
+
+A data directory holds the Raft log, in `log`, and the state machine's database (the *state*), in `state-N`.
 
 Errors in a copy are reported with the path of the original; see `reading`.
 """
@@ -34,37 +36,40 @@ from raftkv.storage.log_opening import watermark_path
 from raftkv.storage.log_store import LOG_OPTIONS, LogStore
 from raftkv.storage.watermark import Watermark
 
-WAY_OUT = "nothing was changed; try another surviving directory, or a backup with `raftkv snapshot restore`"
+# The advice for the operator in error messages.
+RECOVERY_ADVICE = "nothing was changed; try another surviving directory, or a backup with `raftkv snapshot restore`"
 
-_NOT_COPIED = {"LOCK", "LOG", "LOG.old"}  # LevelDB's lock, and its messages for people
-_STATE = re.compile(r"state-(\d+)")  # a directory whose name ends with .tmp is unfinished
+_NOT_COPIED = {"LOCK", "LOG", "LOG.old"}  # LevelDB's lock file and diagnostic logs
+_STATE_DIR_PATTERN = re.compile(r"state-(\d+)")  # does not match unfinished directories, which end with .tmp
 
 
 class Survivor:
-    """The data directory of a stopped node. No node can start on it while `surviving` holds its lock."""
+    """The data directory of a stopped node. No node can start on it during the `with surviving(path)` block."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._log = path / "log"
+        self._log_dir = path / "log"
 
     def written_s(self) -> float:
-        """When the log was last written, in seconds since 1970, according to the times of its files. In a copied
-        directory, these may be wrong."""
-        files = [*self._log.glob("*.log"), watermark_path(self._log)]
-        return max(file.stat().st_mtime for file in (self._log, *files) if file.exists())
+        """Return the Unix time of the log's last write. Copying a directory may falsify this mtime."""
+        # The *watermark* is a file beside the log that records the last synced write.
+        files = [*self._log_dir.glob("*.log"), watermark_path(self._log_dir)]
+        return max(file.stat().st_mtime for file in (self._log_dir, *files) if file.exists())
 
     def log_bytes(self) -> int:
-        """How many bytes `open_log` copies."""
-        return _size(self._log)
+        """Return how many bytes `open_log` copies."""
+        return _directory_bytes(self._log_dir)
 
     def state_bytes(self) -> int:
-        """How many bytes `copy_state` copies at most."""
-        return max((_size(self.path / name) for name in self._state_names()), default=0)
+        """Return how many bytes `copy_state` copies at most."""
+        return max((_directory_bytes(self.path / name) for name in self._state_names()), default=0)
 
     def newest_state(self) -> str | None:
-        """The name of the newest state directory, or None. Use it if the log cannot be read and so does not name one.
+        """Return the name of the newest state directory, or None.
 
-        Every state directory is complete and contains the effect of committed entries only.
+        The log normally records which directory is current. This method is a fallback for an unreadable log.
+
+        Any state directory is safe to use, because it is complete and reflects only committed entries.
         """
         return next(iter(self._state_names()), None)
 
@@ -73,23 +78,24 @@ class Survivor:
 
         Args:
             scratch: a directory for the copy; must not exist.
-            proven: refuse a log unless its watermark proves that its end is there. False accepts any end.
+            proven: whether to reject a log that has lost its newest writes.
         Raises:
-            StoreUnusable: the log cannot be read; the text names the file.
+            StoreUnusable: the log cannot be read. The error message names the file.
         """
         copy = scratch / "log"
         scratch.mkdir()
-        with reading(copy, self._log):
-            _copy(self._log, copy)
-            watermark = watermark_path(self._log)
+        with reading(copy, self._log_dir):
+            _copy_database(self._log_dir, copy)
+            watermark = watermark_path(self._log_dir)
             if proven and watermark.exists():
                 shutil.copyfile(watermark, watermark_path(copy))
-            # Opening the log then checks against the watermark whether anything else is missing.
+            # Discarding a torn write is safe here, because `LogStore.open` checks the result against the watermark.
             repair_manifest(copy)
-            if torn := find_torn_tail(copy):
-                torn.cut()
-            identity = _identity(copy)
+            if torn_write := find_torn_tail(copy):
+                torn_write.cut()
+            identity = _read_identity(copy)
             if not proven:
+                # A new watermark records no writes, so any log passes the check against it.
                 Watermark.create(watermark_path(copy), identity.cluster_id, identity.node_id).close()
             return LogStore.open(copy, identity, create=False)
 
@@ -101,12 +107,12 @@ class Survivor:
         """
         source = self.path / name
         if not source.is_dir():
-            raise StoreDamaged(source, "the directory is missing", WAY_OUT)
-        _copy(source, target)
+            raise StoreDamaged(source, "the directory is missing", RECOVERY_ADVICE)
+        _copy_database(source, target)
 
     def _state_names(self) -> list[str]:
-        """The names of the state directories, newest first."""
-        matches = [match for path in self.path.iterdir() if (match := _STATE.fullmatch(path.name))]
+        """Return the names of the state directories, newest first."""
+        matches = [match for path in self.path.iterdir() if (match := _STATE_DIR_PATTERN.fullmatch(path.name))]
         return [match.group() for match in sorted(matches, key=lambda match: -int(match.group(1)))]
 
 
@@ -115,13 +121,13 @@ def surviving(path: Path) -> Iterator[Survivor]:
     """Lock the data directory of a stopped node for reading.
 
     Raises:
-        StoreForeign: it contains no log.
+        StoreForeign: `path` contains no log, so it is not a data directory.
         StoreLocked: the node is running.
     """
     log = path / "log"
     if not log.is_dir():
-        fault = "is no data directory of a node: there is no log in it"
-        raise StoreForeign(path, fault, "name the directory that the node had as --data-dir")
+        fault = "is not a node's data directory: it contains no log"
+        raise StoreForeign(path, fault, "specify the directory that the node used as --data-dir")
     try:
         lock = (log / "LOCK").open("rb")
     except FileNotFoundError:  # a copied directory may lack the file, and no node runs on a copy
@@ -129,7 +135,7 @@ def surviving(path: Path) -> Iterator[Survivor]:
         return
     with lock:
         try:
-            # A shared lock keeps nodes out too, and needs no write permission.
+            # A shared lock is enough to stop a node from starting, and needs no write permission.
             fcntl.lockf(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except (BlockingIOError, PermissionError) as error:
             raise StoreLocked(path, "a node is running on it", "stop that node first; nothing was changed") from error
@@ -138,36 +144,36 @@ def surviving(path: Path) -> Iterator[Survivor]:
 
 @contextlib.contextmanager
 def reading(copy: Path, original: Path) -> Iterator[None]:
-    """While the block opens or reads `copy`, report errors with the path `original`, because the damage is there."""
+    """Make errors from the `with` block name the damaged `original` instead of its `copy`."""
 
-    def renamed(text: str) -> str:
+    def with_original_path(text: str) -> str:
         return text.replace(str(copy), str(original))
 
     try:
         yield
     except StoreUnusable as error:
-        if isinstance(error.__cause__, leveldb.IOError):  # a failed write; damage is a `CorruptionError`
+        if isinstance(error.__cause__, leveldb.IOError):  # writing the copy failed; this is not corruption
             raise OSError(f"{copy.parent}: cannot be written: {error_text(error.__cause__)}") from error
-        way_out = error.way_out if isinstance(error, StoreFormatUnknown) else WAY_OUT
-        raise type(error)(Path(renamed(str(error.path))), renamed(error.fault), way_out) from error
+        advice = error.way_out if isinstance(error, StoreFormatUnknown) else RECOVERY_ADVICE
+        raise type(error)(Path(with_original_path(str(error.path))), with_original_path(error.fault), advice) from error
     except CorruptRecord as error:
-        where = f"record {error.key!r}" if error.index is None else f"log entry {error.index}"
-        raise StoreDamaged(original, f"{where}: {renamed(error.fault)}", WAY_OUT) from error
+        location = f"record {error.key!r}" if error.index is None else f"log entry {error.index}"
+        raise StoreDamaged(original, f"{location}: {with_original_path(error.fault)}", RECOVERY_ADVICE) from error
 
 
-def _identity(log: Path) -> Identity:
-    """The identity in a copied log."""
+def _read_identity(log: Path) -> Identity:
+    """Return the identity (cluster id, node id and name) that is stored in a copied log."""
     with closing(Engine.open(log, LOG_OPTIONS, create=False)) as engine:
         value = engine.get(keys.KEY_IDENTITY, verify_checksums=True)
     if value is None:
-        raise StoreForeign(log, "a LevelDB, but not a raftkv log", WAY_OUT)
+        raise StoreForeign(log, "a LevelDB, but not a raftkv log", RECOVERY_ADVICE)
     try:
         return keys.decode_identity(value)
     except BadRecord:
         return Identity(0, 0, "")  # the record is damaged or has another format; `LogStore.open` will report which
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy_database(source: Path, target: Path) -> None:
     target.mkdir()
     for file in sorted(source.iterdir()):
         if file.name in _NOT_COPIED or not file.is_file():
@@ -177,8 +183,8 @@ def _copy(source: Path, target: Path) -> None:
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-            raise StoreDamaged(file, "the disk cannot read it", WAY_OUT) from error
+            raise StoreDamaged(file, "cannot be read from the disk", RECOVERY_ADVICE) from error
 
 
-def _size(directory: Path) -> int:
+def _directory_bytes(directory: Path) -> int:
     return sum(file.stat().st_size for file in directory.iterdir() if file.is_file())

@@ -1,17 +1,19 @@
-"""The watermark: a file outside LevelDB that records up to where the log was durable (Z3 in docs/invariants.md).
+"""The watermark: a file outside LevelDB that records the last durable write to the Raft log.
 
-LevelDB does not notice that a log has lost its end: it opens the log without complaint when the newest `.log` file is
-truncated or deleted. So each batch of entries or hard state contains its number, and the watermark file holds the
-number of the last synced batch. If the log ends with a smaller number, it has lost something that was acknowledged.
+LevelDB opens a database without error even if its newest `.log` file was truncated or deleted. To detect such a loss,
+each write batch of the Raft log carries a sequence number. The watermark holds the number of the last synced batch.
+If the Raft log ends with a lower number, the node has lost writes that it acknowledged.
 
-The file has one slot for even batch numbers and one for odd ones. The slots are in different sectors, and each has a
-checksum, so a torn write damages only one of them. A slot is written after its batch is durable, but is not synced
-itself. So the watermark is never ahead of what the log had made durable, and it is exact unless the machine loses
-power. After a power loss it may be some seconds old, and then does not reveal the loss of newer batches. To prevent
-that, each batch would need a second fdatasync.
+The file has one slot for even batch numbers and one for odd numbers. The slots are in different sectors and have their
+own checksums, so a torn write damages only one slot.
 
-    offset 0     slot of even batches      offset 4096   slot of odd batches
-    slot: magic, cluster id, node id, batch, crc32c
+A slot is written after its batch is durable, so the watermark is never ahead of the log. The slot itself is not synced,
+because that would cost a second fdatasync per batch. Only a power loss can leave the watermark behind, by a few
+seconds. A loss of batches from those seconds goes undetected.
+
+The even slot is at offset 0, and the odd slot is at offset 4096. Each slot has this layout:
+
+    magic | cluster id | node id | batch number | CRC32C
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ from pathlib import Path
 
 from google_crc32c import value as crc32c
 
-from raftkv.storage.errors import DAMAGED_WAY_OUT, StoreDamaged, StoreForeign, SyncFailed
+from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 
 _SLOT = struct.Struct(">8sQQQ")  # without the checksum, which follows
 _CHECKSUM = struct.Struct(">I")
 _MAGIC = b"rkvWMRK1"
-_SLOT_SPACING = 4096  # the largest sector of usual disks
+_SLOT_SPACING = 4096  # the largest common disk sector size
 _FILE_BYTES = 2 * _SLOT_SPACING
 
 
@@ -44,7 +46,7 @@ class Watermark:
 
     @classmethod
     def create(cls, path: Path, cluster_id: int, node_id: int) -> Watermark:
-        """Create a file at batch 0, durable on return."""
+        """Durably create a watermark file with batch number 0."""
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         try:
             os.pwrite(descriptor, bytes(_FILE_BYTES), 0)
@@ -72,8 +74,8 @@ class Watermark:
             if not slots:
                 raise StoreDamaged(
                     path,
-                    "neither of its two records is readable, so the log beside it cannot be proven whole",
-                    DAMAGED_WAY_OUT,
+                    "neither of its two records is readable, so the log beside it cannot be verified as complete",
+                    DAMAGED_STORE_ADVICE,
                 )
             cluster, node, batch = max(slots, key=lambda slot: slot[2])
             if (cluster, node) != (cluster_id, node_id):
@@ -89,7 +91,7 @@ class Watermark:
 
     @staticmethod
     def owner(path: Path) -> tuple[int, int] | None:
-        """Cluster id and node id in the file; None if the file does not exist or neither slot is readable."""
+        """Return (cluster id, node id) from the file, or None if the file is missing or neither slot is readable."""
         try:
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
@@ -109,7 +111,7 @@ class Watermark:
         try:
             self._write(batch)
         except OSError as error:
-            raise SyncFailed(f"{self.path}: write failed: {error}; the node stops; look after the disk") from error
+            raise SyncFailed(f"{self.path}: write failed: {error}; the node stops; check the disk") from error
         self.batch = batch
 
     def close(self) -> None:
@@ -124,6 +126,7 @@ class Watermark:
 
 
 def _read_slot(descriptor: int, offset: int) -> tuple[int, int, int] | None:
+    """Return (cluster id, node id, batch number) from the slot at `offset`, or None if the slot is invalid."""
     raw = os.pread(descriptor, _SLOT.size + _CHECKSUM.size, offset)
     if len(raw) != _SLOT.size + _CHECKSUM.size or _CHECKSUM.unpack_from(raw, _SLOT.size)[0] != crc32c(
         raw[: _SLOT.size]
@@ -134,7 +137,7 @@ def _read_slot(descriptor: int, offset: int) -> tuple[int, int, int] | None:
 
 
 def sync_directory(path: Path) -> None:
-    """Make the names in a directory durable: files that were created, renamed or removed there."""
+    """Fsync a directory, making the creation, renaming and removal of its files durable."""
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)

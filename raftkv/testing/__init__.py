@@ -1,15 +1,14 @@
-"""For tests of your own code: a real cluster of node processes as a pytest fixture.
+"""pytest fixtures for testing your own code against a real raftkv cluster.
 
-The fixtures are installed with raftkv, and pytest finds them without configuration (entry point `raftkv` in group
-`pytest11`):
+pytest finds the fixtures automatically, through raftkv's `pytest11` entry point:
 
     def test_my_service(raftkv_client):
         raftkv_client.put("greeting", "hello")
 
 `raftkv.testing.plugin` describes all fixtures. `LocalCluster` starts such a cluster without pytest.
 
-The names are imported on first use: pytest imports this package in every environment that has raftkv, also on Windows,
-where no cluster can run.
+The public names are imported lazily, because pytest loads this package even on Windows, where local clusters are
+unsupported.
 """
 
 from __future__ import annotations

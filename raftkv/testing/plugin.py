@@ -1,15 +1,15 @@
 """The pytest plugin: real clusters as fixtures.
 
     raftkv_cluster           one cluster for all tests, healthy at the start of each test; keys are not deleted
-    raftkv_client            a client of `raftkv_cluster`, which puts the test's keys under a prefix of their own
+    raftkv_client            a client of `raftkv_cluster`, which puts the test's keys under a unique prefix
     raftkv_async_client      the same client for async tests (with pytest-asyncio or anyio)
     raftkv_namespace         the prefix that both clients use
-    raftkv_fresh_cluster     a new cluster for one test, which may destroy it
-    raftkv_cluster_factory   makes clusters of any size for one test: `raftkv_cluster_factory(nodes=5)`
+    raftkv_fresh_cluster     a new cluster for a single test; the test is free to break it
+    raftkv_cluster_factory   creates clusters of any size for one test: `raftkv_cluster_factory(nodes=5)`
 
-Option `--raftkv-nodes N` (default 3) sets the number of nodes, except for the factory. When a cluster ends, its
-processes end and its files are removed, even after an error. The report of a failed test has the last lines of each
-node's log.
+`--raftkv-nodes N` (default 3) sets the cluster size for all fixtures except the factory. On teardown, a cluster's
+processes are stopped and its files are removed, even after an error. The report of a failed test includes the last
+lines of each node's log.
 """
 
 from __future__ import annotations
@@ -30,33 +30,33 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-_LOG_LINES = 20  # of each node, in the report of a failed test
-_clusters: pytest.StashKey[list[LocalCluster]] = pytest.StashKey()  # the clusters that run now
-_namespace_numbers = itertools.count(1)  # a test that runs again, on the same cluster, gets a new prefix
+_LOG_LINES = 20  # log lines per node to include in the report of a failed test
+_CLUSTERS_KEY: pytest.StashKey[list[LocalCluster]] = pytest.StashKey()
+_namespace_numbers = itertools.count(1)  # each rerun of a test needs a fresh prefix
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Add `--raftkv-nodes`."""
     parser.getgroup("raftkv").addoption(
-        "--raftkv-nodes", type=int, default=3, metavar="N", help="nodes of the fixture clusters (default: 3)"
+        "--raftkv-nodes", type=int, default=3, metavar="N", help="nodes per fixture cluster (default: 3)"
     )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make the list of running clusters, whose logs go into the reports of failed tests."""
-    config.stash[_clusters] = []
+    """Initialize the list of running clusters, whose logs go into the reports of failed tests."""
+    config.stash[_CLUSTERS_KEY] = []
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Put the end of every node's log into the report of a failed test."""
+    """Append the tail of every node's log to the report of a failed test."""
     report = yield
-    clusters = item.config.stash.get(_clusters, [])
+    clusters = item.config.stash.get(_CLUSTERS_KEY, [])
     if report.failed and clusters:
         from raftkv.local import LocalClusterError
 
         for cluster in clusters:
-            with contextlib.suppress(LocalClusterError):  # a cluster that the test has closed has no nodes
+            with contextlib.suppress(LocalClusterError):  # the test may have closed the cluster
                 for name in cluster.names:
                     with contextlib.suppress(OSError):
                         lines = cluster.log(name).read_text(errors="replace").splitlines()[-_LOG_LINES:]
@@ -65,27 +65,27 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 
 
 @contextlib.contextmanager
-def _running(config: pytest.Config, **settings: Any) -> Iterator[LocalCluster]:
+def _running_cluster(config: pytest.Config, **settings: Any) -> Iterator[LocalCluster]:
     """Run a cluster during the block. `settings` are arguments of `LocalCluster`."""
     from raftkv.local import LocalCluster
 
     with LocalCluster(**settings) as cluster:
-        config.stash[_clusters].append(cluster)
+        config.stash[_CLUSTERS_KEY].append(cluster)
         try:
             yield cluster
         finally:
-            config.stash[_clusters].remove(cluster)
+            config.stash[_CLUSTERS_KEY].remove(cluster)
 
 
 @pytest.fixture(scope="session")
 def _raftkv_session_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
-    with _running(pytestconfig, nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
+    with _running_cluster(pytestconfig, nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def raftkv_cluster(_raftkv_session_cluster: LocalCluster) -> LocalCluster:
-    """One cluster for all tests. Each test finds all nodes running and without faults, whatever earlier ones did."""
+    """Provide a cluster shared by all tests. Before each test, nodes are brought back up and faults are removed."""
     cluster = _raftkv_session_cluster
     for node in cluster.status():
         if node.process == "paused":
@@ -99,27 +99,29 @@ def raftkv_cluster(_raftkv_session_cluster: LocalCluster) -> LocalCluster:
 
 @pytest.fixture
 def raftkv_fresh_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
-    """A new cluster for one test, which may destroy it."""
-    with _running(pytestconfig, nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
+    """Provide a new cluster for a single test, which is free to break it."""
+    with _running_cluster(pytestconfig, nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
         yield cluster
 
 
 @pytest.fixture
 def raftkv_cluster_factory(pytestconfig: pytest.Config) -> Iterator[Callable[..., LocalCluster]]:
-    """A function that starts a cluster. It takes `LocalCluster`'s arguments. The clusters end with the test."""
+    """Provide a function that starts a cluster from `LocalCluster` arguments. The clusters stop after the test."""
     with contextlib.ExitStack() as stack:
-        yield lambda nodes=None, **settings: stack.enter_context(_running(pytestconfig, nodes=nodes, **settings))
+        yield lambda nodes=None, **settings: stack.enter_context(
+            _running_cluster(pytestconfig, nodes=nodes, **settings)
+        )
 
 
 @pytest.fixture
 def raftkv_namespace(request: pytest.FixtureRequest) -> str:
-    """A prefix for the keys of one test, so that tests on one cluster do not see each other's keys."""
+    """Provide a prefix for the keys of one test, so that tests on one cluster do not see each other's keys."""
     return f"{re.sub(r'[^A-Za-z0-9_.-]+', '-', request.node.name)}-{next(_namespace_numbers)}/"
 
 
 @pytest.fixture
 def raftkv_client(raftkv_cluster: LocalCluster, raftkv_namespace: str) -> Iterator[Client]:
-    """A client of `raftkv_cluster`. Its keys are under the prefix `raftkv_namespace`."""
+    """Provide a client of `raftkv_cluster`. Its keys are under the prefix `raftkv_namespace`."""
     from raftkv.client import Client
 
     with Client(raftkv_cluster.endpoints, namespace=raftkv_namespace) as client:
@@ -137,7 +139,7 @@ def _async_fixture(function: Callable[..., T]) -> Callable[..., T]:
 
 @_async_fixture
 async def raftkv_async_client(raftkv_cluster: LocalCluster, raftkv_namespace: str) -> AsyncIterator[AsyncClient]:
-    """An asyncio client of `raftkv_cluster`. Its keys are under the prefix `raftkv_namespace`."""
+    """Provide an asyncio client of `raftkv_cluster`. Its keys are under the prefix `raftkv_namespace`."""
     from raftkv.client import AsyncClient
 
     async with AsyncClient(raftkv_cluster.endpoints, namespace=raftkv_namespace) as client:

@@ -14,7 +14,7 @@ import psutil
 import pytest
 from playwright.sync_api import Locator, Page, expect
 
-from raftkv import Client
+from raftkv import Client, Put
 from tests.browser.browsers import click, serving, url_in
 from tests.browser.firefox import firefox
 from tests.integration.terminal import Terminal, wait_gone
@@ -90,7 +90,7 @@ def test_kill_the_leader_read_the_story_and_save_it(page: Page, url: str, termin
     story = card(page, "Last failover")
     for text in (f"{killed} is killed", "Last write", f"notices that {killed} is", "asks for votes", "votes for"):
         expect(story).to_contain_text(text)
-    for text in ("First write", "ms without a write", "The test load saw no error"):
+    for text in ("First write", "ms without a write", "The test load saw no errors"):
         expect(story).to_contain_text(text)
     assert [row["name"] for row in terminal.rows() if row["process"] == "exited"] == [killed]
     replay = story.get_by_role("link").get_attribute("href")
@@ -169,6 +169,19 @@ def test_a_key_changes_and_stays_text(page: Page, url: str, client: Client) -> N
     expect(page.locator("main img, main b")).to_have_count(0)
     client.delete(key)
     expect(card(page, "Keys")).to_contain_text("No key has this prefix")
+
+
+def test_long_lists_have_pages(page: Page, url: str, client: Client) -> None:
+    client.txn().then(*(Put(f"many/{number:02}", "") for number in range(22))).commit()
+    visit(page, url, "Keys")
+    page.get_by_label("Prefix").fill("many/")
+    expect(card(page, "Keys")).to_contain_text("20 of about 22")
+    click(page, "Next")
+    keys = card(page, "Keys").locator("td button")
+    expect(keys).to_have_text(["many/20", "many/21"])
+    page.get_by_label("Prefix").fill("many/0")
+    expect(keys).to_have_count(10)
+    client.delete("many/", prefix=True)
 
 
 def test_the_queue_of_a_lock_moves_on(page: Page, url: str, client: Client) -> None:

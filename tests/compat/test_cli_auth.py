@@ -97,7 +97,7 @@ def test_a_flag_goes_before_our_variables_and_those_before_etcdctls():
     assert "permission denied" in raftkv("put k v", code=1, **web)
     raftkv("--user root put k v", **web)
     assert "invalid user ID or password" in raftkv("get k", code=1, RAFTKV_USER="web:wrong")
-    assert "give a user" in raftkv("get k", code=1, ETCDCTL_USER=None)
+    assert "a user name and password are required" in raftkv("get k", code=1, ETCDCTL_USER=None)
 
 
 def test_bad_usage():

@@ -91,7 +91,7 @@ def test_users_and_roles(cluster):
     ("change", "error", "text"),
     [
         ({"password": PASSWORD + "!"}, Unauthenticated, "invalid user ID or password"),
-        ({"user": None, "password": None}, Unauthenticated, "give a user and a password"),
+        ({"user": None, "password": None}, Unauthenticated, "a user name and password are required"),
         ({"namespace": "elsewhere/"}, PermissionDenied, "permission denied"),
     ],
     ids=["wrong", "none", "denied"],

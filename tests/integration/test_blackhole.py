@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.client import AsyncClient, Lock, LockLost, LockState, OutcomeUnknown, RaftkvError, Unavailable
 from raftkv.local import AsyncLocalCluster
-from raftkv.local.faults.proxy import Conditions, Link, Proxy
+from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -158,7 +158,7 @@ async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
         healed_at = near.written[-1][0]
         holes[0].link.set(Conditions())
         for hole in holes[1:]:
-            hole.link = Link()  # the old connections stay silent, as behind a firewall that has forgotten them
+            hole.link = ProxiedLink()  # the old connections stay silent, as behind a firewall that has forgotten them
 
         await until(lambda: far.has_seen(healed_at), RECOVERY_S)
         await until(lambda: all(far.done[key] > done[key] for key in done), RECOVERY_S)

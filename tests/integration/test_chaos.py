@@ -61,7 +61,7 @@ def test_a_correct_cluster_passes(tmp_path: Path) -> None:
     ended = raftkv(*words, "--history", tmp_path / "history")
     assert ended.returncode == 0, ended.stdout + ended.stderr
     page = (tmp_path / "report.html").read_text()
-    for text in ("nothing passes between", "killed n", "cut the power", "gaps without", "a second", "No violation"):
+    for text in ("nothing passes between", "killed n", "cut the power", "gaps without", "per second", "No violation"):
         assert text in ended.stdout
         assert text in page
     assert "&lt;b&gt;mine" in page
@@ -114,6 +114,15 @@ def test_a_hook_causes_the_faults_of_a_users_cluster(tmp_path: Path, directory: 
     hook = shlex.join(["sh", "-c", 'echo "$@" >> "$0"', str(tmp_path / "calls")])
     checks(raftkv(*words, "--hook", hook, "-o", "json"), 0)
     assert (tmp_path / "calls").read_text() == "begin delay n2 0.1\nend delay n2 0.1\n"
+
+
+def test_a_fault_that_the_user_heals_does_not_cost_the_verdict(tmp_path: Path, directory: Path) -> None:
+    words = scenario(tmp_path, 2, 'do = "slow-disk", target = "n1", amount = "5ms", first = 0, lasts = 100')
+    with subprocess.Popen([*RAFTKV, *words, "--dir", directory], stdout=subprocess.PIPE, text=True) as run:
+        assert any("each sync" in line for line in run.stdout or ())
+        ask(directory, "heal")
+        run.communicate()
+    assert run.returncode == 0
 
 
 def test_an_interrupted_run_leaves_no_fault_and_no_key(tmp_path: Path, directory: Path) -> None:

@@ -53,7 +53,7 @@ def test_a_detached_cluster_is_used_disturbed_and_ended_from_other_terminals(ter
 def test_the_commands_in_messages_work_as_they_are(terminal: Terminal, tmp_path: Path) -> None:
     elsewhere = tmp_path / "my cluster"
     shown = terminal.run("cluster", "up", "-n", "1", "--base-port", "0", "--dir", str(elsewhere), "--detach")
-    (down,) = re.findall(r"`raftkv (.*)` ends it", shown)
+    (down,) = re.findall(r"`raftkv (.*)` stops it", shown)
     (client,) = re.findall(r"export RAFTKV_ENDPOINTS=(\S+)", shown)
     (member,) = json.loads(terminal.run("--endpoints", client, "member", "list", "-o", "json"))["members"]
     peer = member["peerURLs"][0].removeprefix("http://")
@@ -138,7 +138,7 @@ def test_the_demo_ends_clean_on_ctrl_c(terminal: Terminal, tmp_path: Path) -> No
             demo.send_signal(signal.SIGINT)
             _, error = demo.communicate(timeout=60)
             assert demo.returncode == 130
-            assert "all nodes are ended" in error
+            assert "all nodes were shut down" in error
             assert "Traceback" not in error
             assert not list((tmp_path / "tmp").glob("raftkv-*/"))
         finally:

@@ -387,7 +387,7 @@ def test_a_command_whose_lock_is_lost_gets_sigterm(terminal: Terminal, client: C
     client.revoke_lease(item.lease)
     code, out, error = ended(holder)
     assert (code, out) == (125, "terminated\n")
-    assert "the lock is lost, the command gets SIGTERM" in error
+    assert "the lock was lost; sending SIGTERM to the command" in error
     assert f"Error: {item.key.decode()} is not held: " in error
 
 
@@ -461,7 +461,7 @@ def test_a_stopped_holder_does_not_go_on(terminal: Terminal, client: Client) -> 
         holder.send_signal(signal.SIGCONT)
         code, out, error = ended(holder)
         assert (code, out) == (125, "terminated\n")
-        assert "is lost" in error
+        assert "the lock was lost" in error
         assert lock.held
 
 

@@ -325,7 +325,7 @@ def test_commands_of_watches_are_run_the_same(endpoint: str, form: str, tmp_path
     code, out, error = ours(endpoint, *words)
     assert out.count(b"ETCD_WATCH_REVISION=") == 6
     assert (code, out) == theirs(endpoint, *words)[:2]
-    assert error.startswith(b'Error: sh ended with exit code 7 for PUT of "run/k \xc3\xa9" in revision ')
+    assert error.startswith(b'Error: sh failed with exit code 7 for PUT of "run/k \xc3\xa9" in revision ')
 
 
 def test_a_lock_of_ours_keeps_etcdctl_out_and_the_other_way_round(endpoint: str, tmp_path: Path) -> None:

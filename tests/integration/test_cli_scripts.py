@@ -163,7 +163,7 @@ def test_a_reader_that_goes_away_is_told_of(filled: str) -> None:
         assert saving.stderr is not None
         assert len(os.read(saving.stdout.fileno(), 100)) == 100
         saving.stdout.close()
-        assert saving.stderr.read() == b"Error: -: its reader has ended before it had the whole backup\n"
+        assert saving.stderr.read() == b"Error: -: the reader closed the pipe before the backup was complete\n"
         assert saving.wait(60) == 1
 
 
@@ -171,7 +171,7 @@ def test_an_old_backup_is_only_replaced_when_asked(filled: str, tmp_path: Path) 
     file = tmp_path / "backup"
     file.write_text("old")
     code, _, error = run(filled, "snapshot", "save", str(file))
-    assert (code, error) == (1, f"Error: {file}: exists, and is not overwritten (--overwrite replaces it)\n")
+    assert (code, error) == (1, f"Error: {file}: already exists and was not overwritten (--overwrite replaces it)\n")
     assert file.read_text() == "old"
     assert run(filled, "snapshot", "save", str(file), "--overwrite")[0] == 0
     assert run(filled, "snapshot", "status", str(file))[0] == 0
@@ -230,7 +230,7 @@ def test_a_write_without_an_answer_has_exit_code_3(endpoint: str, words: str, cl
         code, out, error = run(lost.endpoint, *words.split(), "--timeout", "5s", **given)
         assert lost.happened.is_set()
         assert (code, out) == (3, b""), error
-        assert error.startswith("Error: the write was sent, whether it was done is not known: ")
+        assert error.startswith("Error: the write was sent, but its outcome is unknown: ")
         assert error.count("\n") == 1
 
 

@@ -85,7 +85,7 @@ def test_nodes_return_from_a_version_that_does_not_serve(
     former = up_by(first_release, terminal, "-n", "3")
     error = terminal.run("cluster", "upgrade", "--command", command, "--gate-timeout", "3s", code=1)
     assert reason in error
-    assert "all nodes run what they ran before, and serve" in error
+    assert "all nodes are running the previous version and serving requests" in error
     assert supervisor_of(terminal) == former
     assert_serves(terminal)
 
@@ -95,7 +95,7 @@ def test_a_program_that_cannot_run_leaves_the_nodes_alone(terminal: Terminal) ->
     pids = terminal.pids()
     assert "cannot be run" in terminal.run("cluster", "upgrade", "--python", "/nowhere/python", code=1)
     assert "not an executable" in terminal.run("cluster", "upgrade", "--command", "/nowhere/raftkv node", code=1)
-    assert "exclude each other" in terminal.run("cluster", "upgrade", "--command", "a", "--python", "b", code=2)
+    assert "mutually exclusive" in terminal.run("cluster", "upgrade", "--command", "a", "--python", "b", code=2)
     assert terminal.pids() == pids
     terminal.run("cluster", "down")
     assert "no cluster is running" in terminal.run("cluster", "upgrade", code=1)
@@ -114,7 +114,7 @@ def test_a_cluster_in_the_foreground_goes_on_without_its_terminal(terminal: Term
         assert "all nodes run raftkv" in terminal.run("cluster", "upgrade")
         shown, _ = launcher.communicate(timeout=60)
         assert launcher.returncode == 0
-        assert f"upgraded: the nodes run on under pid {supervisor_of(terminal)}" in shown
+        assert f"upgraded: the nodes now run under pid {supervisor_of(terminal)}" in shown
     assert_serves(terminal)
 
 
@@ -130,13 +130,13 @@ def test_ctrl_c_takes_the_upgrade_back(terminal: Terminal, first_release: Releas
         for line in upgrade.stdout:
             if "upgraded; it serves" in line:
                 break
-        assert "an upgrade is under way" in terminal.run("cluster", "kill", "n1", code=1)
-        assert "is under way" in terminal.run("cluster", "upgrade", code=1)
+        assert "an upgrade is in progress" in terminal.run("cluster", "kill", "n1", code=1)
+        assert "is already in progress" in terminal.run("cluster", "upgrade", code=1)
         assert [row["process"] for row in terminal.rows()].count("running") >= 2  # it sees the nodes of both
         upgrade.send_signal(signal.SIGINT)
         shown, _ = upgrade.communicate(timeout=100)
         assert upgrade.returncode == 130
-        assert "runs the old version again" in shown
+        assert "rolled back to the old version" in shown
     assert supervisor_of(terminal) == former
     assert_serves(terminal)
 
@@ -154,7 +154,7 @@ def test_if_a_node_cannot_return_the_others_serve_until_a_working_version_comes(
     serves_once.chmod(0o700)
     error = terminal.run("cluster", "upgrade", "--command", str(serves_once), code=1)
     assert "exited with code 3" in error
-    assert "does not serve with the old command either" in error
+    assert "does not serve requests with the old command either" in error
     rows = terminal.rows()
     assert sorted(row["process"] for row in rows) == ["exited", "running", "running"]
     assert terminal.run("put", "still", "there") == "OK\n"

@@ -53,7 +53,11 @@ def is_whole(frame: dict[str, Any]) -> bool:
 def cluster() -> Iterator[LocalCluster]:
     """With mutual TLS and users, and with one change of the leader behind it."""
     with LocalCluster(3, tls=True) as made, Client(made.endpoints, tls=made.tls, timeout=60) as client:
-        made.restart("leader")
+        # After a kill, the winner needs the other survivor's vote. After a handover, the old leader's vote is enough,
+        # and its record is lost in the restart.
+        (old_leader,) = made.kill("leader")
+        made.wait_leader(timeout_s=60, other_than=old_leader)
+        made.restart(old_leader)
         for user in ("root", "guest"):
             client.auth.add_user(user, "secret")
             client.auth.add_role(user)
@@ -77,7 +81,7 @@ def url(cluster: LocalCluster) -> Iterator[str]:
 def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
     with request(url, "cluster") as stream:
         frame = until(stream, lambda frame: is_whole(frame) and frame["stories"] and frame["messages"]["counts"])
-    assert any("votes for" in step["text"] for step in frame["stories"][0]["steps"])
+    assert any("votes for" in step["text"] for step in frame["stories"][0]["steps"]), frame["stories"]
     texts = " ".join(step["text"] for step in frame["stories"][0]["steps"])
     assert " follows " not in texts.partition("has a majority")[0]
     assert time.time() - 600 < frame["leader"]["since"] < time.time()
@@ -90,6 +94,7 @@ def test_refusals_say_why(url: str) -> None:
     assert answer(url, "faults", kill).startswith("400 faults work only on a cluster that")
     assert answer(url, "faults", {"target": "n1"}) == "400 action: is missing"
     assert answer(url, "load", {"rate": 7}).startswith("400 rate: 7 is not one of")
+    assert answer(url, "leases?cursor=-1").startswith("400 cursor:")
     assert answer(url, "stories/999").startswith("404")
 
 
@@ -108,6 +113,33 @@ def test_a_user_sees_no_more_than_its_roles_allow(cluster: LocalCluster) -> None
         with request(url, "cluster") as stream:
             assert not until(stream, is_whole)["measured"]
         assert "permission denied" in answer(url, "keys")
+        with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as root, root.lease(60) as lease:
+            for name in ("open/door", "secret/door"):
+                root.put(f"{name}/{lease.id:x}", "owner", lease=lease.id)
+            root.auth.grant_permission("guest", "read", "open/", prefix=True)
+            with request(url, "leases") as leases, request(url, "locks") as locks:
+                assert until(leases, bool)["leases"][0]["keys"] == [f"open/door/{lease.id:x}"]
+                assert [lock["name"] for lock in until(locks, bool)["locks"]] == ["open/door"]
+                with request(url, "keys?prefix=open/") as keys:
+                    assert until(keys, bool)["count"] == 1
+                    root.auth.revoke_role("guest", "guest")
+                    assert "permission denied" in until(keys, lambda page: "error" in page)["error"]
+                until(leases, lambda page: not page["leases"][0]["keys"])
+                until(locks, lambda page: not page["locks"])
+
+
+def test_a_renewal_shows_after_the_leader_is_killed(url: str, cluster: LocalCluster) -> None:
+    with (
+        Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client,
+        client.lease(9) as lease,
+        request(url, "leases") as stream,
+    ):
+        until(stream, lambda page: page["leases"])
+        (killed_name,) = cluster.kill("leader")
+        client.put("after", "", lease=lease.id)
+        old_page = until(stream, lambda page: page["leases"][0]["keys"] and page["leases"][0]["ends"])
+        cluster.restart(killed_name)
+        until(stream, lambda page: (page["leases"][0]["ends"] or 0) > old_page["leases"][0]["ends"] + 1)
 
 
 @pytest.mark.system
@@ -115,6 +147,12 @@ def test_etcd_is_shown_by_its_status() -> None:
     node = (sys.executable, str(Path(__file__).parents[2] / "bench" / "etcd_node.py"))
     with LocalCluster(1, command=node) as etcd, dashboard(etcd) as url, request(url, "cluster") as stream:
         assert until(stream, is_whole)["nodes"][0]["role"] == "leader"
+        with Client(etcd.endpoints, timeout=60) as client, client.lease(60) as lease:
+            for view in ("keys", "locks"):
+                with request(url, view) as pages:
+                    assert until(pages, bool)["polled"]
+                    client.put(f"door/{lease.id:x}", f"seen in {view}", lease=lease.id)
+                    until(pages, lambda page, view=view: f"seen in {view}" in str(page[view]))
 
 
 def test_bad_options_end_the_command(terminal: Terminal, url: str) -> None:

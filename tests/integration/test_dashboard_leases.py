@@ -1,4 +1,4 @@
-"""The page's leases and locks follow a real cluster, by the watch alone and by reading in turn alone."""
+"""The fallback for leases and locks follows a real cluster, by the watch alone and by polling alone."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from raftkv import AsyncClient
-from raftkv.dashboard import leases
+from raftkv.dashboard import polled_leases
 from raftkv.local import AsyncLocalCluster
 
 pytestmark = pytest.mark.integration
@@ -14,12 +14,12 @@ pytestmark = pytest.mark.integration
 
 @pytest.mark.parametrize(
     "settings",
-    [{"REFRESH_S": 3600}, {"REFRESH_S": 0, "CHANGES_PER_UPDATE_MAX": 0, "REST_S": 3600}],
+    [{"REFRESH_S": 3600}, {"REFRESH_S": 0, "CHANGES_PER_UPDATE_MAX": 0, "WATCH_PAUSE_S": 3600}],
     ids=["watch", "in turn"],
 )
 async def test_locks_come_change_and_go(monkeypatch, settings):
     for name, value in settings.items():
-        monkeypatch.setattr(leases, name, value)
+        monkeypatch.setattr(polled_leases, name, value)
     commits = iter(range(1 << 30))
 
     async def until(count, owners):
@@ -32,7 +32,7 @@ async def test_locks_come_change_and_go(monkeypatch, settings):
     async with (
         AsyncLocalCluster(1) as cluster,
         AsyncClient(cluster.endpoints, timeout=60) as client,
-        contextlib.aclosing(leases.follow_leases(client, lambda: next(commits))) as view,
+        contextlib.aclosing(polled_leases.follow_leases(client, lambda: next(commits))) as view,
     ):
         await until(0, {})
         first, second = [(await client.grant_lease(600)).id for _ in range(2)]

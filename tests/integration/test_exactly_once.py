@@ -416,6 +416,6 @@ async def test_a_client_that_was_closed_says_that_it_does_not_know() -> None:
             while not pipeline._in_flight:  # noqa: ASYNC110 - it tells nobody
                 await asyncio.sleep(0.01)
         await client.close()
-        with pytest.raises(RaftkvError, match="not known"):
+        with pytest.raises(RaftkvError, match="outcome of the write is unknown"):
             await writing
         await cluster.resume("all")

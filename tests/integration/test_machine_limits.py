@@ -47,7 +47,7 @@ def test_more_clients_than_files_leave_the_node_at_work() -> None:
                 assert found.value == b"2"
         log = cluster.log("n1").read_text()
         assert '"limit":256,"connections_max":64' in log
-        assert "connections are refused" in log
+        assert "refusing connections" in log
 
 
 def test_data_is_its_owners_alone_whatever_the_umask(tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def test_a_member_with_an_emptied_directory_is_replaced() -> None:
         endpoint = cluster.endpoint(cluster.wait_leader())
         until(lambda: votes(client, lost), "everybody votes")
         code, _, error = ours(endpoint, "member", "replace", lost)
-        assert (code, "votes with the store on record" in error) == (1, True), error
+        assert (code, "still uses the store on record" in error) == (1, True), error
         cluster.stop(lost)
         shutil.rmtree(cluster.log(lost).parent / "data")
         cluster.restart(lost, wait=False)

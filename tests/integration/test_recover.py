@@ -121,7 +121,7 @@ async def test_three_nodes_begin_with_what_one_has(tmp_path: Path) -> None:
     for name in layout.names:
         options = ("--name", name, "--data-dir", layout.data(name), "--initial-cluster", members)
         told = await raftkv("recover", old.directory, *options)
-        assert "find the new cluster by themselves" in told
+        assert "find the new cluster automatically" in told
     layout.save(None)
     async with (
         AsyncLocalCluster(

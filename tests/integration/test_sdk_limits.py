@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -17,6 +18,7 @@ from raftkv.client import (
     PermissionDenied,
     Quota,
     QuotaExceeded,
+    Retry,
     Unauthenticated,
 )
 from tests.compat.clusters import Cluster
@@ -37,8 +39,9 @@ def test_quotas_in_the_sdk(cluster):
         client.put("q/a", "12345")
         assert client.quotas.set("q/", max_keys=1) == Quota(b"q/", 1, None, 1, 10)
         for each in (client, client.with_options(retry=None)):
-            with pytest.raises(QuotaExceeded):
+            with pytest.raises(QuotaExceeded) as raised:
                 each.put("q/b", "")
+            assert (raised.value.retry_after_s, raised.value.attempts) == (1.0, 1)
         assert [quota.prefix for quota in client.quotas.list()] == [b"q/"]
         assert client.with_options(namespace="other/").quotas.list() == ()
         assert (client.quotas.delete("q/"), client.quotas.delete("q/")) == (True, False)
@@ -47,6 +50,27 @@ def test_quotas_in_the_sdk(cluster):
             with pytest.raises(ConfigError, match="max_"):
                 client.quotas.set("q/", **limits)
         assert client.auth.status().enabled
+
+
+async def test_a_write_can_wait_for_room_under_a_quota(cluster):
+    rejected, retry = asyncio.Event(), Retry(wait_for_quota=True)
+    hooks = {"attempt_failed": lambda event: event.code == "QUOTA_EXCEEDED" and rejected.set()}
+    async with AsyncClient(cluster.endpoints, timeout=30, retry=retry, event_hooks=hooks, **ROOT) as client:
+        await client.put("waiting/a", "")
+        await client.quotas.set("waiting/", max_keys=1)
+        started_at = time.monotonic()
+        put = asyncio.create_task(client.put("waiting/b", ""))
+        await asyncio.wait_for(rejected.wait(), 30)
+        await client.delete("waiting/a")
+        await put
+        assert time.monotonic() - started_at >= 1.0, "the node's retry delay"
+        assert (await client.get("waiting/b")).version == 1
+        with pytest.raises(QuotaExceeded):
+            await client.with_options(retry=Retry(wait_for_quota=True, attempts_max=2)).put("waiting/c", "")
+        never_in_time = Retry(wait_for_quota=True, backoff_initial_s=1e12, backoff_max_s=1e12)
+        with pytest.raises(QuotaExceeded):
+            await client.with_options(retry=never_in_time).put("waiting/c", "")
+        await client.quotas.delete("waiting/")
 
 
 def test_quotas_on_the_command_line(cluster, monkeypatch):

@@ -161,7 +161,7 @@ async def test_the_nodes_go_back_when_one_does_not_serve(command: Sequence[str],
         with pytest.raises(UpgradeFailed, match=reason) as failure:
             await cluster.upgrade(command, gate_s=3.0)
         assert failure.value.node != await cluster.leader()
-        assert "all nodes run what they ran before, and serve" in str(failure.value)
+        assert "all nodes are running the previous version and serving requests" in str(failure.value)
         await cluster.wait_healthy(timeout_s=1.0)
         assert {cluster.process(name).command[: len(NODE_COMMAND)] for name in cluster.names} == {NODE_COMMAND}
 

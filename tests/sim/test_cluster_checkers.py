@@ -6,31 +6,31 @@ from collections.abc import Callable
 
 import pytest
 
-from raftkv.sim.history import Answer, History, Item, Kind, Operation, Outcome, Violation
+from raftkv.sim.history import Answer, InvariantViolation, OperationKind, Outcome, SimHistory, SimOperation, StoredItem
 
 
 class Story:
     """A history, built step by step."""
 
     def __init__(self) -> None:
-        self.history = History()
+        self.history = SimHistory()
         self._index = 0
 
     def call(
-        self, kind: Kind, key: bytes = b"a", value: bytes = b"", expected: int = 0, previous: bool = False
-    ) -> Operation:
-        operation = Operation(len(self.history.operations) + 1, kind, key, value, expected, previous)
+        self, kind: OperationKind, key: bytes = b"a", value: bytes = b"", expected: int = 0, previous: bool = False
+    ) -> SimOperation:
+        operation = SimOperation(len(self.history.operations) + 1, kind, key, value, expected, previous)
         self.history.called(operation)
         return operation
 
-    def put(self, value: bytes, key: bytes = b"a", previous: bool = False) -> Operation:
-        return self.call(Kind.PUT, key, value, previous=previous)
+    def put(self, value: bytes, key: bytes = b"a", previous: bool = False) -> SimOperation:
+        return self.call(OperationKind.PUT, key, value, previous=previous)
 
-    def log(self, *operations: Operation) -> None:
+    def log(self, *operations: SimOperation) -> None:
         self._index += 1
         self.history.applied(self._index, operations)
 
-    def ok(self, operation: Operation, revision: int, seen: object = None) -> None:
+    def ok(self, operation: SimOperation, revision: int, seen: object = None) -> None:
         self.history.returned(operation, Outcome.OK, Answer(revision, seen))
 
     def done(self, value: bytes, revision: int, key: bytes = b"a") -> None:
@@ -40,12 +40,12 @@ class Story:
         self.ok(operation, revision)
 
     def read(self, answer: Answer, key: bytes = b"a") -> None:
-        operation = self.call(Kind.READ, key)
+        operation = self.call(OperationKind.READ, key)
         self.ok(operation, *answer)
 
 
-def item(value: bytes, create: int, mod: int, version: int, key: bytes = b"a") -> Item:
-    return Item(key, value, create, mod, version)
+def item(value: bytes, create: int, mod: int, version: int, key: bytes = b"a") -> StoredItem:
+    return StoredItem(key, value, create, mod, version)
 
 
 # Good histories.
@@ -57,7 +57,7 @@ def test_reads_between_writes() -> None:
     story.done(b"1", 2)
     story.done(b"2", 3)
     story.read(Answer(3, item(b"2", 2, 3, 2)))
-    delete = story.call(Kind.DELETE)
+    delete = story.call(OperationKind.DELETE)
     story.log(delete)
     story.ok(delete, 4, item(b"2", 2, 3, 2))
     story.read(Answer(4, None))
@@ -67,7 +67,7 @@ def test_reads_between_writes() -> None:
 
 def test_concurrent_operations_in_any_order() -> None:
     story = Story()
-    first, second, reader = story.put(b"1"), story.put(b"2", previous=True), story.call(Kind.READ)
+    first, second, reader = story.put(b"1"), story.put(b"2", previous=True), story.call(OperationKind.READ)
     story.log(second, first)
     story.ok(first, 3)
     story.ok(reader, 2, item(b"2", 2, 2, 1))  # it began before either had returned
@@ -76,8 +76,8 @@ def test_concurrent_operations_in_any_order() -> None:
 
 def test_one_of_two_swaps_wins() -> None:
     story = Story()
-    first = story.call(Kind.SWAP, value=b"1")
-    second = story.call(Kind.SWAP, value=b"2")
+    first = story.call(OperationKind.SWAP, value=b"1")
+    second = story.call(OperationKind.SWAP, value=b"2")
     story.log(first, second)
     story.ok(second, 2, item(b"1", 2, 2, 1))
     story.ok(first, 2, True)
@@ -85,7 +85,7 @@ def test_one_of_two_swaps_wins() -> None:
 
 def test_deleting_nothing_makes_no_revision() -> None:
     story = Story()
-    delete = story.call(Kind.DELETE)
+    delete = story.call(OperationKind.DELETE)
     story.log(delete)
     story.ok(delete, 1, None)
     story.done(b"1", 2)
@@ -95,7 +95,7 @@ def test_a_scan_sees_one_moment() -> None:
     story = Story()
     story.done(b"1", 2, b"a")
     story.done(b"2", 3, b"b")
-    scan = story.call(Kind.SCAN)
+    scan = story.call(OperationKind.SCAN)
     story.ok(scan, 3, (item(b"1", 2, 2, 1), item(b"2", 3, 3, 1, b"b")))
 
 
@@ -159,7 +159,7 @@ def wrong_version(story: Story) -> None:
 def lost_update(story: Story) -> None:
     story.done(b"1", 2)
     for value in (b"2", b"3"):
-        swap = story.call(Kind.SWAP, value=value, expected=1)
+        swap = story.call(OperationKind.SWAP, value=value, expected=1)
         story.log(swap)
         story.ok(swap, story.history.model.revision, True)
 
@@ -168,14 +168,14 @@ def scan_torn(story: Story) -> None:
     story.done(b"1", 2, b"a")
     story.done(b"2", 3, b"b")
     story.done(b"3", 4, b"a")
-    scan = story.call(Kind.SCAN)
+    scan = story.call(OperationKind.SCAN)
     story.ok(scan, 4, (item(b"1", 2, 2, 1), item(b"2", 3, 3, 1, b"b")))
 
 
 def scan_misses_a_key(story: Story) -> None:
     story.done(b"1", 2, b"a")
     story.done(b"2", 3, b"b")
-    scan = story.call(Kind.SCAN)
+    scan = story.call(OperationKind.SCAN)
     story.ok(scan, 3, (item(b"2", 3, 3, 1, b"b"),))
 
 
@@ -197,7 +197,7 @@ def wrong_previous_value(story: Story) -> None:
 
 def delete_says_that_nothing_was_there(story: Story) -> None:
     story.done(b"1", 2)
-    delete = story.call(Kind.DELETE)
+    delete = story.call(OperationKind.DELETE)
     story.log(delete)
     story.ok(delete, 2, None)
 
@@ -271,6 +271,6 @@ BAD: list[tuple[str, Callable[[Story], None]]] = [
 
 @pytest.mark.parametrize(("rule", "tell"), BAD, ids=[tell.__name__ for _, tell in BAD])
 def test_a_bad_history_is_reported(rule: str, tell: Callable[[Story], None]) -> None:
-    with pytest.raises(Violation) as caught:
+    with pytest.raises(InvariantViolation) as caught:
         tell(Story())
     assert caught.value.rule == rule

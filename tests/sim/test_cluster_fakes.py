@@ -11,7 +11,7 @@ from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, Store
 from raftkv.replica.effects import Forward, PeerMessage
 from raftkv.sim.clock import TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
-from raftkv.sim.network import Conditions, Network
+from raftkv.sim.network import Network, NetworkConditions
 from raftkv.state.commands import Command
 from raftkv.state.store import MemoryStore
 
@@ -163,7 +163,7 @@ class Wire:
 
 def test_a_stream_keeps_its_order() -> None:
     wire = Wire()
-    wire.network.conditions = Conditions(delay=5 * TICK, outside_stream=1.0, lost=0.5, late_ticks=50)
+    wire.network.conditions = NetworkConditions(delay=5 * TICK, outside_stream=1.0, lost=0.5, late_ticks=50)
     wire.send(*range(50))
     wire.run(100)
     assert wire.numbers() == list(range(50))
@@ -211,7 +211,7 @@ def test_a_short_cut_holds_messages_back_and_a_long_one_breaks_the_stream() -> N
 @pytest.mark.parametrize("units", range(1, 40))
 def test_messages_keep_their_order_behind_a_cut_link(units: int) -> None:
     wire = Wire()
-    wire.network.conditions = Conditions(delay=20)
+    wire.network.conditions = NetworkConditions(delay=20)
     wire.network.set_cut({(1, 2)})
     wire.send(*range(20))
     wire.run(units / TICK)
@@ -267,7 +267,7 @@ def test_on_a_limited_link_entries_delay_later_messages() -> None:
 
 def test_messages_outside_the_stream_are_lost_repeated_and_reordered() -> None:
     wire = Wire()
-    wire.network.conditions = Conditions(outside_stream=1.0, lost=0.3, duplicated=0.3, late_ticks=20)
+    wire.network.conditions = NetworkConditions(outside_stream=1.0, lost=0.3, duplicated=0.3, late_ticks=20)
     for number in range(1, 101):
         wire.network.send(1, 2, Heartbeat(1, 0, number))
     wire.run(100)

@@ -14,7 +14,7 @@ from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, Role, Snap
 from raftkv.replica.effects import Persist
 from raftkv.sim.checkers import Invariants
 from raftkv.sim.disk import SimLog
-from raftkv.sim.history import Violation
+from raftkv.sim.history import InvariantViolation
 
 CONF = ConfState((1, 2, 3))
 
@@ -317,6 +317,6 @@ BAD: list[tuple[str, Callable[[World], None]]] = [
 
 @pytest.mark.parametrize(("rule", "act"), BAD, ids=[act.__name__ for _, act in BAD])
 def test_a_broken_invariant_is_reported(rule: str, act: Callable[[World], None]) -> None:
-    with pytest.raises(Violation) as caught:
+    with pytest.raises(InvariantViolation) as caught:
         act(World())
     assert caught.value.rule == rule

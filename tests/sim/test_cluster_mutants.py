@@ -23,7 +23,7 @@ from raftkv.replica.effects import Forward
 from raftkv.replica.proposals import ForwardFilter, Proposals
 from raftkv.replica.replica import Replica
 from raftkv.sim.disk import SimLog, SimState
-from raftkv.sim.history import Operation
+from raftkv.sim.history import SimOperation
 from raftkv.sim.node import SimNode
 from raftkv.sim.run import SeedFailed, run_seed
 
@@ -77,13 +77,13 @@ def votes_for_any_log(patch: pytest.MonkeyPatch) -> None:
 
 
 def forgets_its_vote_in_a_crash(patch: pytest.MonkeyPatch) -> None:
-    original = SimLog._set
+    original = SimLog._set_hard_state
 
     def keep(self: SimLog, hard_state: HardState | None) -> None:
         original(self, hard_state)
         self.hard_state = HardState(self.hard_state.term, 0, self.hard_state.commit)
 
-    patch.setattr(SimLog, "_set", keep)
+    patch.setattr(SimLog, "_set_hard_state", keep)
 
 
 def reads_without_asking_a_quorum(patch: pytest.MonkeyPatch) -> None:
@@ -133,7 +133,7 @@ def does_not_send_again_on_a_new_stream(patch: pytest.MonkeyPatch) -> None:
 def calls_what_was_sent_failed(patch: pytest.MonkeyPatch) -> None:
     original = SimNode.time_out
 
-    def time_out(self: SimNode, operation: Operation) -> None:
+    def time_out(self: SimNode, operation: SimOperation) -> None:
         pending = self.calls.get(operation)
         if pending is not None:
             pending.term = 0

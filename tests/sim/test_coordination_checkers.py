@@ -8,9 +8,9 @@ import pytest
 
 from raftkv._pb.state_pb2 import LeaseExpire, SessionExpire
 from raftkv.client.clock import lease_deadline
-from raftkv.sim.clients import _Lease
+from raftkv.sim.clients import _ClientLease
 from raftkv.sim.coordination import CoordinationChecker, CoordinationModel, HeldLock
-from raftkv.sim.history import Answer, Kind, Operation, Violation
+from raftkv.sim.history import Answer, InvariantViolation, OperationKind, SimOperation
 from raftkv.sim.requests import (
     CloseSession,
     CreateLockKey,
@@ -18,10 +18,10 @@ from raftkv.sim.requests import (
     GrantLease,
     Mutation,
     OpenSession,
-    Put,
     Request,
     RevokeLease,
     SessionCall,
+    SimPut,
 )
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import RefusalCode
@@ -33,14 +33,14 @@ def call(seq: int, mutation: Mutation, first_incomplete: int = 1, session: int =
     return SessionCall(session, seq, first_incomplete, mutation)
 
 
-def write(value: bytes = b"1", token: int = 0) -> Put:
-    return Put(b"a", value, (b"lock", token) if token else None)
+def write(value: bytes = b"1", token: int = 0) -> SimPut:
+    return SimPut(b"a", value, (b"lock", token) if token else None)
 
 
 @pytest.mark.parametrize("ttl_s", [0.5, 2.0, 4.0, 12.0, 3600.0])
 def test_simulated_clients_rely_on_a_lease_as_long_as_the_sdk_does(ttl_s: float) -> None:
     """The simulator cannot import the SDK, so the formula exists twice."""
-    lease = _Lease(1, round(ttl_s * 1000), 0.0)
+    lease = _ClientLease(1, round(ttl_s * 1000), 0.0)
     lease.extend(100.0, ttl_s)
     assert lease.deadline_s == pytest.approx(lease_deadline(100.0, ttl_s))
 
@@ -198,7 +198,7 @@ BREACHES: list[Callable[[CoordinationChecker], None]] = [
 
 @pytest.mark.parametrize("breach", BREACHES, ids=lambda breach: breach.__name__)
 def test_each_breach_is_reported(breach: Callable[[CoordinationChecker], None]) -> None:
-    with pytest.raises(Violation) as found:
+    with pytest.raises(InvariantViolation) as found:
         breach(CoordinationChecker())
     assert found.value.rule == breach.__doc__
 
@@ -215,7 +215,7 @@ class Story:
 
     def does(self, request: Request) -> Answer:
         self._index += 1
-        return self.model.apply(Operation(self._index, Kind.COMMAND, b"", request=request), self._index)
+        return self.model.apply(SimOperation(self._index, OperationKind.COMMAND, b"", request=request), self._index)
 
 
 def test_a_call_is_done_once_until_its_client_has_the_answer() -> None:

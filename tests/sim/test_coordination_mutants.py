@@ -13,7 +13,7 @@ from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.replica import Replica
 from raftkv.sim.clients import _Client
 from raftkv.sim.coordination import CoordinationModel
-from raftkv.sim.history import Violation
+from raftkv.sim.history import InvariantViolation
 from raftkv.sim.lease_host import SimLeaseHost
 from raftkv.sim.run import SeedFailed, run_seed
 from raftkv.state import txn
@@ -121,7 +121,7 @@ def whoever_stands_in_the_queue_believes_it_holds(patch: pytest.MonkeyPatch) -> 
         return True
         yield  # a program, as the original is
 
-    patch.setattr(_Client, "_wait", wait)
+    patch.setattr(_Client, "_wait_for_lock", wait)
 
 
 MUTANTS: list[Patch] = [
@@ -166,7 +166,7 @@ def find(mutant: Patch, monkeypatch: pytest.MonkeyPatch, seeds_max: int, **run: 
     print(str(found).splitlines()[0])
     assert re.search(r"python -m raftkv.sim --seed \d+ --ticks \d+ .*--coordination", str(found)), "how to replay it"
     broken = found.__cause__
-    assert isinstance(broken, Violation), found
+    assert isinstance(broken, InvariantViolation), found
     assert broken.rule in (mutant.__doc__ or "").split(), found
 
 

@@ -47,7 +47,9 @@ def test_figure_8(seed: int) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_split_vote(seed: int) -> None:
     run = play("split-vote", seed)
-    assert [node["role"] for node in nodes_at(run, "Two votes each")[:4]] == ["candidate"] * 2 + ["follower"] * 2
+    assert [node["role"] for node in nodes_at(run, "Each candidate gets two votes")[:4]] == ["candidate"] * 2 + [
+        "follower"
+    ] * 2
     (leader,) = [node for node in nodes_at(run, "One ") if node["role"] == "leader"]
     assert leader["term"] > 1
 
@@ -96,7 +98,8 @@ def _break_promises(acceptor: paxos.Acceptor, request: paxos.Request, answer: An
 
 
 @pytest.mark.parametrize(
-    ("target", "bug"), [("Proposer.pick", lambda proposer, _: proposer.wish), ("Acceptor.answer", _break_promises)]
+    ("target", "bug"),
+    [("Proposer.pick", lambda proposer, _: proposer.preferred_value), ("Acceptor.answer", _break_promises)],
 )
 def test_the_checks_find_a_bug_in_paxos(target: str, bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{paxos.__name__}.{target}", bug)

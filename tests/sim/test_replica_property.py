@@ -24,13 +24,13 @@ from raftkv.replica.replica import Replica
 from raftkv.sim import operations
 from raftkv.sim.checkers import Invariants
 from raftkv.sim.disk import SimLog
-from raftkv.sim.history import READS, History, Kind, Operation, Outcome
+from raftkv.sim.history import READS, OperationKind, Outcome, SimHistory, SimOperation
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 
 CONF = ConfState((1, 2, 3))
 CONFIG = RaftConfig(heartbeat_ticks=1, election_ticks=4, disk_stall_ticks=30, read_retry_ticks=3, append_bytes_max=100)
-KINDS = [Kind.PUT, Kind.PUT, Kind.SWAP, Kind.DELETE, Kind.READ]
+KINDS = [OperationKind.PUT, OperationKind.PUT, OperationKind.SWAP, OperationKind.DELETE, OperationKind.READ]
 KEYS = [b"a", b"b"]
 
 nodes = st.integers(1, 3)
@@ -54,7 +54,7 @@ class Member:
     def start(self) -> None:
         self.lives += 1
         self.machine = StateMachine(self.state.copy())
-        self.calls: dict[Operation, PendingCommand | None] = {}
+        self.calls: dict[SimOperation, PendingCommand | None] = {}
         self.raft = Raft(self.id, CONFIG, self.durable, self.machine.applied_index, Random(10 * self.id + self.lives))
         self.replica = Replica(self.raft, 100 * self.id + self.lives, batch_commands_min=2, entry_bytes_max=60)
 
@@ -96,12 +96,12 @@ class Replicas(RuleBasedStateMachine):
     @initialize()
     def begin(self) -> None:
         self.checks = Invariants(CONF)
-        self.history = History()
+        self.history = SimHistory()
         self.members = {node_id: Member(node_id) for node_id in CONF.voters}
         self.links: dict[tuple[NodeId, NodeId], list[PeerMessage]] = {
             (a, b): [] for a in CONF.voters for b in CONF.voters if a != b
         }
-        self.by_payload: dict[bytes, Operation] = {}
+        self.by_payload: dict[bytes, SimOperation] = {}
         self.away = 0  # the node without messages in `all_goes_well_for_a_while`
         for member in self.members.values():
             self.checks.started(member)
@@ -178,11 +178,11 @@ class Replicas(RuleBasedStateMachine):
         self.turn(node)
 
     @rule(node=nodes, kinds=st.lists(st.sampled_from(KINDS), min_size=1, max_size=4), key=st.sampled_from(KEYS))
-    def callers_come(self, node: int, kinds: list[Kind], key: bytes) -> None:
+    def callers_come(self, node: int, kinds: list[OperationKind], key: bytes) -> None:
         member = self.members[node]
         for kind in kinds:
-            operation = Operation(len(self.history.operations) + 1, kind, key, node=node)
-            if kind in (Kind.PUT, Kind.SWAP):
+            operation = SimOperation(len(self.history.operations) + 1, kind, key, node=node)
+            if kind in (OperationKind.PUT, OperationKind.SWAP):
                 operation.value = b"%d" % operation.id
             self.history.called(operation)
             if kind in READS:
@@ -277,12 +277,12 @@ class Replicas(RuleBasedStateMachine):
             if waiter in member.calls:
                 self.tell(member, waiter, lambda operation: operations.serve_read(member.machine, operation))
         for waiter in answers.unknown:
-            assert isinstance(waiter, Operation)
+            assert isinstance(waiter, SimOperation)
             del member.calls[waiter]
             self.history.returned(waiter, Outcome.UNKNOWN)
 
     def tell(self, member: Member, waiter: object, answer: object) -> None:
-        assert isinstance(waiter, Operation)
+        assert isinstance(waiter, SimOperation)
         assert callable(answer)
         del member.calls[waiter]
         self.history.returned(waiter, Outcome.OK, answer(waiter))

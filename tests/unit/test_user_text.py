@@ -21,10 +21,10 @@ def test_a_file_reads_the_same_however_it_was_saved(tmp_path: Path, encoding: st
 
 def test_an_invisible_character_in_a_toml_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("a = 1\nb\u00a0= 2\n")
-    with pytest.raises(ValueError, match=r"is no TOML: .*; line 2 has no-break space"):
+    with pytest.raises(ValueError, match=r"is not valid TOML: .*; line 2 has no-break space"):
         read_toml(tmp_path / "file")
     (tmp_path / "file").write_text("a = [\n")
-    with pytest.raises(ValueError, match=r"is no TOML: [^;]*$"):
+    with pytest.raises(ValueError, match=r"is not valid TOML: [^;]*$"):
         read_toml(tmp_path / "file")
 
 

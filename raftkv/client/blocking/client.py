@@ -1,11 +1,12 @@
-"""`Client`: the blocking twin of `AsyncClient`.
+"""`Client`: the blocking wrapper around `AsyncClient`.
 
-    Client (any thread) --coroutine--> the one loop thread of the process --result--> Client
+Each class here wraps an asyncio object. Each method runs a coroutine in the shared *loop thread* and waits for the
+result. Any thread may call these methods. In constructors, `twin` is the wrapped object and `call` is the loop thread.
 
-Each object here has an asynchronous twin: `Client` has an `AsyncClient`, and `BlockingCluster` has a `Cluster`. Each
-method runs the twin's method in the loop thread, and waits for the result. One call takes 0.62 ms, and 0.51 ms with
-`AsyncClient`; if 16 or more threads make calls, there is no difference. At the end of the process, the loop thread
-closes the clients that were left open.
+A request takes 0.62 ms, compared with 0.51 ms for `AsyncClient`. With 16 or more calling threads the two clients are
+equally fast.
+
+An argument left at `DEFAULT` takes its value from the client's settings.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from raftkv.client.connections.events import Hook
 from raftkv.client.connections.pool import ClientStats
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.connections.tls import TLS
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.kv import Sort
 from raftkv.client.maintenance import Maintenance
 from raftkv.client.methods import Method, RequestT, ResponseT
@@ -57,106 +58,108 @@ from raftkv.client.results import (
 from raftkv.client.txn import Branches, Guard, TxnBuilder
 
 BlockingTxn: TypeAlias = TxnBuilder[TxnResult]
-"""What `Client.txn()` returns: like `Txn`, but `commit` returns the result itself."""
+"""The return type of `Client.txn()`. Its `commit` blocks and returns the result."""
 
 
 class BlockingCluster:
-    """`client.cluster`; see `Cluster`."""
+    """The blocking version of `Cluster`, available as `client.cluster`."""
 
-    __slots__ = ("_call", "_twin")
+    __slots__ = ("_loop_thread", "_wrapped")
 
     def __init__(self, twin: Cluster, call: LoopThread) -> None:
-        self._twin = twin
-        self._call = call
+        self._wrapped = twin
+        self._loop_thread = call
 
     def members(self, *, linearizable: bool = True, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
-        """As `Cluster.members`."""
-        return self._call(self._twin.members(linearizable=linearizable, timeout=timeout))
+        """See `Cluster.members`."""
+        return self._loop_thread.run(self._wrapped.members(linearizable=linearizable, timeout=timeout))
 
     def add(
         self, peer: str | Sequence[str], *, name: str = "", learner: bool = False, timeout: TimeoutArg = DEFAULT
     ) -> Member:
-        """As `Cluster.add`."""
-        return self._call(self._twin.add(peer, name=name, learner=learner, timeout=timeout))
+        """See `Cluster.add`."""
+        return self._loop_thread.run(self._wrapped.add(peer, name=name, learner=learner, timeout=timeout))
 
     def remove(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
-        """As `Cluster.remove`."""
-        return self._call(self._twin.remove(member, timeout=timeout))
+        """See `Cluster.remove`."""
+        return self._loop_thread.run(self._wrapped.remove(member, timeout=timeout))
 
     def update(
         self, member: int | str, peer: str | Sequence[str], *, timeout: TimeoutArg = DEFAULT
     ) -> tuple[Member, ...]:
-        """As `Cluster.update`."""
-        return self._call(self._twin.update(member, peer, timeout=timeout))
+        """See `Cluster.update`."""
+        return self._loop_thread.run(self._wrapped.update(member, peer, timeout=timeout))
 
     def promote(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
-        """As `Cluster.promote`."""
-        return self._call(self._twin.promote(member, timeout=timeout))
+        """See `Cluster.promote`."""
+        return self._loop_thread.run(self._wrapped.promote(member, timeout=timeout))
 
     def replace(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
-        """As `Cluster.replace`."""
-        return self._call(self._twin.replace(member, timeout=timeout))
+        """See `Cluster.replace`."""
+        return self._loop_thread.run(self._wrapped.replace(member, timeout=timeout))
 
     def status(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
-        """As `Cluster.status`."""
-        return self._call(self._twin.status(timeout=timeout))
+        """See `Cluster.status`."""
+        return self._loop_thread.run(self._wrapped.status(timeout=timeout))
 
     def move_leader(self, target: int | str, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """As `Cluster.move_leader`."""
-        self._call(self._twin.move_leader(target, timeout=timeout))
+        """See `Cluster.move_leader`."""
+        self._loop_thread.run(self._wrapped.move_leader(target, timeout=timeout))
 
 
 class BlockingMaintenance:
-    """`client.maintenance`; see `Maintenance`."""
+    """The blocking version of `Maintenance`, available as `client.maintenance`."""
 
-    __slots__ = ("_call", "_twin")
+    __slots__ = ("_loop_thread", "_wrapped")
 
     def __init__(self, twin: Maintenance, call: LoopThread) -> None:
-        self._twin = twin
-        self._call = call
+        self._wrapped = twin
+        self._loop_thread = call
 
     def hash_kv(
         self, revision: int = 0, *, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT
     ) -> tuple[HashKV, ...]:
-        """As `Maintenance.hash_kv`."""
-        return self._call(self._twin.hash_kv(revision, endpoint=endpoint, timeout=timeout))
+        """See `Maintenance.hash_kv`."""
+        return self._loop_thread.run(self._wrapped.hash_kv(revision, endpoint=endpoint, timeout=timeout))
 
     def defragment(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> tuple[str, ...]:
-        """As `Maintenance.defragment`."""
-        return self._call(self._twin.defragment(endpoint=endpoint, timeout=timeout))
+        """See `Maintenance.defragment`."""
+        return self._loop_thread.run(self._wrapped.defragment(endpoint=endpoint, timeout=timeout))
 
     def alarms(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
-        """As `Maintenance.alarms`."""
-        return self._call(self._twin.alarms(timeout=timeout))
+        """See `Maintenance.alarms`."""
+        return self._loop_thread.run(self._wrapped.alarms(timeout=timeout))
 
     def disarm(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
-        """As `Maintenance.disarm`."""
-        return self._call(self._twin.disarm(timeout=timeout))
+        """See `Maintenance.disarm`."""
+        return self._loop_thread.run(self._wrapped.disarm(timeout=timeout))
 
     def snapshot(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> Iterator[bytes]:
-        """As `Maintenance.snapshot`."""
-        return self._call.iterate(self._twin.snapshot(endpoint=endpoint, timeout=timeout))
+        """See `Maintenance.snapshot`."""
+        return self._loop_thread.iterate(self._wrapped.snapshot(endpoint=endpoint, timeout=timeout))
 
     def _snapshot_parts(self, endpoint: str | None, timeout: TimeoutArg) -> Iterator[maintenance_pb2.SnapshotResponse]:
-        """As `Maintenance._snapshot_parts`."""
-        return self._call.iterate(self._twin._snapshot_parts(endpoint, timeout))
+        """See `Maintenance._snapshot_parts`."""
+        return self._loop_thread.iterate(self._wrapped._snapshot_parts(endpoint, timeout))
 
     def save_snapshot(
         self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: TimeoutArg = None
     ) -> SavedSnapshot:
-        """As `Maintenance.save_snapshot`."""
-        return self._call(self._twin.save_snapshot(path, endpoint=endpoint, timeout=timeout))
+        """See `Maintenance.save_snapshot`."""
+        return self._loop_thread.run(self._wrapped.save_snapshot(path, endpoint=endpoint, timeout=timeout))
 
 
 class Client(BlockingCoordination):
-    """A client of a raftkv (or etcd) cluster that blocks; safe to be used from many threads at once.
+    """A blocking, thread-safe client for a raftkv or etcd cluster.
 
-    Arguments, methods, results and errors are those of `AsyncClient`. Callbacks (`event_hooks`, `state.on_change`) run
-    in the loop thread, which all blocking clients of the process share. They must not use a blocking client: the thread
-    would wait for itself.
+    Arguments, methods, results and errors are the same as for `AsyncClient`. Callbacks (`event_hooks`,
+    `state.on_change`) run in the loop thread, which all blocking clients of the process share. A callback must not use
+    a blocking client, because that would deadlock the loop thread.
+
+    The methods for leases, watches, locks and elections are inherited from `BlockingCoordination`.
     """
 
-    _call: LoopThread  # a callable: it runs a coroutine in the loop thread and returns the result
+    _loop_thread: LoopThread
 
     def __init__(
         self,
@@ -177,7 +180,7 @@ class Client(BlockingCoordination):
         password: str | None = None,
         trace_ratio: float | None = None,
     ) -> None:
-        twin = AsyncClient(
+        async_client = AsyncClient(
             endpoints,
             timeout=timeout,
             retry=retry,
@@ -194,20 +197,20 @@ class Client(BlockingCoordination):
             password=password,
             trace_ratio=trace_ratio,
         )
-        self._use(twin, loop_thread())
+        self._bind(async_client, loop_thread())
 
-    def _use(self, twin: AsyncClient, call: LoopThread) -> None:
-        self._twin = twin
-        self._call = call
+    def _bind(self, twin: AsyncClient, call: LoopThread) -> None:
+        self._wrapped = twin
+        self._loop_thread = call
         self.cluster = BlockingCluster(twin.cluster, call)
         self.maintenance = BlockingMaintenance(twin.maintenance, call)
         self.auth = BlockingAuth(twin.auth, call)
         self.quotas = BlockingQuotas(twin.quotas, call)
-        call.clients.add(twin)
+        call.clients.add(twin)  # the loop thread closes these clients when the process exits
 
     @classmethod
     def from_url(cls, url: str, **settings: Any) -> Self:
-        """As `AsyncClient.from_url`."""
+        """See `AsyncClient.from_url`."""
         return cls(**{**settings_from_url(url), **settings})
 
     def with_options(
@@ -218,55 +221,67 @@ class Client(BlockingCoordination):
         namespace: Text | None = None,
         consistency: Consistency | None = None,
     ) -> Self:
-        """As `AsyncClient.with_options`."""
+        """See `AsyncClient.with_options`."""
         clone = type(self).__new__(type(self))
-        twin = self._twin.with_options(timeout=timeout, retry=retry, namespace=namespace, consistency=consistency)
-        clone._use(twin, self._call)
+        async_client = self._wrapped.with_options(
+            timeout=timeout, retry=retry, namespace=namespace, consistency=consistency
+        )
+        clone._bind(async_client, self._loop_thread)
         return clone
 
     def __getstate__(self) -> dict[str, Any]:
-        """As `AsyncClient.__getstate__`."""
-        return self._twin.__getstate__()
+        """See `AsyncClient.__getstate__`."""
+        return self._wrapped.__getstate__()
 
     def __setstate__(self, settings: dict[str, Any]) -> None:
         Client.__init__(self, **settings)
 
     def __copy__(self) -> Self:
-        """As `AsyncClient.__copy__`."""
+        """See `AsyncClient.__copy__`."""
         copied = type(self).__new__(type(self))
-        copied.__setstate__(self._twin._settings())
+        copied.__setstate__(self._wrapped._settings())
         return copied
 
     def __deepcopy__(self, _: object) -> Self:
         return self.__copy__()
 
     @property
+    def async_client(self) -> AsyncClient:
+        """The `AsyncClient` that this client wraps. Use it only in coroutines that `loop_thread` runs."""
+        return self._wrapped
+
+    @property
+    def loop_thread(self) -> LoopThread:
+        """The thread of this client's event loop. `loop_thread.run(coroutine)` returns the coroutine's result."""
+        return self._loop_thread
+
+    @property
     def endpoints(self) -> tuple[str, ...]:
-        """As `AsyncClient.endpoints`."""
-        return self._twin.endpoints
+        """See `AsyncClient.endpoints`."""
+        return self._wrapped.endpoints
 
     @property
     def namespace(self) -> bytes:
-        """As `AsyncClient.namespace`."""
-        return self._twin.namespace
+        """See `AsyncClient.namespace`."""
+        return self._wrapped.namespace
 
     @property
     def state(self) -> Connectivity:
-        """As `AsyncClient.state`."""
-        return self._twin.state
+        """See `AsyncClient.state`."""
+        return self._wrapped.state
 
     @property
     def revision(self) -> int:
-        """As `AsyncClient.revision`."""
-        return self._twin.revision
+        """See `AsyncClient.revision`."""
+        return self._wrapped.revision
 
     def stats(self) -> ClientStats:
-        """As `AsyncClient.stats`."""
-        return self._twin.stats()
+        """See `AsyncClient.stats`."""
+        return self._wrapped.stats()
 
     def connect(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """As `AsyncClient.connect`."""
-        self._call(self._twin.connect(timeout=timeout))
+        """See `AsyncClient.connect`."""
+        self._loop_thread.run(self._wrapped.connect(timeout=timeout))
 
     def call(
         self,
@@ -276,19 +291,20 @@ class Client(BlockingCoordination):
         *,
         timeout: TimeoutArg = DEFAULT,
     ) -> ResponseT:
-        """As `AsyncClient.call`."""
-        return self._call(self._twin.call(method, request, purpose, timeout=timeout))
+        """See `AsyncClient.call`."""
+        return self._loop_thread.run(self._wrapped.call(method, request, purpose, timeout=timeout))
 
     def stream(
         self, method: Method[RequestT, ResponseT], request: RequestT, *, timeout: TimeoutArg = None
     ) -> Iterator[ResponseT]:
-        """As `AsyncClient.stream`."""
-        return self._call.iterate(self._twin.stream(method, request, timeout=timeout))
+        """See `AsyncClient.stream`."""
+        return self._loop_thread.iterate(self._wrapped.stream(method, request, timeout=timeout))
 
     def close(self, *, grace_s: float = 0.0) -> None:
-        """As `AsyncClient.close`. In a forked child this does nothing: the connections are the parent's."""
-        if self._call.pid in (0, os.getpid()):
-            self._call(self._twin.close(grace_s=grace_s))
+        """See `AsyncClient.close`. In a forked child this does nothing: the connections are the parent's."""
+        # `pid` is 0 until the loop thread starts.
+        if self._loop_thread.pid in (0, os.getpid()):
+            self._loop_thread.run(self._wrapped.close(grace_s=grace_s))
 
     def __enter__(self) -> Self:
         return self
@@ -311,9 +327,9 @@ class Client(BlockingCoordination):
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue | None:
-        """As `AsyncClient.get`."""
-        return self._call(
-            self._twin.get(
+        """See `AsyncClient.get`."""
+        return self._loop_thread.run(
+            self._wrapped.get(
                 key,
                 revision=revision,
                 serializable=serializable,
@@ -343,9 +359,9 @@ class Client(BlockingCoordination):
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> RangeResult:
-        """As `AsyncClient.range`."""
-        return self._call(
-            self._twin.range(
+        """See `AsyncClient.range`."""
+        return self._loop_thread.run(
+            self._wrapped.range(
                 key,
                 end,
                 prefix=prefix,
@@ -373,18 +389,22 @@ class Client(BlockingCoordination):
         revision: int = 0,
         keys_only: bool = False,
         serializable: bool | None = None,
+        max_staleness: float | None = None,
+        min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> Iterator[KeyValue]:
-        """As `AsyncClient.scan`."""
-        pages = self._twin.pages(
+        """See `AsyncClient.scan`."""
+        pages = self._wrapped.pages(
             prefix,
             page_size=page_size,
             revision=revision,
             keys_only=keys_only,
             serializable=serializable,
+            max_staleness=max_staleness,
+            min_revision=min_revision,
             timeout=timeout,
         )
-        for page in self._call.iterate(pages):
+        for page in self._loop_thread.iterate(pages):
             yield from page
 
     def put(
@@ -401,9 +421,9 @@ class Client(BlockingCoordination):
         guards: Sequence[Guard] = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> PutResult:
-        """As `AsyncClient.put`."""
-        return self._call(
-            self._twin.put(
+        """See `AsyncClient.put`."""
+        return self._loop_thread.run(
+            self._wrapped.put(
                 key,
                 value,
                 lease=lease,
@@ -428,15 +448,15 @@ class Client(BlockingCoordination):
         guards: Sequence[Guard] = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> DeleteResult:
-        """As `AsyncClient.delete`."""
-        return self._call(
-            self._twin.delete(
+        """See `AsyncClient.delete`."""
+        return self._loop_thread.run(
+            self._wrapped.delete(
                 key, end, prefix=prefix, prev=prev, if_revision=if_revision, guards=guards, timeout=timeout
             )
         )
 
     def txn(self, *, guards: Sequence[Guard] = ()) -> BlockingTxn:
-        """As `AsyncClient.txn`; `commit()` returns the result itself."""
+        """See `AsyncClient.txn`; `commit()` blocks and returns the result."""
 
         def send(branches: Branches, timeout: TimeoutArg) -> TxnResult:
             return self.commit(branches, guards=guards, timeout=timeout)
@@ -444,8 +464,8 @@ class Client(BlockingCoordination):
         return TxnBuilder(send)
 
     def commit(self, branches: Branches, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> TxnResult:
-        """As `AsyncClient.commit`."""
-        return self._call(self._twin.commit(branches, guards=guards, timeout=timeout))
+        """See `AsyncClient.commit`."""
+        return self._loop_thread.run(self._wrapped.commit(branches, guards=guards, timeout=timeout))
 
     def update(
         self,
@@ -455,9 +475,9 @@ class Client(BlockingCoordination):
         max_retries: int = 16,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
-        """As `AsyncClient.update`. `change` is called in the loop thread, so it must not use a blocking client."""
-        return self._call(self._twin.update(key, change, max_retries=max_retries, timeout=timeout))
+        """See `AsyncClient.update`. `change` is called in the loop thread, so it must not use a blocking client."""
+        return self._loop_thread.run(self._wrapped.update(key, change, max_retries=max_retries, timeout=timeout))
 
     def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:
-        """As `AsyncClient.compact`."""
-        return self._call(self._twin.compact(revision, physical=physical, timeout=timeout))
+        """See `AsyncClient.compact`."""
+        return self._loop_thread.run(self._wrapped.compact(revision, physical=physical, timeout=timeout))

@@ -1,9 +1,16 @@
-"""Leases, watches, locks and elections for `Client`: blocking twins of those in `raftkv.client.coordination`.
+"""Blocking wrappers for the leases, watches, locks and elections of `raftkv.client.coordination`.
 
-A thread cannot be cancelled. So when a lock is lost, the body of a `with` continues until it checks the lock
-(`check()`, `remaining()`, `lost`, a guarded write) or ends; then LockLost is raised. These checks read the clock, so
-they notice the end of the lease even while the loop thread is held up. Only that thread calls callbacks, and notices
-that the lock's key was deleted.
+Each constructor takes the asyncio object to wrap (`twin`) and the *loop thread* (`call`), which runs the client's event
+loop. `BlockingLease` wraps `Lease`, and so on. The docstrings of the wrapped classes give the details.
+
+A signal handler may raise an exception, such as KeyboardInterrupt, while a method waits for the loop thread. The
+interrupted call must not leak a lease or lock, or lose a watch event. If a call succeeds but its caller was
+interrupted, `LoopThread.run(coroutine, undo)` runs `undo`. An interrupted release finishes in the background.
+
+A thread cannot be cancelled. When a lock is lost, the body of its `with` block therefore keeps running. LockLost is
+raised when the block exits. The body can detect the loss earlier through `check()`, `remaining()` or `lost`. These
+checks detect an expired lease even while the loop thread is blocked. Callbacks and the detection of a deleted lock key
+must wait for the loop thread.
 """
 
 from __future__ import annotations
@@ -23,7 +30,8 @@ from raftkv.client.coordination.election import Election, Leadership
 from raftkv.client.coordination.lease import Lease, LeaseGrant, LeaseInfo, LeaseState
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import Filter, Watch
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import TimeIsUp
+from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.options import DEFAULT, Default, TimeoutArg
 from raftkv.client.results import Event, KeyValue, WatchBatch
 from raftkv.client.txn import Guard
@@ -32,76 +40,76 @@ T = TypeVar("T")
 
 
 class BlockingLease:
-    """As `Lease`: `with client.lease(10) as lease:`, or `client.lease(10).grant()`."""
+    """A blocking `Lease`. Use `with client.lease(10) as lease:` or `client.lease(10).grant()`."""
 
     def __init__(self, twin: Lease, call: LoopThread) -> None:
-        self._twin = twin
-        self._call = call
+        self._wrapped = twin
+        self._loop_thread = call
         self.lost: Final = LostEvent(lambda: bool(twin.id) and twin.state is LeaseState.LOST, twin.remaining)
-        """Set when the lease is lost; revoking it yourself sets this too."""
+        """A `threading.Event` that is set when the lease is lost or explicitly revoked."""
 
     def grant(self) -> Self:
-        """As `Lease.grant`."""
-        self._call.run(self._grant(), lambda _: self._twin.abandon())
+        """See `Lease.grant`."""
+        self._loop_thread.run(self._grant(), lambda _: self._wrapped.abandon())
         return self
 
     async def _grant(self) -> None:
-        await self._twin.grant()
-        self._twin.on_lost(self.lost.set)
+        await self._wrapped.grant()
+        self._wrapped.on_lost(self.lost.set)
 
     @property
     def id(self) -> int:
         """The lease's id; 0 before it was granted."""
-        return self._twin.id
+        return self._wrapped.id
 
     @property
     def ttl_s(self) -> float:
         """The time to live, as granted."""
-        return self._twin.ttl_s
+        return self._wrapped.ttl_s
 
     @property
     def state(self) -> LeaseState:
-        """As `Lease.state`."""
-        return self._twin.state
+        """See `Lease.state`."""
+        return self._wrapped.state
 
     @property
     def deadline(self) -> float:
-        """As `Lease.deadline`."""
-        return self._twin.deadline
+        """The time until which the lease is guaranteed to be alive. See `Lease.deadline`."""
+        return self._wrapped.deadline
 
     @property
     def why_lost(self) -> str:
-        """As `Lease.why_lost`."""
-        return self._twin.why_lost
+        """See `Lease.why_lost`."""
+        return self._wrapped.why_lost
 
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """As `Lease.on_lost`. `callback` is called in the loop thread, and must not block."""
-        remove_callback = self._call(in_loop(lambda: self._twin.on_lost(callback)))
-        return lambda: self._call(in_loop(remove_callback))
+        """See `Lease.on_lost`. `callback` is called in the loop thread, and must not block."""
+        remove_callback = self._loop_thread.run(in_loop(lambda: self._wrapped.on_lost(callback)))
+        return lambda: self._loop_thread.run(in_loop(remove_callback))
 
     def remaining(self) -> float:
-        """As `Lease.remaining`."""
-        return self._twin.remaining()
+        """Return the seconds for which the lease is certainly still alive, or 0.0 if it is lost."""
+        return self._wrapped.remaining()
 
     def check(self) -> None:
-        """As `Lease.check`."""
-        self._twin.check()
+        """Raise LeaseLost unless the lease is certainly alive."""
+        self._wrapped.check()
 
     def revoke(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """As `Lease.revoke`."""
+        """See `Lease.revoke`."""
         try:
-            self._call(self._twin.revoke(timeout=timeout))
+            self._loop_thread.run(self._wrapped.revoke(timeout=timeout))
         except BaseException as error:
-            self._call.complete(self._twin.abandon, error)
+            self._loop_thread.release_if_interrupted(self._wrapped.abandon, error)
             raise
 
     def abandon(self) -> None:
-        """As `Lease.abandon`."""
-        self._call(in_loop(self._twin.abandon))
+        """Revoke the lease in the background. See `Lease.abandon`."""
+        self._loop_thread.run(in_loop(self._wrapped.abandon))
 
     def let_run_out(self) -> None:
-        """As `Lease.let_run_out`."""
-        self._call(in_loop(self._twin.let_run_out))
+        """Stop renewing the lease, so that it expires. See `Lease.let_run_out`."""
+        self._loop_thread.run(in_loop(self._wrapped.let_run_out))
 
     def __enter__(self) -> Self:
         return self if self.id else self.grant()
@@ -110,54 +118,56 @@ class BlockingLease:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            self._call(self._twin.__aexit__(kind, error, traceback))
+            self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
-            self._call.complete(self._twin.abandon, failure)
+            self._loop_thread.release_if_interrupted(self._wrapped.abandon, failure)
             raise
 
 
 class BlockingWatch:
-    """As `Watch`: `with client.watch("config/", prefix=True) as watch: for event in watch: ...`."""
+    """A blocking `Watch`. Use `with client.watch("config/", prefix=True) as watch:`, and iterate over `watch`."""
 
     def __init__(self, twin: Watch, call: LoopThread) -> None:
-        self._twin = twin
-        self._call = call
+        self._wrapped = twin
+        self._loop_thread = call
 
     @property
     def revision(self) -> int:
-        """As `Watch.revision`."""
-        return self._twin.revision
+        """The revision up to which all events have been read, or 0 before the watch starts."""
+        return self._wrapped.revision
 
     @property
     def endpoint(self) -> str:
-        """As `Watch.endpoint`."""
-        return self._twin.endpoint
+        """The address of the node that serves this watch. See `Watch.endpoint`."""
+        return self._wrapped.endpoint
 
     def get(self, timeout: float | None = None) -> Event | None:
-        """The next event; None if there was none within `timeout` seconds, or the watch was closed."""
-        return self._call.run(self._get(timeout), self._twin._put_back)
+        """Return the next event, or None if `timeout` seconds pass or the watch was closed."""
+        return self._loop_thread.run(self._get(timeout), self._wrapped._put_back)
 
     async def _get(self, timeout_s: float | None) -> Event | None:
         try:
             async with asyncio.timeout(timeout_s):
-                return await anext(self._twin)
+                return await anext(self._wrapped)
+        except TimeIsUp:
+            raise  # the caller's `with deadline(...)` block expired; returning None would silently end `__iter__`
         except (TimeoutError, StopAsyncIteration):
             return None
 
     def batches(self) -> Iterator[WatchBatch]:
-        """As `Watch.batches`."""
-        return self._call.iterate(self._twin.batches())
+        """See `Watch.batches`."""
+        return self._loop_thread.iterate(self._wrapped.batches())
 
     def close(self) -> None:
-        """As `Watch.aclose`; may be called from another thread, whose iteration then ends."""
-        self._call(self._twin.aclose())
+        """Close the watch. If another thread is iterating over it, that iteration stops."""
+        self._loop_thread.run(self._wrapped.aclose())
 
     def __iter__(self) -> Iterator[Event]:
         while (event := self.get()) is not None:
             yield event
 
     def __enter__(self) -> Self:
-        self._call.run(self._twin.__aenter__(), lambda _: self._twin.stop())
+        self._loop_thread.run(self._wrapped.__aenter__(), lambda _: self._wrapped.stop())
         return self
 
     def __exit__(
@@ -167,83 +177,92 @@ class BlockingWatch:
 
 
 async def in_loop(function: Callable[[], T]) -> T:
-    """Call `function` in the loop thread, which alone may change the state of the twins."""
+    """Wrap `function` in a coroutine for the loop thread. Only that thread may modify the asyncio objects."""
     return function()
 
 
 class BlockingBaseLock:
-    """As `BaseLock`."""
+    """A blocking `BaseLock`, the base class of locks, leaderships and everything else that is held under a lease."""
 
     _release_when_freed: weakref.finalize[..., BlockingBaseLock] | None = None  # set by `__enter__`
 
     def __init__(self, twin: BaseLock[Any], call: LoopThread) -> None:
-        self._twin = twin
-        self._call = call
-        self._before_acquire: Callable[[], object] = lambda: None  # called in the loop thread; may raise
+        self._wrapped = twin
+        self._loop_thread = call
+        self._before_acquire: Callable[[], object] = lambda: None  # this hook runs in the loop thread and may raise
         self.lost: threading.Event = threading.Event()
         """Set when the lock is lost; each acquisition has its own event."""
 
     @property
     def state(self) -> LockState:
-        """As `BaseLock.state`."""
-        return self._twin.state
+        """See `BaseLock.state`."""
+        return self._wrapped.state
 
     @property
     def held(self) -> bool:
-        """As `BaseLock.held`."""
-        return self._twin.held
+        """See `BaseLock.held`."""
+        return self._wrapped.held
 
     @property
     def fence(self) -> int:
-        """As `BaseLock.fence`."""
-        return self._twin.fence
+        """The fencing token. See `BaseLock.fence`."""
+        return self._wrapped.fence
 
     @property
     def key(self) -> bytes:
-        """As `BaseLock.key`."""
-        return self._twin.key
+        """See `BaseLock.key`."""
+        return self._wrapped.key
 
     def remaining(self) -> float:
-        """As `BaseLock.remaining`."""
-        return self._twin.remaining()
+        """Return the seconds for which the lock is certainly still held, or 0.0 if it is lost."""
+        return self._wrapped.remaining()
 
     def check(self) -> None:
-        """As `BaseLock.check`."""
-        self._twin.check()
+        """Raise LockLost unless the lock is certainly held."""
+        self._wrapped.check()
 
     def guard(self) -> Guard:
-        """As `BaseLock.guard`."""
-        return self._twin.guard()
+        """Return a condition that makes a write fail unless this lock is held. See `BaseLock.guard`."""
+        return self._wrapped.guard()
 
     def when_lost(self, callback: Callable[[], None]) -> None:
-        """As `BaseLock.when_lost`. `callback` is called in the loop thread, and must not block."""
-        self._call(in_loop(lambda: self._twin.when_lost(callback)))
+        """See `BaseLock.when_lost`. `callback` is called in the loop thread, and must not block."""
+        self._loop_thread.run(in_loop(lambda: self._wrapped.when_lost(callback)))
 
     def _acquire(self, acquire: Callable[[], Awaitable[object]]) -> None:
-        """Call the twin's method `acquire` in the loop thread. Then make a new `lost` event for this acquisition."""
+        """Run `acquire` in the loop thread, then create a new `lost` event for this acquisition."""
 
-        async def work() -> None:
+        async def acquire_and_track_loss() -> None:
             self._before_acquire()
             await acquire()
-            self.lost = lost = lost_event_of(self._twin._current())
-            self._twin.when_lost(lost.set)
+            self.lost = lost = lost_event_of(self._wrapped._current())
+            self._wrapped.when_lost(lost.set)
 
-        self._call.run(work(), lambda _: self._twin._give_up())
+        self._loop_thread.run(acquire_and_track_loss(), lambda _: self._wrapped.abandon())
 
     def release(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """As `BaseLock.release`."""
+        """See `BaseLock.release`."""
         try:
-            self._call(self._twin.release(timeout=timeout))
+            self._loop_thread.run(self._wrapped.release(timeout=timeout))
         except BaseException as error:
-            self._call.complete(self._twin._give_up, error)
+            self._loop_thread.release_if_interrupted(self._wrapped.abandon, error)
             raise
 
+    def abandon(self) -> None:
+        """Release the lock in the background. See `BaseLock.abandon`.
+
+        Callable from any thread. `state` changes once the loop thread handles the call.
+        """
+        self._loop_thread.release_if_interrupted(self._wrapped.abandon)  # also works without an interruption
+
     def __enter__(self) -> Self:
-        # A signal handler can raise an exception at the start of `__exit__`, before the first statement there. Then the
-        # lock is released when this object is freed.
-        self._release_when_freed = weakref.finalize(self, self._call.complete, self._twin._give_up)
+        # A signal handler can raise an exception just before the first statement of `__exit__`, which skips the
+        # release. In that case this finalizer releases the lock when the object is garbage collected.
+        self._release_when_freed = weakref.finalize(
+            self, self._loop_thread.release_if_interrupted, self._wrapped.abandon
+        )
         self._release_when_freed.atexit = False
-        self._acquire(self._twin.acquire)
+        self._acquire(self._wrapped.acquire)
         return self
 
     def __exit__(
@@ -252,98 +271,98 @@ class BlockingBaseLock:
         try:
             if self._release_when_freed is not None:
                 self._release_when_freed.detach()
-            self._call(self._twin.__aexit__(kind, error, traceback))
+            self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
-            self._call.complete(self._twin._give_up, failure)
+            self._loop_thread.release_if_interrupted(self._wrapped.abandon, failure)
             raise
 
 
 class BlockingLock(BlockingBaseLock):
-    """As `Lock`: `with client.lock("name") as lock:`."""
+    """A blocking `Lock`. Use `with client.lock("name") as lock:`."""
 
     def __init__(self, twin: Lock, call: LoopThread) -> None:
         super().__init__(twin, call)
-        self._lock = twin  # the same object as `_twin`, with its exact type
+        self._lock = twin  # the same object as `_wrapped`, with its exact type
 
     def acquire(self, *, timeout: TimeoutArg | Default = DEFAULT) -> Self:
-        """As `Lock.acquire`."""
+        """See `Lock.acquire`."""
         self._acquire(lambda: self._lock.acquire(timeout=timeout))
         return self
 
     def hand_over(self) -> str:
-        """As `Lock.hand_over`."""
-        return self._call(in_loop(self._lock.hand_over))
+        """Return a token with which another process can take over this lock. See `Lock.hand_over`."""
+        return self._loop_thread.run(in_loop(self._lock.hand_over))
 
 
 class BlockingLeadership(BlockingLock):
-    """As `Leadership`."""
+    """A blocking `Leadership`, the lock that the winner of an election holds."""
 
     def __init__(self, twin: Leadership, call: LoopThread) -> None:
         super().__init__(twin, call)
-        self._leadership = twin  # the same object as `_twin`, with its exact type
+        self._leadership = twin  # the same object as `_wrapped`, with its exact type
 
     def proclaim(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """As `Leadership.proclaim`."""
-        self._call(self._leadership.proclaim(value, timeout=timeout))
+        """See `Leadership.proclaim`."""
+        self._loop_thread.run(self._leadership.proclaim(value, timeout=timeout))
 
     def resign(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """As `Leadership.resign`."""
+        """See `Leadership.resign`."""
         try:
-            self._call(self._leadership.resign(timeout=timeout))
+            self._loop_thread.run(self._leadership.resign(timeout=timeout))
         except BaseException as error:
-            self._call.complete(self._twin._give_up, error)
+            self._loop_thread.release_if_interrupted(self._wrapped.abandon, error)
             raise
 
 
 class BlockingElection:
-    """As `Election`."""
+    """See `Election`."""
 
     def __init__(self, twin: Election, call: LoopThread) -> None:
-        self._twin = twin
-        self._call = call
+        self._wrapped = twin
+        self._loop_thread = call
 
     def campaign(self, value: Text = b"", *, timeout: TimeoutArg = None) -> BlockingLeadership:
-        """As `Election.campaign`."""
-        return BlockingLeadership(self._twin.campaign(value, timeout=timeout), self._call)
+        """See `Election.campaign`."""
+        return BlockingLeadership(self._wrapped.campaign(value, timeout=timeout), self._loop_thread)
 
     def leader(self, *, timeout: TimeoutArg = DEFAULT) -> KeyValue | None:
-        """As `Election.leader`."""
-        return self._call(self._twin.leader(timeout=timeout))
+        """See `Election.leader`."""
+        return self._loop_thread.run(self._wrapped.leader(timeout=timeout))
 
     def observe(self) -> Iterator[KeyValue]:
-        """As `Election.observe`."""
-        return self._call.iterate(self._twin.observe())
+        """See `Election.observe`."""
+        return self._loop_thread.iterate(self._wrapped.observe())
 
 
 class BlockingCoordination:
     """The lease, watch, lock and election calls of `Client`."""
 
-    _twin: AsyncClient
-    _call: LoopThread
+    _wrapped: AsyncClient
+    _loop_thread: LoopThread
 
     def lease(self, ttl: float, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> BlockingLease:
-        """As `AsyncClient.lease`."""
-        return BlockingLease(self._twin.lease(ttl, keep_alive=keep_alive, timeout=timeout), self._call)
+        """See `AsyncClient.lease`."""
+        return BlockingLease(self._wrapped.lease(ttl, keep_alive=keep_alive, timeout=timeout), self._loop_thread)
 
     def keep_alive(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> BlockingLease:
-        """As `AsyncClient.keep_alive`."""
-        return BlockingLease(self._twin.keep_alive(id, timeout=timeout), self._call)
+        """Take over an existing lease. See `AsyncClient.keep_alive`."""
+        return BlockingLease(self._wrapped.keep_alive(id, timeout=timeout), self._loop_thread)
 
     def grant_lease(self, ttl: float, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
-        """As `AsyncClient.grant_lease`."""
-        return self._call(self._twin.grant_lease(ttl, id=id, timeout=timeout))
+        """Grant a lease without keeping it alive. See `AsyncClient.grant_lease`."""
+        return self._loop_thread.run(self._wrapped.grant_lease(ttl, id=id, timeout=timeout))
 
     def revoke_lease(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """As `AsyncClient.revoke_lease`."""
-        self._call(self._twin.revoke_lease(id, timeout=timeout))
+        """See `AsyncClient.revoke_lease`."""
+        self._loop_thread.run(self._wrapped.revoke_lease(id, timeout=timeout))
 
     def lease_info(self, id: int, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
-        """As `AsyncClient.lease_info`."""
-        return self._call(self._twin.lease_info(id, keys=keys, timeout=timeout))
+        """See `AsyncClient.lease_info`."""
+        return self._loop_thread.run(self._wrapped.lease_info(id, keys=keys, timeout=timeout))
 
     def leases(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[int, ...]:
-        """As `AsyncClient.leases`."""
-        return self._call(self._twin.leases(timeout=timeout))
+        """See `AsyncClient.leases`."""
+        return self._loop_thread.run(self._wrapped.leases(timeout=timeout))
 
     def watch(
         self,
@@ -357,8 +376,8 @@ class BlockingCoordination:
         filters: Collection[Filter] = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> BlockingWatch:
-        """As `AsyncClient.watch`."""
-        twin = self._twin.watch(
+        """See `AsyncClient.watch`."""
+        async_watch = self._wrapped.watch(
             key,
             end,
             prefix=prefix,
@@ -368,7 +387,7 @@ class BlockingCoordination:
             filters=filters,
             timeout=timeout,
         )
-        return BlockingWatch(twin, self._call)
+        return BlockingWatch(async_watch, self._loop_thread)
 
     def lock(
         self,
@@ -379,14 +398,17 @@ class BlockingCoordination:
         timeout: TimeoutArg = None,
         lock_delay: float = 0.0,
     ) -> BlockingLock:
-        """As `AsyncClient.lock`, but a body is not cancelled when the lock is lost."""
-        twin = self._twin.lock(name, ttl, owner=owner, timeout=timeout, lock_delay=lock_delay)
-        return BlockingLock(twin, self._call)
+        """Works like `AsyncClient.lock`, but the `with` block keeps running if the lock is lost.
+
+        If the holder stops renewing, the lock stays unavailable for an extra `lock_delay` seconds.
+        """
+        async_lock = self._wrapped.lock(name, ttl, owner=owner, timeout=timeout, lock_delay=lock_delay)
+        return BlockingLock(async_lock, self._loop_thread)
 
     def adopt_lock(self, token: str) -> BlockingLock:
-        """As `AsyncClient.adopt_lock`."""
-        return BlockingLock(self._twin.adopt_lock(token), self._call)
+        """Take over another process's lock, given the token from `hand_over`. See `AsyncClient.adopt_lock`."""
+        return BlockingLock(self._wrapped.adopt_lock(token), self._loop_thread)
 
     def election(self, name: Text, ttl: float = 10.0) -> BlockingElection:
-        """As `AsyncClient.election`."""
-        return BlockingElection(self._twin.election(name, ttl), self._call)
+        """See `AsyncClient.election`."""
+        return BlockingElection(self._wrapped.election(name, ttl), self._loop_thread)

@@ -1,8 +1,7 @@
 """The thread in which the event loop of all blocking clients runs.
 
-A signal handler may raise an exception in a thread that waits for a call: KeyboardInterrupt after Ctrl-C, or the time
-limit of a Celery task. The call is cancelled then. If it had just succeeded, `undo` takes back its effect, because the
-thread never got the result.
+A signal handler may *interrupt* a waiting caller by raising an exception, such as KeyboardInterrupt. The call is then
+cancelled. If the call has already succeeded, its result is lost, so an optional `undo` callback reverts its effect.
 """
 
 from __future__ import annotations
@@ -22,50 +21,51 @@ if TYPE_CHECKING:
     from raftkv.client.client import AsyncClient
 
 T = TypeVar("T")
-CANCEL_TIMEOUT_S: Final = 0.5  # at the end of the process: for cancelled calls to give back what they hold
-EXIT_TIMEOUT_S: Final = 2.0  # at the end of the process: for closing the clients, and again for stopping the thread
+CANCEL_TIMEOUT_S: Final = 0.5  # at process exit: how long cancelled calls get to release their locks
+EXIT_TIMEOUT_S: Final = 2.0  # at process exit: timeout for closing the clients, and again for joining the thread
 
 
 class _Call(Generic[T]):
     """A coroutine that runs in the loop thread while another thread waits for its result.
 
-    The waiting thread takes no lock that the loop thread needs: if a signal handler raised an exception before the lock
-    was released, all blocking clients would stand still. (`concurrent.futures.Future` has such a lock.)
+    The waiting thread must never hold a lock that the loop thread needs. An exception from a signal handler could
+    prevent the release of that lock, and all blocking clients would hang. `concurrent.futures.Future` uses such a lock
+    internally, so it cannot be used here.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None) -> None:
         self._coroutine = coroutine
         self._undo = undo
-        # None before the loop thread has begun the call, and after the call has ended. The waiting thread must not free
-        # the task: that runs Python code, in which an exception of a signal handler is ignored.
+        # `_on_done` clears this reference, so that the task's finalizers run in the loop thread. In the waiting thread
+        # they could swallow a KeyboardInterrupt, because Python ignores exceptions in finalizers.
         self._task: asyncio.Task[T] | None = None
-        self._results: list[T] = []  # one, if the call has succeeded
-        self._error: BaseException | None = None  # why the call has failed
-        self._ended = threading.Lock()  # locked until the call has ended
-        self._ended.acquire()
-        self.abandoned = False  # whether the waiting thread has left without the result
+        self._results: list[T] = []  # holds the single result once the call has succeeded
+        self._error: BaseException | None = None  # set if the call failed
+        self._completion_lock = threading.Lock()  # locked until the call completes
+        self._completion_lock.acquire()
+        self.abandoned = False  # whether the calling thread stopped waiting before it got the result
 
     # --- called in the loop thread ----------------------------------------------------------------------------------
 
-    def start(self, running: set[_Call[Any]]) -> None:
-        """Begin the call, unless it was abandoned. It is in `running` until it has ended."""
+    def start(self, running_calls: set[_Call[Any]]) -> None:
+        """Start the call unless it was abandoned, and keep it in `running_calls` until it completes."""
         if self.abandoned:
             return
-        running.add(self)
+        running_calls.add(self)
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
-        self._task.add_done_callback(lambda _: running.discard(self))
-        self._task.add_done_callback(self._on_end)
+        self._task.add_done_callback(lambda _: running_calls.discard(self))
+        self._task.add_done_callback(self._on_done)
 
-    def _on_end(self, task: asyncio.Task[T]) -> None:
+    def _on_done(self, task: asyncio.Task[T]) -> None:
         self._task = None
         self._error = CancelledError() if task.cancelled() else task.exception()
         if self._error is None:
             self._results.append(task.result())
         if self.abandoned:
-            self._take_back()
-        self._ended.release()
+            self._undo_if_succeeded()
+        self._completion_lock.release()
 
-    def _take_back(self) -> None:
+    def _undo_if_succeeded(self) -> None:
         if self._results and self._undo is not None:
             self._undo(self._results[0])
 
@@ -77,11 +77,11 @@ class _Call(Generic[T]):
         if self._task is not None:
             self._task.cancel()
         else:
-            self._coroutine.close()  # no effect if it has ended
-            self._take_back()
+            self._coroutine.close()  # no effect if the coroutine has finished
+            self._undo_if_succeeded()
 
     async def wait(self) -> None:
-        """Wait until the call has ended."""
+        """Wait until the call completes."""
         if self._task is not None:
             await asyncio.wait((self._task,))
 
@@ -89,37 +89,38 @@ class _Call(Generic[T]):
 
     def result(self) -> T:
         """Wait for the result."""
-        self._ended.acquire()
+        self._completion_lock.acquire()
         error, self._error = self._error, None
         if error is None:
             return self._results[0]
         try:
             raise error
         finally:
-            del error  # its traceback has this frame, which would keep it
+            del error  # avoid a reference cycle: the error's traceback refers to this frame
 
 
 class LoopThread:
     """An event loop in a daemon thread. Calling this object with a coroutine runs it there and returns its result.
 
-    The thread starts with the first call. So clients that were made before a fork can be used after it, for instance in
-    the workers of `gunicorn --preload`.
+    The thread starts on the first call. A forked child, such as a `gunicorn --preload` worker, can therefore use a
+    client that its parent created but never used.
     """
 
-    loop: asyncio.AbstractEventLoop  # this and `_thread` are set when the thread starts
+    loop: asyncio.AbstractEventLoop  # `loop` and `_thread` are set when the thread starts
     _thread: threading.Thread
 
     def __init__(self) -> None:
-        self.pid = 0  # the process in which the thread runs: it does not exist in children forked from it; 0: none yet
+        self.pid = 0  # the process that started the thread, or 0; forked children do not inherit the thread
         self.clients: Final[weakref.WeakSet[AsyncClient]] = weakref.WeakSet()  # `shut_down` closes them
-        self._running: Final[set[_Call[Any]]] = set()
-        # Not `Thread.is_alive`: if a signal handler raises an exception in there, Python takes a live thread for ended.
-        self._ended = False
+        self._running_calls: Final[set[_Call[Any]]] = set()
+        # Used instead of `Thread.is_alive`. If a signal handler raises an exception inside `is_alive`, Python wrongly
+        # marks the running thread as stopped.
+        self._has_ended = False
 
     def _start(self) -> None:
-        with _lock:
+        with _startup_lock:
             if self.pid:
-                return  # another thread was faster
+                return  # another caller has just started the thread
             self.loop = asyncio.new_event_loop()
             self._thread = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
             self._thread.start()
@@ -131,25 +132,26 @@ class LoopThread:
         try:
             self.loop.run_forever()
         finally:
-            self._ended = True
+            self._has_ended = True
 
     def __call__(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` in the loop and wait for its result. An exception during the wait cancels the coroutine."""
         return self.run(coroutine)
 
     def run(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None = None) -> T:
-        """As calling this object, for a coroutine whose effect must not outlive an interruption.
+        """Run `coroutine` in the loop and return its result. An exception during the wait cancels the coroutine.
 
-        This is a method because Python handles signals after it has called an object, but not on return from a method.
+        `__call__` cannot support `undo`: Python may run a signal handler just as `__call__` returns, when it is too
+        late to call `undo`. This does not happen when an ordinary method returns.
 
         Args:
-            undo: called with the result, in the loop thread, if an exception kept the result from this thread.
+            undo: called with the result, in the loop thread, if the coroutine succeeded but the caller was interrupted.
         """
         call: _Call[T] | None = None
         try:
             self._check_usable()
             call = _Call(coroutine, undo)
-            self.loop.call_soon_threadsafe(call.start, self._running)
+            self.loop.call_soon_threadsafe(call.start, self._running_calls)
             return call.result()
         except BaseException:
             if call is None:
@@ -158,14 +160,15 @@ class LoopThread:
                 self.loop.call_soon_threadsafe(call.abandon)  # no effect if the call itself failed
             raise
         finally:
-            del call  # the exception's traceback would keep it, and it keeps the exception
+            del call  # avoid a reference cycle: exception -> traceback -> this frame -> call -> exception
 
-    def complete(self, release: Callable[[], object], error: BaseException | None = None) -> None:
-        """Call `release` in the loop thread, without waiting for it, unless `error` is one of the client's own.
+    def release_if_interrupted(self, release: Callable[[], object], error: BaseException | None = None) -> None:
+        """Schedule `release` in the loop thread, without waiting, to clean up after an interrupted call.
 
-        Any other error comes from a signal handler, perhaps before the call that should have released something began.
+        `error` is the exception that the caller caught, if any. A raftkv error needs no release, because the failed
+        call has already cleaned up. Other errors come from signal handlers, and may occur before the call starts.
         """
-        if not isinstance(error, (RaftkvError, CancelledError)) and self.pid == os.getpid() and not self._ended:
+        if not isinstance(error, (RaftkvError, CancelledError)) and self.pid == os.getpid() and not self._has_ended:
             self.loop.call_soon_threadsafe(release)
 
     def _check_usable(self) -> None:
@@ -174,25 +177,24 @@ class LoopThread:
         if self.pid != os.getpid():
             raise Closed(
                 f"this client belongs to process {self.pid} and this process ({os.getpid()}) was forked from "
-                "it; make a client in the child, started by `spawn` or by subprocess"
+                "it; start the child with `spawn` or subprocess, and create a new client there"
             )
         if threading.get_ident() == self._thread.ident:
-            raise RaftkvError("a blocking client cannot be used in a callback of raftkv: it would wait for itself")
-        if self._ended:
-            raise Closed("this client was closed because the process is ending")
+            raise RaftkvError("a blocking client cannot be used in a raftkv callback, because it would deadlock")
+        if self._has_ended:
+            raise Closed("this client was closed because the process is exiting")
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("this object belongs to a raftkv client and cannot be pickled: pickle the client instead")
 
     def iterate(self, source: AsyncIterator[T]) -> Iterator[T]:
         """Iterate an asynchronous generator, and close it at the end."""
-        # The lock is held during each `anext`. After Ctrl-C, an `anext` may still be running, and the generator cannot
-        # be closed before that call has ended.
+        # After Ctrl-C, an `anext` may still be running. This lock delays closing the generator until `anext` ends.
         step_lock = asyncio.Lock()
         try:
             while True:
-                ended, item = self(_next(source, step_lock))
-                if ended:
+                is_exhausted, item = self(_next(source, step_lock))
+                if is_exhausted:
                     return
                 assert item is not None
                 yield item
@@ -202,11 +204,12 @@ class LoopThread:
     def _close(self, source: AsyncIterator[Any], step_lock: asyncio.Lock) -> None:
         """Close an asynchronous generator from any thread.
 
-        An unfinished iteration is closed wherever it is garbage collected. That may be in the loop's own thread, which
-        must not wait for itself, or in a forked child or at the end of the process, where the loop does not run.
+        The garbage collector may close an unfinished iterator in any thread. In the loop thread, waiting would
+        deadlock, so the close is only scheduled. In a forked child or after shutdown there is no loop, so the close is
+        skipped.
         """
         close: Callable[[], Coroutine[Any, Any, None]] | None = getattr(source, "aclose", None)
-        if close is None or self.pid != os.getpid() or self._ended:
+        if close is None or self.pid != os.getpid() or self._has_ended:
             return
         if threading.get_ident() == self._thread.ident:
             asyncio.run_coroutine_threadsafe(_close_after_step(close, step_lock), self.loop)
@@ -214,8 +217,8 @@ class LoopThread:
             self(_close_after_step(close, step_lock))
 
     def shut_down(self) -> None:
-        """Close the clients that are still open and stop, at the end of the process."""
-        if self.pid != os.getpid() or self._ended:
+        """Close the clients that are still open and stop the thread. Runs at process exit."""
+        if self.pid != os.getpid() or self._has_ended:
             return
         future = asyncio.run_coroutine_threadsafe(self._close_clients(), self.loop)
         try:
@@ -226,14 +229,15 @@ class LoopThread:
         self._thread.join(EXIT_TIMEOUT_S)
 
     async def _close_clients(self) -> None:
-        # Calls that were just cancelled, by Ctrl-C for instance, still have to leave the queues of their locks.
-        abandoned = [asyncio.ensure_future(call.wait()) for call in self._running if call.abandoned]
-        if abandoned:
-            await asyncio.wait(abandoned, timeout=CANCEL_TIMEOUT_S)
+        # Give cancelled calls time to clean up. For example, a lock waiter interrupted by Ctrl-C must delete its key.
+        abandoned_calls = [asyncio.ensure_future(call.wait()) for call in self._running_calls if call.abandoned]
+        if abandoned_calls:
+            await asyncio.wait(abandoned_calls, timeout=CANCEL_TIMEOUT_S)
         await asyncio.gather(*(client.close() for client in tuple(self.clients)))
 
 
 async def _next(source: AsyncIterator[T], step_lock: asyncio.Lock) -> tuple[bool, T | None]:
+    """Return (False, the next item), or (True, None) if `source` is exhausted."""
     async with step_lock:
         try:
             return False, await anext(source)
@@ -246,23 +250,23 @@ async def _close_after_step(close: Callable[[], Coroutine[Any, Any, None]], step
         await close()
 
 
-_lock = threading.Lock()
-_shared: LoopThread | None = None
+_startup_lock = threading.Lock()
+_shared_thread: LoopThread | None = None
 
 
 def loop_thread() -> LoopThread:
-    """The loop thread of this process. If it was started before a fork, the child gets its own."""
-    global _shared
-    with _lock:
-        if _shared is None or _shared.pid not in (0, os.getpid()):
-            _shared = LoopThread()
-        return _shared
+    """Return the shared loop thread. A forked child gets a new instance if the parent's thread had been started."""
+    global _shared_thread
+    with _startup_lock:
+        if _shared_thread is None or _shared_thread.pid not in (0, os.getpid()):
+            _shared_thread = LoopThread()
+        return _shared_thread
 
 
 def _replace_lock() -> None:
     # If another thread of the parent held the lock during the fork, nothing in the child would ever release it.
-    global _lock
-    _lock = threading.Lock()
+    global _startup_lock
+    _startup_lock = threading.Lock()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

@@ -1,4 +1,4 @@
-"""The `lost` event of leases and locks, for threads."""
+"""The `threading.Event` behind the `lost` attribute of leases and locks in the blocking (non-asyncio) client."""
 
 from __future__ import annotations
 
@@ -9,52 +9,52 @@ from typing import Final
 
 from raftkv.client.coordination.base_lock import Acquisition, LockState
 
-PAUSE_MIN_S: Final = 0.01  # how long to wait at least before the clock is read again
+PAUSE_MIN_S: Final = 0.01  # minimum wait between two checks for expiry
 
 
 class LostEvent(threading.Event):
-    """An event that is set when a lease or lock is lost, even if only the clock shows that.
+    """An event that is set when a lease or lock is lost.
 
-    The loop thread sets it. A callback or a lack of processor time may hold that thread up beyond the deadline, while
-    the thread with the lock continues. So `is_set` and `wait` read the clock as well.
+    Normally the client's event loop thread sets the event. But a slow callback or CPU starvation can stall that thread,
+    and the lease could expire unnoticed. `is_set` and `wait` therefore also check the clock.
     """
 
     def __init__(self, is_lost: Callable[[], bool], remaining: Callable[[], float]) -> None:
         """
         Args:
             is_lost: reads the clock and returns whether the lease or lock is lost.
-            remaining: returns the seconds until it is lost unless it is renewed; 0.0 if it is not held.
+            remaining: returns the seconds left on the lease, or 0.0 if the lease is not held.
         """
         super().__init__()
         self._is_lost = is_lost
         self._remaining = remaining
 
     def is_set(self) -> bool:
-        """Whether the lease or lock is lost."""
+        """Return whether the lease or lock is lost."""
         if not super().is_set() and self._is_lost():
             self.set()
         return super().is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
-        """Wait until the lease or lock is lost, `timeout` seconds at most. Returns whether it is lost."""
-        until = None if timeout is None else time.monotonic() + timeout
+        """Wait up to `timeout` seconds for the lease or lock to be lost. Return whether it is lost."""
+        wait_deadline = None if timeout is None else time.monotonic() + timeout
         while not self.is_set():
-            left_s = None if until is None else until - time.monotonic()
-            if left_s is not None and left_s <= 0:
+            timeout_remaining_s = None if wait_deadline is None else wait_deadline - time.monotonic()
+            if timeout_remaining_s is not None and timeout_remaining_s <= 0:
                 return False
-            remaining_s = self._remaining()
-            limits = [left_s] if left_s is not None else []
-            if remaining_s > 0:  # otherwise it is not held, so the clock cannot end it
-                limits.append(max(PAUSE_MIN_S, remaining_s))
-            super().wait(min(limits, default=None))
+            lease_remaining_s = self._remaining()
+            timeouts_s = [timeout_remaining_s] if timeout_remaining_s is not None else []
+            if lease_remaining_s > 0:  # a lease that is not held cannot expire
+                timeouts_s.append(max(PAUSE_MIN_S, lease_remaining_s))
+            super().wait(min(timeouts_s, default=None))
         return True
 
 
 def lost_event_of(acquisition: Acquisition) -> LostEvent:
-    """The event that tells threads when `acquisition` is lost. Releasing it does not set the event."""
+    """Return an event that is set if the acquired lock is lost. A normal release does not set it."""
 
     def remaining() -> float:
-        is_held = acquisition.state in (LockState.HELD, LockState.AT_RISK)
+        is_held = acquisition.state in (LockState.HELD, LockState.AT_RISK)  # AT_RISK: held, but a renewal is overdue
         return acquisition.lease.remaining() if is_held else 0.0
 
     return LostEvent(lambda: acquisition.state is LockState.LOST, remaining)

@@ -1,4 +1,4 @@
-"""The call that exchanges a name and a password for a token. `connections.login` decides when it is made."""
+"""The RPC that exchanges a user name and password for an auth token. `connections.login` decides when to call it."""
 
 from __future__ import annotations
 
@@ -17,26 +17,34 @@ from raftkv.client.methods import AUTHENTICATE
 from raftkv.client.options import Timeout
 from raftkv.rpc.trailers import ERROR_TRAILER
 
-TIMEOUT: Final = Timeout(total=15.0, attempt=1.0)  # an attempt gets longer than a read: checking a password is slow
-NO_TOKEN_NEEDED: Final = ("AUTH_NOT_ENABLED", "UNIMPLEMENTED")  # error codes; the second is that of older nodes
-PLACEHOLDER: Final = "none"
-"""The token while authentication is off. raftkv ignores it now and refuses it once it is on, so the client logs in.
-Without any token, a node would take the name in the client's certificate for the user. etcd may refuse it at once."""
+TIMEOUT: Final = Timeout(total=15.0, attempt=1.0)  # longer than for reads, because checking a password is slow
+# The error codes which mean that authentication is off. Older nodes return UNIMPLEMENTED.
+NO_TOKEN_NEEDED: Final = ("AUTH_NOT_ENABLED", "UNIMPLEMENTED")
+PLACEHOLDER_TOKEN: Final = "none"
+"""The dummy token sent to raftkv while authentication is off.
+
+Nodes ignore this token until authentication is enabled. From then on they reject it, which makes the client log in.
+Without a token, a node would identify the client by its TLS certificate, and the client would never log in. That
+certificate may name a different user than the credentials do.
+
+The dummy token is not sent to etcd, which may reject it even while authentication is off.
+"""
 
 
 async def authenticate(credentials: Credentials, pool: Pool) -> str:
-    """A new token; "" if none is needed. Raises Unauthenticated, and other errors as every call."""
+    """Return a new token, or "" if no token should be sent. Raise Unauthenticated if the credentials are wrong."""
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
     try:
-        # Any node can check a password, and the followers have more time for it than the leader.
+        # Any node can check a password. STALE_READ prefers a follower, which is less busy than the leader.
         response = await invoke(pool, AUTHENTICATE, request, purpose=Purpose.STALE_READ, timeout=TIMEOUT, retry=Retry())
     except InvalidRequest as error:
         if error.code in NO_TOKEN_NEEDED:
-            return PLACEHOLDER if _is_from_raftkv(error) else ""
+            return PLACEHOLDER_TOKEN if _is_from_raftkv(error) else ""
         raise
     return response.token
 
 
 def _is_from_raftkv(error: InvalidRequest) -> bool:
+    """Return whether the error has raftkv's error trailer, which etcd never sends."""
     cause = error.__cause__
     return isinstance(cause, grpc.aio.AioRpcError) and ERROR_TRAILER in cause.trailing_metadata()

@@ -1,7 +1,8 @@
-"""Reads that may be stale within a bound: an age (`max_staleness`), a revision (`min_revision`), or both.
+"""Reads whose staleness is bounded by an age (`max_staleness`), a revision (`min_revision`), or both.
 
-The request is a linearizable one that names its bounds. A node whose state is within them answers by itself. Every
-other node reads linearizably, and so do etcd and older nodes, which ignore the bounds. So no answer is ever too old.
+The client sends a linearizable request with the bounds as extra fields. A node whose local state satisfies the bounds
+answers without contacting the leader. Otherwise the node performs a normal linearizable read. etcd and older raftkv
+nodes ignore the extra fields and always read linearizably. In every case the response satisfies the bounds.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from raftkv.client.errors import ConfigError, FutureRevision
 from raftkv.client.methods import RANGE
 from raftkv.client.options import TimeoutArg, check_seconds
 
-AGE_UNKNOWN_US: Final = 2**64 - 1
+AGE_UNKNOWN_US: Final = 2**64 - 1  # the `age_us` that a node reports if it does not know its staleness
 REVISION_MAX: Final = 2**63 - 1
 
 
-async def read_within(
+async def read_with_bounded_staleness(
     context: ClientContext,
     request: RangeRequest,
     serializable: bool | None,
@@ -28,7 +29,10 @@ async def read_within(
     min_revision: int,
     timeout: TimeoutArg,
 ) -> RangeResponse:
-    """Add the bounds of the call and the client to `request`, and send it. The arguments are those of `get`."""
+    """Add the staleness bounds to `request`, send it, and return the response.
+
+    `context` holds the client's settings and connection pool. See `KV.get` for the other arguments.
+    """
     if serializable is not None:
         if max_staleness is not None or min_revision:
             raise ConfigError("serializable", "leave it out if you give max_staleness or min_revision")
@@ -41,14 +45,17 @@ async def read_within(
     request.serializable = False
     request.min_revision = min_revision
     if context.consistency == "read-your-writes":
+        # `pool.revision` is the highest revision that this client has seen in any response.
         request.min_revision = max(min_revision, context.pool.revision)
     response = await context.call(RANGE, request, Purpose.STALE_READ, timeout)
-    if response.header.revision < min_revision:  # the read was linearizable, so no node has this revision
+    # A lagging node falls back to a linearizable read. So a lower revision proves that the cluster itself has not
+    # reached `min_revision`.
+    if response.header.revision < min_revision:
         text = f"min_revision: {min_revision} has not been written; the cluster is at {response.header.revision}"
         raise FutureRevision(text, code="FUTURE_REVISION")
     return response
 
 
 def age_of(request: RangeRequest, response: RangeResponse) -> float:
-    """`RangeResult.age` of an answer."""
+    """Return the maximum staleness of `response` in seconds, or infinity if it is unknown."""
     return math.inf if request.serializable or response.age_us == AGE_UNKNOWN_US else response.age_us / 1e6

@@ -1,4 +1,4 @@
-"""The endpoints and settings that the parts of a client share, and the one way in which they make calls."""
+"""`ClientContext` holds a client's connections and settings, and makes its RPCs."""
 
 from __future__ import annotations
 
@@ -14,23 +14,27 @@ from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import Purpose
+from raftkv.client.deadline_scope import current_scope, enforce_deadline
 from raftkv.client.keys import Namespace
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import DEFAULT, Consistency, Timeout, TimeoutArg, timeout_from
 
 KEY_BYTES_MAX: Final = 1_024
-"""Reads of longer keys are unary, so that the reads in one message of a stream never make it too large for a node."""
+"""The longest key that may be read over a session stream (see `ClientContext.call`).
+
+The stream packs many reads into one message. With longer keys, that message could exceed a node's size limit.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientContext:
-    """The settings of one client. Its clones have their own settings and the same `pool`."""
+    """The settings of one client. Clones made by `with_options` have their own settings but share the `pool`."""
 
     pool: Pool
     timeout: Timeout  # for calls without a `timeout` of their own
     retry: Retry | None  # None: only one attempt
-    namespace: Namespace  # adds the client's prefix to each key, and removes it from answers
-    consistency: Consistency  # of reads that do not say whether they are serializable
+    namespace: Namespace  # adds the client's prefix to each key, and removes it from responses
+    consistency: Consistency  # the default for reads
     tracer: CallTracer | None = None
 
     async def call(
@@ -44,13 +48,23 @@ class ClientContext:
     ) -> ResponseT:
         """Make one call with this client's settings.
 
-        Mutations and reads of one key go over session streams, which the client's pipelines manage: serializable reads
-        over one, all else over another. Other calls are unary: a long range would delay the answers behind it. So are
-        calls without retries, and calls to servers that have no session stream.
+        A *pipeline* multiplexes calls over one long-lived gRPC stream, called a session stream. One pipeline
+        (`Purpose.STALE_READ`) carries serializable single-key reads. Another (`Purpose.SESSION`) carries the other
+        single-key reads, and the writes in `STREAM_METHODS`.
+
+        All other calls are unary RPCs. Range reads are unary because a large response would hold up the stream. If
+        retries are disabled or the server lacks session streams, every call is unary.
+
+        The tracer calls this method again with `in_tracer=True`, which prevents double tracing.
         """
+        # A `with deadline(...)` block sets `current_scope`. `enforce_deadline` clears it, which ends the recursion.
+        if current_scope.get() is not None:
+            async with enforce_deadline():
+                return await self.call(method, request, purpose, timeout)
         if self.tracer is not None and not in_tracer:
             return await self.tracer.run(method, partial(self.call, method, request, purpose, timeout, in_tracer=True))
-        limits = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
+        # If `timeout` is a number or None, it overrides only `self.timeout.total`.
+        timeouts = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
         pool = self.pool
         if self.retry is not None and (
             (purpose is Purpose.WRITE and method in STREAM_METHODS)
@@ -60,17 +74,18 @@ class ClientContext:
             pipeline = pipeline_of(pool, Purpose.STALE_READ if purpose is Purpose.STALE_READ else Purpose.SESSION)
             if not pipeline.unsupported:
                 try:
-                    response = await pipeline.call(method, method.serialize(request), limits, self.retry)
+                    response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
                 except SessionsUnsupported:
-                    pool.calls -= 1  # `invoke` counts this call again
+                    pool.calls -= 1  # the pipeline has counted this call, and `invoke` will count it again
                 else:
-                    revision = response.header.revision  # the pipeline shows only some answers to the pool
+                    # Track the highest revision here, because the pipeline does not report every response to the pool.
+                    revision = response.header.revision
                     if revision > pool.revision:
                         pool.revision = revision
                     return response
-        return await invoke(pool, method, request, purpose=purpose, timeout=limits, retry=self.retry)
+        return await invoke(pool, method, request, purpose=purpose, timeout=timeouts, retry=self.retry)
 
     def read_purpose(self, serializable: bool | None) -> Purpose:
-        """The purpose of a read; None means the client's own consistency."""
-        stale = self.consistency == "serializable" if serializable is None else serializable
-        return Purpose.STALE_READ if stale else Purpose.READ
+        """Return the routing purpose for a read. If `serializable` is None, use the client's default consistency."""
+        allows_stale = self.consistency == "serializable" if serializable is None else serializable
+        return Purpose.STALE_READ if allows_stale else Purpose.READ

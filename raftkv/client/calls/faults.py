@@ -1,9 +1,11 @@
-"""What one failed attempt means: its `Fault`, and the exception for the caller.
+"""Classifies a failed RPC attempt as a `Fault`, and converts a `Fault` to the exception for the caller.
 
-A raftkv node says in two trailers why it failed and whether the request was executed: `raftkv-error` (an UPPER_SNAKE
-code) and `raftkv-executed` ("no" or "unknown"). etcd sends neither. The fault then follows from etcd's error text
-(api/v3rpc/rpctypes/error.go) or the gRPC code, and a write counts as "not executed" only if etcd gives that error
-before it proposes anything.
+A raftkv node describes a failure in two gRPC trailers. `raftkv-error` holds an error code such as NO_LEADER.
+`raftkv-executed` states whether the request was executed: "no" or "unknown".
+
+etcd sends neither trailer, so its errors are classified by their message (see etcd's api/v3rpc/rpctypes/error.go) or by
+their gRPC code. Some etcd errors occur only before a write is proposed to Raft. They prove that the write was not
+executed.
 """
 
 from __future__ import annotations
@@ -51,46 +53,46 @@ from raftkv.rpc.trailers import (
 
 
 class FaultKind(enum.Enum):
-    """Why an attempt failed. After the kinds before NO_LEADER, the SDK does not try again."""
+    """Why an attempt failed. The kinds listed before NO_LEADER are not retried."""
 
     INVALID = enum.auto()
     TOO_LARGE = enum.auto()
     FUTURE_REVISION = enum.auto()
     COMPACTED = enum.auto()
-    CONDITION = enum.auto()  # the cluster's state forbids it: a lease, key, lock or session is missing, or exists
-    NO_SPACE = enum.auto()  # not carried out, and waiting does not help
-    ANSWER_LOST = enum.auto()  # carried out once, but the answer was not kept
-    QUOTA = enum.auto()  # of a prefix
-    DENIED = enum.auto()  # no role of the user allows it
+    CONDITION = enum.auto()  # a precondition on a lease, key, lock or session failed
+    NO_SPACE = enum.auto()  # the cluster is out of storage space; the request was not executed
+    ANSWER_LOST = enum.auto()  # the request was executed once, but the server did not keep its result
+    QUOTA = enum.auto()  # the quota of a key prefix would be exceeded
+    DENIED = enum.auto()  # none of the user's roles allows the request
     LOGIN_FAILED = enum.auto()  # the user or the password is wrong
-    TOKEN = enum.auto()  # missing or no longer valid; but a client that has credentials logs in and tries again
+    TOKEN = enum.auto()  # the auth token is missing or invalid; a retry needs a new login
     NO_LEADER = enum.auto()
     LEADER_CHANGED = enum.auto()
     OVERLOADED = enum.auto()
-    TIMEOUT = enum.auto()  # the node itself ran out of time
+    TIMEOUT = enum.auto()  # the node reported a timeout
     STOPPING = enum.auto()  # the node is shutting down
-    LEARNER = enum.auto()  # the node is a member without a vote, which refuses most requests
-    SILENT = enum.auto()  # no answer at all within the attempt's time
+    LEARNER = enum.auto()  # the node is a non-voting member, which refuses most requests
+    SILENT = enum.auto()  # the attempt timed out without any response
     UNREACHABLE = enum.auto()  # the connection broke or was never made
     OTHER = enum.auto()
 
     @property
     def is_final(self) -> bool:
-        """Whether trying again is pointless."""
-        return self in _FINAL
+        """Whether a retry would fail in the same way."""
+        return self in _NON_RETRYABLE_KINDS
 
     @property
     def blames_endpoint(self) -> bool:
-        """Whether there was no answer at all, so that the endpoint itself may be at fault."""
+        """Whether the endpoint gave no response and may itself be at fault."""
         return self in (FaultKind.SILENT, FaultKind.UNREACHABLE)
 
     @property
     def needs_other_endpoint(self) -> bool:
-        """Whether to try another endpoint at once."""
+        """Whether to try another endpoint immediately."""
         return self.blames_endpoint or self in (FaultKind.STOPPING, FaultKind.LEARNER)
 
 
-_FINAL: Final = frozenset(
+_NON_RETRYABLE_KINDS: Final = frozenset(
     {
         FaultKind.INVALID,
         FaultKind.TOO_LARGE,
@@ -113,22 +115,25 @@ class Fault:
 
     kind: FaultKind
     code: str
-    """The code in the trailer `raftkv-error`, or the closest one for an error of etcd, or the name of the gRPC code."""
+    """The code from the `raftkv-error` trailer.
+
+    A known etcd error gets the closest raftkv code. Any other error gets the name of its gRPC code.
+    """
     text: str
     """The server's or gRPC's message."""
     not_executed: bool
     """True only if it is certain that the request changed nothing."""
     retry_after_s: float = 0.0
-    """How long the server asks to wait; 0.0 if it does not say."""
+    """The retry delay that the server requested, or 0.0 if none."""
     compact_revision: int = 0
-    """With the kind COMPACTED: the oldest revision that can still be read; 0 if the server does not say."""
+    """For COMPACTED, the oldest revision that can still be read. 0 if the server did not report it."""
     field: str = ""
-    """The request's field at fault, or the limit that was reached."""
+    """The name of the invalid request field, or of the limit that was reached."""
 
 
-# By the code in the trailer `raftkv-error`. For a code that is missing here, the gRPC code decides, so that an older
-# SDK still works with a newer node.
-_BY_CODE: Final[dict[str, FaultKind]] = {
+# Maps the code in the `raftkv-error` trailer to a kind. Unknown codes fall back to the gRPC code, so that an older
+# client still works with a newer node.
+_KIND_BY_ERROR_CODE: Final[dict[str, FaultKind]] = {
     "COMPACTED": FaultKind.COMPACTED,
     "FUTURE_REVISION": FaultKind.FUTURE_REVISION,
     "REQUEST_TOO_LARGE": FaultKind.TOO_LARGE,
@@ -152,14 +157,14 @@ _BY_CODE: Final[dict[str, FaultKind]] = {
     "TIMEOUT": FaultKind.TIMEOUT,
     "TRANSFER_TIMEOUT": FaultKind.TIMEOUT,
     "DEADLINE_EXCEEDED": FaultKind.TIMEOUT,
-    "OUTCOME_HIDDEN": FaultKind.TIMEOUT,  # the node got a snapshot instead of the log entry with the outcome
+    # The node caught up from a snapshot, so it never saw the log entry that shows the request's outcome.
+    "OUTCOME_HIDDEN": FaultKind.TIMEOUT,
     "STOPPING": FaultKind.STOPPING,
     "LEARNER_REFUSED": FaultKind.LEARNER,
-    "TOO_MANY_CONNECTIONS": FaultKind.STOPPING,  # no room for this client; another node may have some
+    "TOO_MANY_CONNECTIONS": FaultKind.STOPPING,  # handled like a shutdown: try another node
 }
 
-# By etcd's text after "etcdserver: ": the kind, raftkv's code for it, and whether the request was certainly not
-# executed.
+# Maps etcd's message, without its "etcdserver: " prefix, to the `Fault` fields `kind`, `code` and `not_executed`.
 _BY_ETCD_TEXT: Final[dict[str, tuple[FaultKind, str, bool]]] = {
     "mvcc: required revision has been compacted": (FaultKind.COMPACTED, "COMPACTED", True),
     "mvcc: required revision is a future revision": (FaultKind.FUTURE_REVISION, "FUTURE_REVISION", True),
@@ -196,7 +201,7 @@ _BY_ETCD_TEXT: Final[dict[str, tuple[FaultKind, str, bool]]] = {
     "request timed out, waiting for the applied index took too long": (FaultKind.TIMEOUT, "TIMEOUT", False),
 }
 _ETCD_PREFIX: Final = "etcdserver: "
-# Errors that some versions of etcd pass on from their auth package as they are, and the usual text for each.
+# Some etcd versions return raw errors from their auth package. This table gives their standard messages.
 _ETCD_SYNONYMS: Final = {
     "auth: invalid auth token": "etcdserver: invalid auth token",
     "auth: user name is empty": "etcdserver: user name is empty",
@@ -208,7 +213,8 @@ _ETCD_SYNONYMS: Final = {
 }
 _GRPC_CODES: Final[dict[int, grpc.StatusCode]] = {code.value[0]: code for code in grpc.StatusCode}
 
-# raftkv and etcd send these codes only before they propose anything, or for a command that changed nothing.
+# These codes imply that nothing was changed. Either the request was never proposed to Raft, or it was applied without
+# effect. This holds for both raftkv and etcd.
 _INVALID_CODES: Final = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -224,38 +230,42 @@ _INVALID_CODES: Final = frozenset(
 
 
 def fault_from_status(code: grpc.StatusCode, text: str, trailers: Iterable[tuple[str, str | bytes]] | None) -> Fault:
-    """The fault for the status of a failed RPC."""
+    """Return the fault for the status of a failed RPC."""
     trailer_texts = {key: value for key, value in trailers or () if isinstance(value, str)}
     name = trailer_texts.get(ERROR_TRAILER)
     if name is not None:
-        kind = _BY_CODE.get(name) or _kind_of_code(code)
+        kind = _KIND_BY_ERROR_CODE.get(name) or _kind_of_code(code)
         if kind.blames_endpoint:
-            kind = FaultKind.TIMEOUT  # the node did answer, whatever the gRPC code says
+            kind = FaultKind.TIMEOUT  # the node did respond, whatever the gRPC code says
         return Fault(
             kind,
             name,
             f"{text}: {trailer_texts[REASON_TRAILER]}" if REASON_TRAILER in trailer_texts else text,
             not_executed=trailer_texts.get(EXECUTED_TRAILER) == "no",
             retry_after_s=_retry_after_s(trailer_texts),
-            compact_revision=_number(trailer_texts.get(COMPACT_REVISION_TRAILER)),
+            compact_revision=_parse_number(trailer_texts.get(COMPACT_REVISION_TRAILER)),
             field=trailer_texts.get(FIELD_TRAILER, trailer_texts.get(LIMIT_TRAILER, "")),
         )
     text = _ETCD_SYNONYMS.get(text, text)
-    known = _BY_ETCD_TEXT.get(text.removeprefix(_ETCD_PREFIX)) if text.startswith(_ETCD_PREFIX) else None
-    if known is not None:
-        return Fault(known[0], known[1], text, known[2], _retry_after_s(trailer_texts))
-    return _by_grpc_code(code, text, trailer_texts)
+    etcd_error = _BY_ETCD_TEXT.get(text.removeprefix(_ETCD_PREFIX)) if text.startswith(_ETCD_PREFIX) else None
+    if etcd_error is not None:
+        kind, error_code, not_executed = etcd_error
+        return Fault(kind, error_code, text, not_executed, _retry_after_s(trailer_texts))
+    return _fault_from_grpc_code(code, text, trailer_texts)
 
 
 def fault_from_rpc_error(error: grpc.aio.AioRpcError) -> Fault:
-    """The fault for an error of grpc.aio."""
+    """Return the fault for an error of grpc.aio."""
     return fault_from_status(error.code(), error.details() or "", error.trailing_metadata())
 
 
 def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
-    """The fault for an error on the session stream, whose fields hold what a failed RPC has in its trailers."""
-    trailers = [(key, value) for key, value in error.more.items()]
-    if error.reason:
+    """Return the fault for a request that failed on a session stream.
+
+    Many requests share the stream, so failures arrive in messages instead of trailers.
+    """
+    trailers = [(key, value) for key, value in error.more.items()]  # `more` holds the remaining trailers
+    if error.reason:  # the error code
         trailers += [(ERROR_TRAILER, error.reason), (EXECUTED_TRAILER, error.executed)]
     if error.retry_after_ms:
         trailers.append((RETRY_AFTER_TRAILER, str(error.retry_after_ms)))
@@ -263,13 +273,14 @@ def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
 
 
 def fault_from_cancel_reason(reason: str) -> Fault:
-    """The fault for which a node has cancelled a watch. The reason may be `rpc error: code = ... desc = TEXT`."""
+    """Return the fault for a watch's cancel reason, which may have the form `rpc error: code = ... desc = TEXT`."""
     return fault_from_status(grpc.StatusCode.UNKNOWN, reason.rpartition(" desc = ")[2], None)
 
 
-def _by_grpc_code(code: grpc.StatusCode, text: str, trailer_texts: dict[str, str]) -> Fault:
+def _fault_from_grpc_code(code: grpc.StatusCode, text: str, trailer_texts: dict[str, str]) -> Fault:
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED and "larger than max" in text:
-        # gRPC itself refused a message for its size. If the client refused the *answer*, the request was executed.
+        # gRPC itself rejected an oversized message. "CLIENT: Received" means that this message was the *response*, so
+        # the request was executed.
         return Fault(FaultKind.TOO_LARGE, "REQUEST_TOO_LARGE", text, not_executed="CLIENT: Received" not in text)
     kind = _kind_of_code(code)
     return Fault(
@@ -285,22 +296,22 @@ def _kind_of_code(code: grpc.StatusCode) -> FaultKind:
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
         return FaultKind.SILENT
     if code is grpc.StatusCode.CANCELLED:
-        return FaultKind.STOPPING  # by the server, not by us: a server that shuts down does this to new calls
+        return FaultKind.STOPPING  # a server that is shutting down cancels new calls
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
         return FaultKind.OVERLOADED
     return FaultKind.OTHER
 
 
 def _retry_after_s(trailer_texts: dict[str, str]) -> float:
-    return _number(trailer_texts.get(RETRY_AFTER_TRAILER)) / 1000
+    return _parse_number(trailer_texts.get(RETRY_AFTER_TRAILER)) / 1000
 
 
-def _number(text: str | None) -> int:
-    """The number in a trailer; 0 if it is missing or not a number."""
+def _parse_number(text: str | None) -> int:
+    """Return the number in a trailer, or 0 if it is missing or not a number."""
     return int(text) if text is not None and text.isascii() and text.isdigit() and len(text) < 20 else 0
 
 
-# By the fault's kind, unless `_CONDITION_ERROR_CLASS` has its code. Kinds that are missing here give Unavailable.
+# Unlisted kinds become Unavailable. `_CONDITION_ERROR_CLASS` takes precedence over this table.
 _ERROR_CLASS: Final[dict[FaultKind, type[RaftkvError]]] = {
     FaultKind.INVALID: InvalidRequest,
     FaultKind.TOO_LARGE: RequestTooLarge,
@@ -325,21 +336,22 @@ _CONDITION_ERROR_CLASS: Final[dict[str, type[RaftkvError]]] = {
 
 
 def error_of(fault: Fault, *, endpoint: str | None, attempts: int, time_is_up: bool = False) -> RaftkvError:
-    """The exception for a request that was not carried out, or that only reads.
+    """Return the exception for a failed read, or for a write that was certainly not executed.
 
     Args:
-        time_is_up: whether the call ends because its own time ran out, with `fault` as its last failure.
+        time_is_up: whether the call's overall timeout has expired. `fault` is then the last failure.
     """
     error_class = _CONDITION_ERROR_CLASS.get(fault.code) or _ERROR_CLASS.get(fault.kind, Unavailable)
-    if time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.SILENT)):
+    is_timeout = time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.SILENT))
+    if is_timeout and error_class is not QuotaExceeded:
         error_class = NoLeaderInTime if fault.kind is FaultKind.NO_LEADER else DeadlineExceeded
     text = fault.text or fault.code
     if fault.code == "USER_NAME_EMPTY":
-        text += "; authentication is on, so give a user and a password"
+        text += "; authentication is enabled, so a user name and password are required"
     error = error_class(text, code=fault.code, endpoint=endpoint, attempts=attempts)
     if isinstance(error, Compacted):
         error.compact_revision = fault.compact_revision
-    if isinstance(error, Unavailable):
+    if isinstance(error, Unavailable | QuotaExceeded):
         error.retry_after_s = fault.retry_after_s
     if isinstance(error, Overloaded):
         error.limit = fault.field
@@ -349,10 +361,10 @@ def error_of(fault: Fault, *, endpoint: str | None, attempts: int, time_is_up: b
 
 
 def outcome_unknown(fault: Fault, *, endpoint: str | None, attempts: int) -> OutcomeUnknown:
-    """The exception for a write that was sent and may have been carried out."""
-    outcome = "the write was sent, whether it was done is not known"
+    """Return the exception for a write that was sent and may have been executed."""
+    outcome = "the write was sent, but its outcome is unknown"
     if fault.kind is FaultKind.ANSWER_LOST:
-        outcome = "the write was done once, its answer is lost"
+        outcome = "the write was executed once, but its response was lost"
     return OutcomeUnknown(
         f"{outcome}: {fault.text or fault.code}",
         code=fault.code,
@@ -362,18 +374,18 @@ def outcome_unknown(fault: Fault, *, endpoint: str | None, attempts: int) -> Out
 
 
 def closed_in_flight(perhaps_done: bool, *, endpoint: str | None = None, attempts: int = 0) -> Closed:
-    """The exception for a call that was in flight when its client was closed.
+    """Return the exception for a call that was in flight when its client was closed.
 
     Args:
-        perhaps_done: whether the call is a write that may have been carried out.
+        perhaps_done: whether the call is a write that may have been executed.
     """
-    done = "whether this write was done is not known" if perhaps_done else "it changed nothing"
-    error = Closed(f"the client was closed during the call; {done}", endpoint=endpoint, attempts=attempts)
+    outcome = "the outcome of the write is unknown" if perhaps_done else "the call changed nothing"
+    error = Closed(f"the client was closed during the call; {outcome}", endpoint=endpoint, attempts=attempts)
     error.perhaps_done = perhaps_done
     return error
 
 
-def name_time_limit(error: RaftkvError, limit_s: float | None) -> None:
-    """Have `error` name the call's time limit, if the call ended because its time was over."""
+def add_timeout_to_error(error: RaftkvError, limit_s: float | None) -> None:
+    """Add the call's timeout to the message of a timeout error. Leave other errors unchanged."""
     if isinstance(error, DeadlineExceeded) or error.code == "DEADLINE_EXCEEDED":
         error.limit_s = limit_s

@@ -1,4 +1,4 @@
-"""What a failed attempt says about the node that was asked."""
+"""Updates the client's knowledge of a node after a request to that node has failed."""
 
 from __future__ import annotations
 
@@ -7,22 +7,23 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.pool import Pool
 
 
-def learn_from_fault(pool: Pool, endpoint: Endpoint, epoch: int, fault: Fault) -> None:
-    """Record what a fault says about the node behind `endpoint`, so that later calls and streams can avoid it.
+def update_routing_after_fault(pool: Pool, endpoint: Endpoint, epoch: int, fault: Fault) -> None:
+    """Record a fault of `endpoint`, so that later calls and streams can avoid a bad node.
 
     Args:
-        epoch: `endpoint.breaker.connection_epoch` when the request was sent, or its stream was opened. If the endpoint
-            has reconnected or answered again since, the fault does not count against the new connection.
+        pool: the client's endpoints and routing state.
+        epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. This counter increases when
+            the endpoint reconnects or recovers. A fault from an earlier epoch is not counted against the endpoint.
     """
     kind = fault.kind
-    if kind.blames_endpoint:
+    if kind.blames_endpoint:  # the attempt timed out (SILENT) or the connection failed
         pool.on_no_answer(endpoint, epoch, silent=kind is FaultKind.SILENT)
         return
-    endpoint.answered(epoch)
-    if kind is FaultKind.LEARNER:
+    endpoint.answered(epoch)  # even an error response shows that the node is alive
+    if kind is FaultKind.LEARNER:  # the node refused the request because it is a Raft learner
         endpoint.is_learner = True
-        pool.router.forget_choices()
-        endpoint.abandon_streams()
+        pool.router.clear_route_cache()
+        endpoint.abandon_streams()  # the streams' owners reopen them on another node
     elif kind is FaultKind.STOPPING:
         pool.on_shutting_down(endpoint)
     elif kind in (FaultKind.NO_LEADER, FaultKind.LEADER_CHANGED):

@@ -1,11 +1,10 @@
-"""Limits how many calls of a pipeline run at once, and ends those whose deadline has passed.
+"""Limits the number of concurrent calls in a pipeline, and enforces their deadlines.
 
-A *pipeline* sends the calls of one client over one stream (see `pipeline`).
+A *pipeline* sends the calls of one client over one gRPC stream (see `pipeline.py`). Each running call occupies a slot.
+When all slots are occupied, further calls wait in FIFO order.
 
-    enter: take a free place, or wait for one in turn --> the call runs --> leave: pass the place on
-
-One timer serves all calls. It is set to the earliest deadline known at the time. Nearly all calls end long before their
-deadline, so a timer for each would nearly always be created in vain.
+All calls share one timer, which is set to the earliest deadline. Almost all calls complete long before their deadline,
+so a timer per call would be wasted work.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from raftkv.client.methods import RANGE, Method
 
 
 class PendingCall:
-    """One mutation or read whose caller waits for the answer."""
+    """One mutation or read whose caller is waiting for the response."""
 
     __slots__ = (
         "attempts", "deadline", "fault", "future", "id", "is_read", "method", "payload", "perhaps_done", "retry",
@@ -40,30 +39,31 @@ class PendingCall:
         future: asyncio.Future[bytes],
     ) -> None:
         self.method = method
-        self.is_read = method is RANGE  # reads need no session: they may be repeated without harm
+        self.is_read = method is RANGE  # reads are safe to retry, so they need no session
         self.payload = payload  # the serialized request
         self.deadline = deadline  # in `loop.time()`; None: no deadline
-        self.retry = retry
+        self.retry = retry  # the backoff settings
         self.future = future
-        self.traceparent = traceparent.get()  # of the caller's task; another task sends the call
-        self.id = 0  # of the request that carries the last attempt
-        self.session: ServerSession | None = None  # None: a read, or a mutation without a number yet
-        self.seq = 0  # the mutation's number in `session`
-        self.sent = False  # over the present stream, and not answered yet
-        self.perhaps_done = False  # an earlier attempt of this mutation was sent and may have been carried out
+        self.traceparent = traceparent.get()  # capture the trace context now, because another task sends the call
+        self.id = 0  # the request id of the latest attempt
+        # The cluster uses the session to deduplicate retries. A mutation gets its session along with `seq`.
+        self.session: ServerSession | None = None
+        self.seq = 0  # the mutation's sequence number in `session`
+        self.sent = False  # whether the call is in flight on the current stream
+        self.perhaps_done = False  # an earlier attempt of this mutation may have been applied
         self.attempts = 0
-        self.unanswered = 0  # attempts whose stream ended before the answer
-        self.waits = 0  # pauses between attempts so far
+        self.unanswered = 0  # the number of attempts whose stream closed before the response
+        self.waits = 0  # the number of backoff delays so far
         self.fault: Fault | None = None  # why the last attempt failed
 
     @property
     def is_last_attempt(self) -> bool:
-        """Whether the present attempt is the last that the caller allows."""
+        """Whether the call has reached its maximum number of attempts."""
         return self.retry.attempts_max is not None and self.attempts >= self.retry.attempts_max
 
 
 class CallLimiter:
-    """The places and deadlines of one pipeline's calls."""
+    """Tracks the slots and deadlines of one pipeline's calls."""
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, calls_max: int, on_deadline: Callable[[PendingCall], None]
@@ -75,53 +75,53 @@ class CallLimiter:
         """
         self._loop: Final = loop
         self._on_deadline: Final = on_deadline
-        self._free_places = calls_max  # 0 while calls are queued
-        self._queue: deque[asyncio.Future[None]] = deque()  # calls that wait for a free place
-        self._with_deadline: set[PendingCall] = set()
+        self._free_slots = calls_max  # 0 while calls are queued
+        self._queue: deque[asyncio.Future[None]] = deque()  # calls that wait for a free slot
+        self._calls_with_deadline: set[PendingCall] = set()
         self._timer: asyncio.TimerHandle | None = None
-        self._timer_at = float("inf")  # <= every deadline in `_with_deadline`
+        self._timer_at = float("inf")  # <= every deadline in `_calls_with_deadline`
 
     async def enter(self, call: PendingCall) -> None:
-        """Begin a call, after waiting for a free place if necessary; `leave` must follow.
+        """Acquire a slot for a call, waiting if necessary. The caller must call `leave` later.
 
         Raises:
-            DeadlineExceeded: no place became free before the call's deadline. `leave` must not follow.
+            DeadlineExceeded: no slot became free before the call's deadline. Do not call `leave` then.
         """
-        if self._free_places:
-            self._free_places -= 1
+        if self._free_slots:
+            self._free_slots -= 1
         else:
-            await self._wait_for_place(call.deadline)
+            await self._wait_for_slot(call.deadline)
         deadline = call.deadline
         if deadline is not None:
-            self._with_deadline.add(call)
+            self._calls_with_deadline.add(call)
             if deadline < self._timer_at:
                 self._set_timer(deadline)
 
     def leave(self, call: PendingCall) -> None:
-        """End a call."""
-        self._with_deadline.discard(call)
-        self._release_place()
+        """Release the call's slot, and stop tracking its deadline."""
+        self._calls_with_deadline.discard(call)
+        self._release_slot()
 
-    def _release_place(self) -> None:
+    def _release_slot(self) -> None:
         while self._queue:
-            next_in_turn = self._queue.popleft()
-            if not next_in_turn.done():
-                next_in_turn.set_result(None)  # passes the place on directly, so that no other call can take it
+            waiter = self._queue.popleft()
+            if not waiter.done():
+                waiter.set_result(None)  # hand the slot over directly, so that no other call can take it
                 return
-        self._free_places += 1
+        self._free_slots += 1
 
-    async def _wait_for_place(self, deadline: float | None) -> None:
-        turn = self._loop.create_future()
-        self._queue.append(turn)
+    async def _wait_for_slot(self, deadline: float | None) -> None:
+        waiter = self._loop.create_future()
+        self._queue.append(waiter)
         try:
             async with asyncio.timeout_at(deadline):
-                await turn
+                await waiter
         except BaseException as error:
-            if turn.done() and not turn.cancelled():
-                self._release_place()  # the place became free just as this call stopped waiting
-            turn.cancel()
+            if waiter.done() and not waiter.cancelled():
+                self._release_slot()  # the slot became free just as this call stopped waiting
+            waiter.cancel()
             if isinstance(error, TimeoutError):
-                raise DeadlineExceeded("too many calls of this client are under way", code="CLIENT_BUSY") from None
+                raise DeadlineExceeded("this client has too many calls in flight", code="CLIENT_BUSY") from None
             raise
 
     def _set_timer(self, at: float) -> None:
@@ -134,12 +134,12 @@ class CallLimiter:
         self._timer, self._timer_at = None, float("inf")
         now = self._loop.time()
         next_deadline = float("inf")
-        for call in tuple(self._with_deadline):
+        for call in tuple(self._calls_with_deadline):
             assert call.deadline is not None, "only calls with a deadline are in this set"
             if call.deadline <= now:
-                self._with_deadline.discard(call)
+                self._calls_with_deadline.discard(call)
                 self._on_deadline(call)
             else:
                 next_deadline = min(next_deadline, call.deadline)
-        if self._with_deadline:
+        if self._calls_with_deadline:
             self._set_timer(next_deadline)

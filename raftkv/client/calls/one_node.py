@@ -1,4 +1,9 @@
-"""Calls about one node, such as its status or its snapshot. They never move to another endpoint."""
+"""Calls that target one specific node, such as status or snapshot. They never fail over to another endpoint.
+
+A `ClientContext` holds a client's settings and its `pool` of connections. A *fault* describes why one attempt failed,
+and `error_of` turns it into an exception. `bounded_by_enclosing_deadline` and `next_within_deadline` enforce the time
+limit of any `deadline(...)` block around the call.
+"""
 
 from __future__ import annotations
 
@@ -9,89 +14,100 @@ import grpc.aio
 
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.faults import FaultKind, error_of, fault_from_rpc_error
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Action, decide, decide_login
 from raftkv.client.calls.unary import wait_for_endpoint
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.login import TokenMetadata
+from raftkv.client.connections.login import TokenMetadata  # the gRPC metadata that carries the auth token
 from raftkv.client.connections.routing import Purpose
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, next_within_deadline
 from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
 from raftkv.client.options import TimeoutArg, timeout_from
 
 
 class NodeCall:
-    """One such call. It is repeated only if the node asks for a new token, or for a pause."""
+    """A call to one node. It is retried only if the node rejects the auth token or is overloaded."""
 
     def __init__(self, context: ClientContext, endpoint: Endpoint, deadline: float | None) -> None:
         self._context = context
         self.endpoint = endpoint
-        self._deadline = deadline  # in the loop's time
-        self._count = 0
+        self._deadline = deadline  # a `loop.time()` value
+        self._failure_count = 0
 
     def remaining_s(self) -> float | None:
-        """The time limit of an attempt that begins now."""
+        """Return the timeout for an attempt that starts now, or None if there is no deadline."""
         return None if self._deadline is None else max(0.001, self._deadline - asyncio.get_running_loop().time())
 
-    async def after_failure(self, error: grpc.aio.AioRpcError, sent: TokenMetadata) -> TokenMetadata:
-        """Return the metadata for another attempt when it is time for one, or raise the error for the caller."""
+    @bounded_by_enclosing_deadline
+    async def after_failure(self, error: grpc.aio.AioRpcError, sent_metadata: TokenMetadata) -> TokenMetadata:
+        """Handle a failed attempt.
+
+        If a retry is allowed, back off and return its auth metadata. Otherwise raise the error.
+        """
         pool, fault = self._context.pool, fault_from_rpc_error(error)
-        self._count += 1
+        self._failure_count += 1
         decision = None
-        if fault.kind is FaultKind.TOKEN and pool.login.on_refused(sent):
-            decision = decide_login(self._count - 1, self.remaining_s(), pool.random.random)
+        # `on_refused` returns whether the client can log in again.
+        if fault.kind is FaultKind.TOKEN and pool.login.on_refused(sent_metadata):
+            decision = decide_login(self._failure_count - 1, self.remaining_s(), pool.random.random)
         elif fault.kind is FaultKind.OVERLOADED:
             decision = decide(
                 fault,
                 mutation=False,
-                attempts=self._count,
-                waits=self._count - 1,
-                other_ready=False,
+                attempts=self._failure_count,
+                waits=self._failure_count - 1,  # the number of backoffs so far
+                other_ready=False,  # there is no other endpoint to fail over to
                 remaining_s=self.remaining_s(),
                 policy=self._context.retry,
                 uniform=pool.random.random,
             )
         if decision is None or decision.action is not Action.AGAIN:
-            raise error_of(fault, endpoint=self.endpoint.address, attempts=self._count) from error
+            raise error_of(fault, endpoint=self.endpoint.address, attempts=self._failure_count) from error
         await asyncio.sleep(decision.delay_s)
-        return await pool.login.ensure(self._deadline)
+        return await pool.login.ensure(self._deadline)  # logs in if necessary
 
     async def responses(
         self, method: Method[RequestT, ResponseT], request: RequestT
     ) -> AsyncGenerator[ResponseT, None]:
-        """Call a server-streaming method. After the first response, the call is never repeated."""
+        """Call a server-streaming method. After the first response, the call is never retried."""
         metadata = self._context.pool.login.metadata
-        has_begun = False
+        has_response = False
         while True:
             call = self.endpoint.server_stream(method)(request, timeout=self.remaining_s(), metadata=metadata)
             try:
-                async for response in call:
-                    has_begun = True
+                responses = aiter(call)
+                while (response := await next_within_deadline(responses)) is not None:
+                    has_response = True
                     yield response
                 return
             except grpc.aio.AioRpcError as error:
-                if has_begun:
+                if has_response:
                     raise error_of(fault_from_rpc_error(error), endpoint=self.endpoint.address, attempts=1) from error
                 metadata = await self.after_failure(error, metadata)
             finally:
                 call.cancel()
 
 
+@bounded_by_enclosing_deadline
 async def prepare_stream(context: ClientContext, endpoint: Endpoint | None, timeout: TimeoutArg) -> NodeCall:
     """Log in, and choose a connected endpoint unless one is given.
 
     Args:
-        timeout: for the whole stream. Without a limit, the client's own time limit still ends these two steps.
+        timeout: the timeout for the whole stream. If it is None, the client's default timeout still applies to logging
+            in and connecting.
     """
-    began = context.pool.ensure_open().time()
-    limits = timeout_from(timeout, context.timeout)
-    wait_s = context.timeout.total if limits.total is None else limits.total
-    wait_until = None if wait_s is None else began + wait_s
+    started_at = context.pool.ensure_open().time()  # `ensure_open` returns the event loop
+    timeouts = timeout_from(timeout, context.timeout)  # `total` is the limit for a call with all its retries
+    wait_s = context.timeout.total if timeouts.total is None else timeouts.total
+    wait_until = None if wait_s is None else started_at + wait_s
     await context.pool.login.ensure(wait_until)
     if endpoint is None:
-        endpoint = await wait_for_endpoint(context.pool, Purpose.STALE_READ, limits, wait_until)
-    return NodeCall(context, endpoint, None if limits.total is None else wait_until)
+        # Any node can serve the stream, so route it like a stale read.
+        endpoint = await wait_for_endpoint(context.pool, Purpose.STALE_READ, timeouts, wait_until)
+    return NodeCall(context, endpoint, None if timeouts.total is None else wait_until)
 
 
+@bounded_by_enclosing_deadline
 async def call_endpoint(
     context: ClientContext,
     endpoint: Endpoint,
@@ -104,17 +120,18 @@ async def call_endpoint(
     total_s = timeout_from(timeout, context.timeout).total
     deadline = None if total_s is None else asyncio.get_running_loop().time() + total_s
     call = NodeCall(context, endpoint, deadline)
-    # A login may need a quorum, and the status of a node is most wanted when there is none.
+    # Do not wait for a login before a status call. A login may need a quorum, and status must work without a quorum.
     metadata = pool.login.metadata if method.path == STATUS.path else await pool.login.ensure(deadline)
     while True:
-        epoch = endpoint.breaker.connection_epoch  # lets the breaker ignore this attempt if the endpoint reconnects
+        # The epoch lets the circuit breaker ignore this attempt's outcome if the endpoint has reconnected meanwhile.
+        epoch = endpoint.breaker.connection_epoch
         try:
-            # Without `wait_for_ready`, a node that is down gives an error at once instead of a timeout.
+            # gRPC's `wait_for_ready` is left off, so the call fails immediately if the node is down.
             response = await endpoint.unary(method)(request, timeout=call.remaining_s(), metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            learn_from_fault(pool, endpoint, epoch, fault_from_rpc_error(error))
+            update_routing_after_fault(pool, endpoint, epoch, fault_from_rpc_error(error))
             metadata = await call.after_failure(error, metadata)
         else:
             endpoint.answered(epoch)
-            pool.observe(endpoint, response.header)
+            pool.observe(endpoint, response.header)  # the pool learns the revision, term and leader
             return response

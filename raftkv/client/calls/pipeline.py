@@ -1,19 +1,24 @@
-"""Sends the mutations and linearizable reads of one client over one session stream. Concurrent calls leave together in
-one message, because a message costs much more than a request in it.
+"""`Pipeline`: sends a client's mutations and linearizable reads over one gRPC stream, the *session stream*.
 
-    mutation --queue--> gets a number in a session, is sent --answer--> returns to its caller
-                            ^          |
-                            +----------+  the stream broke, there is no leader, ...: sent again with the same number
+Concurrent calls are batched into one stream message, because the cost per message is much higher than the cost per
+request. A *session* is a Raft client session: the cluster caches the response to each mutation under its (session id,
+sequence number), so that a retried mutation is executed only once.
 
-A mutation keeps its (session, number), so sending it again is harmless, also to another node. Callers do not notice
-leader changes, broken connections or dead nodes. `OutcomeUnknown` remains for three cases: the session expired, the
-call's time or attempts ran out, or the answer was too large for the cluster to keep. Reads need no number, because
-repeating them is harmless.
+A queued mutation gets its sequence number when it is first sent. If the attempt fails, for example because the stream
+broke or there is no leader, the mutation is sent again with the same number.
 
-A stream keeps the token that it began with. If the node refuses that token, the stream ends after its last answer, and
-the refused calls go over a new one.
+Retrying a mutation is therefore safe, even on another node, and callers do not notice leader changes, broken
+connections or dead nodes. `OutcomeUnknown` is still raised in three cases: the session expired, the call exhausted its
+timeout or attempts, or the response was too large for the cluster to cache. Reads are always safe to retry, so they
+need no sequence number.
 
-A server without sessions, such as etcd, answers the first stream with UNIMPLEMENTED. From then on, calls are unary.
+A `Fault` says why one attempt failed. When a call gives up, its fault becomes an exception.
+
+A stream's auth token is fixed when the stream is opened. If the node rejects the token, the pipeline waits for the
+outstanding responses and then retries the rejected calls on a new stream.
+
+A server without sessions, such as etcd, rejects the first stream with UNIMPLEMENTED. The client then falls back to
+unary calls.
 """
 
 from __future__ import annotations
@@ -31,22 +36,22 @@ from raftkv._pb import session_pb2
 from raftkv.client.calls.faults import (
     Fault,
     FaultKind,
+    add_timeout_to_error,
     closed_in_flight,
     error_of,
     fault_from_session_error,
-    name_time_limit,
     outcome_unknown,
 )
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.limiter import CallLimiter, PendingCall
-from raftkv.client.calls.retry import Retry, backoff_s
-from raftkv.client.calls.session import STREAM_METHODS, Sessions
+from raftkv.client.calls.retry import Retry, backoff_s, is_permanent
+from raftkv.client.calls.session import STREAM_METHODS, ClientSessions
 from raftkv.client.calls.session_stream import SessionStream, StreamBroken, open_session_stream
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import Purpose  # the kind of request; it determines routing and retries
 from raftkv.client.errors import Closed, DeadlineExceeded, OutcomeUnknown, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
@@ -54,76 +59,80 @@ from raftkv.client.options import Timeout
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
-CALLS_MAX: Final = 10_000  # queued or in flight; further callers wait for their turn
+CALLS_MAX: Final = 10_000  # the limit on calls that are queued or in flight; further callers wait
 BATCH_CALLS_MAX: Final = 256  # in one message
 BATCH_BYTES_MAX: Final = 384 << 10
-"""How many bytes of requests go into one message; a larger request is sent alone. Nodes accept messages up to 512 KiB
-larger than their limit for one request. So gRPC never refuses a batch for its size, only a request sent alone."""
-CLOSE_TIMEOUT_S: Final = 0.25  # for telling the cluster that the sessions are no longer needed
-SILENCE_S: Final = 0.075  # a node that owes answers and sends none for this long is probed; a distant one gets longer
-CHECK_EVERY_S: Final = 0.025  # how often to look for new answers
-ELECTION_S: Final = 0.5  # after this much silence, stop looking for a new leader: any election is over
-PROBE_TIMEOUT_S: Final = 0.1  # without an answer to a probe for this long, the node counts as dead
-PATIENCE_MAX: Final = 32
-"""If calls stay unanswered on one stream after the other, both times grow, up to this many times. The node may be alive
-but need longer, for instance for a large write over a slow line."""
-_CALLER_FAULTS: Final = (FaultKind.TOKEN, FaultKind.DENIED)  # about who calls, not about the request
+"""The maximum total size of the requests in one message. A larger request is sent on its own. A node lets a message
+exceed the request size limit by 512 KiB, so a batch of several requests always fits."""
+CLOSE_TIMEOUT_S: Final = 0.25  # the timeout for sending the request that closes our sessions
+SILENCE_S: Final = 0.075  # probe a node after this much silence, plus one round trip
+CHECK_EVERY_S: Final = 0.025  # how often to check whether responses have arrived
+ELECTION_S: Final = 0.5  # how long to look for a newly elected leader after a node goes silent
+PROBE_TIMEOUT_S: Final = 0.1  # a node that does not respond to a probe within this time is considered dead
+TIMEOUT_FACTOR_MAX: Final = 32
+"""The maximum multiplier for `SILENCE_S` and `PROBE_TIMEOUT_S`. These timeouts grow when a call gets no response on
+several consecutive streams. The node may be alive and just need more time, for example for a large write over a slow
+network."""
+_AUTH_FAULTS: Final = (FaultKind.TOKEN, FaultKind.DENIED)  # these reject the client's credentials or permissions
 _STREAM_ENDED: Final = Fault(
-    FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the answer arrived", not_executed=False
+    FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the response arrived", not_executed=False
 )
 
 
 class SessionsUnsupported(Exception):
-    """The servers do not have the session stream. Nothing was done; make a unary call instead."""
+    """The servers do not support the session stream. The request was not executed; use a unary call instead."""
 
 
 class Pipeline:
-    """The queues, the stream and the sessions for the mutations and reads of one client and its clones."""
+    """Batches, sends and retries calls. A client and its `with_options` clones share one pipeline."""
 
     def __init__(self, pool: Pool, purpose: Purpose = Purpose.SESSION) -> None:
         """
         Args:
-            purpose: which node the stream goes to: SESSION, or STALE_READ for a pipeline that gets only such reads.
+            pool: the client's endpoints, routing state and background tasks.
+            purpose: determines which node the stream connects to. Use STALE_READ for a pipeline that carries only stale
+                reads, and SESSION otherwise.
         """
         assert pool.loop is not None
         self._pool = pool
         self._purpose = purpose
         self._loop = pool.loop
         self._limiter = CallLimiter(self._loop, CALLS_MAX, self._on_deadline)
-        self._queue: deque[PendingCall] = deque()  # mutations without a number yet, or to be sent again
+        self._queue: deque[PendingCall] = deque()  # mutations to be sent or retried
         self._reads: deque[PendingCall] = deque()  # reads to be sent; they do not wait for a session
-        self._in_flight: dict[int, PendingCall] = {}  # sent over the present stream, by request id
-        self._backing_off: set[PendingCall] = set()  # refused for now; queued again after a pause
-        self._metadata: TokenMetadata = ()  # with which the present stream began
-        self._is_token_refused = False  # that of the present stream
-        self._for_next_stream: list[PendingCall] = []  # refused for the token, in their order
-        self._has_served = False  # whether the present stream has brought the result of a call
-        self._pause_s = 0.0  # before the next stream, if the node has asked for that
-        self._end_reason: Exception | None = None  # what calls raise once the pipeline has ended
-        self._sessions = Sessions()
-        self._largest: PendingCall | None = None  # the largest call in flight that was sent alone
-        self._cancelled_ids: list[int] = []  # requests that the node should cancel, for the next message
+        self._in_flight: dict[int, PendingCall] = {}  # sent on the current stream, by request id
+        self._backing_off: set[PendingCall] = set()  # rejected calls that will be queued again after a delay
+        self._metadata: TokenMetadata = ()  # the auth token that the current stream was opened with
+        self._is_token_refused = False  # whether the node has rejected that token
+        self._awaiting_new_token: list[PendingCall] = []  # calls rejected because of that token, oldest first
+        self._stream_has_result = False  # whether any call has succeeded on the current stream
+        self._reconnect_delay_s = 0.0  # the node asked us to wait this long before the next stream
+        self._shutdown_error: Exception | None = None  # raised by all calls once the pipeline has stopped
+        self._sessions = ClientSessions()
+        self._largest_call: PendingCall | None = None  # the largest call in flight, if it exceeds BATCH_BYTES_MAX
+        self._cancelled_ids: list[int] = []  # request ids to cancel in the next message
         self._next_id = 1
-        self._wake = asyncio.Event()  # set when there may be something to send
-        self._has_sent = asyncio.Event()  # set when a message was sent
+        self._wake_sender = asyncio.Event()  # set when there may be something to send
+        self._message_sent = asyncio.Event()  # wakes `_watch_for_silence`
         self._started = False
-        self._ever_served = False  # whether any node has answered on a session stream
+        self._has_ever_responded = False  # whether any node has answered on a session stream
         self._stream: SessionStream | None = None
         self._endpoint: Endpoint | None = None
-        self._epoch = 0  # the connection epoch of `_endpoint` when the stream was opened
-        self._sample_answer: tuple[Method[Any, Any], bytes] | None = None  # of the last message; names the leader
+        self._epoch = 0  # identifies the connection that `_endpoint` had when the stream was opened
+        # One response from the latest message, as (method, payload). Its header tells us which node is the leader.
+        self._sample_response: tuple[Method[Any, Any], bytes] | None = None
         self.unsupported = False  # whether the servers have no session stream
 
     async def call(
         self, method: Method[RequestT, ResponseT], payload: bytes, timeout: Timeout, retry: Retry
     ) -> ResponseT:
-        """Carry out one mutation exactly once, or one linearizable read.
+        """Execute one linearizable read, or execute one mutation exactly once.
 
         Raises:
             SessionsUnsupported: make a unary call instead.
-            OutcomeUnknown: the time or the attempts ran out after the mutation was sent, its session expired, or its
-                answer was too large to keep.
-            RaftkvError: as in any call.
+            OutcomeUnknown: the mutation was sent, but the call exhausted its timeout or attempts, the session expired,
+                or the response was too large for the cluster to cache.
+            RaftkvError: any other failure of the call.
         """
         pool = self._pool
         pool.calls += 1
@@ -131,25 +140,25 @@ class Pipeline:
         call = PendingCall(method, payload, deadline, retry, self._loop.create_future())
         limiter = self._limiter
         try:
-            await limiter.enter(call)
+            await limiter.enter(call)  # waits for one of the CALLS_MAX slots
             try:
-                if self._end_reason is not None:  # set while this call waited for its turn
-                    raise self._end_reason
+                if self._shutdown_error is not None:  # the pipeline stopped while this call waited in the limiter
+                    raise self._shutdown_error
                 if not self._started:
                     self._start()
                 self._queue_of(call).append(call)
-                self._wake.set()
+                self._wake_sender.set()
                 return method.parse(await call.future)
             finally:
                 limiter.leave(call)
         except RaftkvError as error:
             pool.failures += 1
-            name_time_limit(error, timeout.total)
+            add_timeout_to_error(error, timeout.total)
             if isinstance(error, OutcomeUnknown):
                 pool.outcomes_unknown += 1
             raise
         except asyncio.CancelledError:
-            self._drop(call)
+            self._abandon(call)
             raise
 
     def _queue_of(self, call: PendingCall) -> deque[PendingCall]:
@@ -159,7 +168,7 @@ class Pipeline:
         self._started = True
         self._pool.spawn(self._run(), "pipeline")
 
-    # --- one call's end ---------------------------------------------------------------------------------------------
+    # Timeouts, cancellation and failure of calls.
 
     def _on_deadline(self, call: PendingCall) -> None:
         if call.future.done():
@@ -168,89 +177,92 @@ class Pipeline:
         fault = call.fault
         if fault is None:
             fault = Fault(
-                FaultKind.SILENT, "DEADLINE_EXCEEDED", "no answer arrived in time", not_executed=not call.sent
+                FaultKind.SILENT, "DEADLINE_EXCEEDED", "no response arrived in time", not_executed=not call.sent
             )
+        # `sent` means that an attempt is in flight. `perhaps_done` means that an earlier attempt may have executed.
         if (call.sent and not call.is_read) or call.perhaps_done:
             error: RaftkvError = outcome_unknown(fault, endpoint=endpoint, attempts=call.attempts)
-        elif self._pool.login.is_due:
+        elif self._pool.login.is_required:  # the client is still waiting for a login
             error = self._pool.login.timeout_error()
         elif not call.attempts and self._endpoint is None:
-            error = DeadlineExceeded(self._pool.unreachable_text(), code="UNREACHABLE")
+            error = DeadlineExceeded(self._pool.unreachable_message(), code="UNREACHABLE")
         else:
-            if fault.kind in (FaultKind.SILENT, FaultKind.TIMEOUT) and self._pool.no_node_serves():
-                fault = Fault(FaultKind.NO_LEADER, "NO_LEADER", "no node can serve: the cluster has no quorum", True)
+            if fault.kind in (FaultKind.SILENT, FaultKind.TIMEOUT) and self._pool.all_nodes_not_serving():
+                text = "no node can serve requests: the cluster has no quorum"
+                fault = Fault(FaultKind.NO_LEADER, "NO_LEADER", text, not_executed=True)
             error = error_of(fault, endpoint=endpoint, attempts=call.attempts, time_is_up=True)
         call.future.set_exception(error)
-        self._drop(call)
+        self._abandon(call)
 
-    def _drop(self, call: PendingCall) -> None:
-        """The caller no longer waits: do not send the call, or tell the node to cancel it."""
+    def _abandon(self, call: PendingCall) -> None:
+        """Discard a call whose caller has stopped waiting. If the call was already sent, ask the node to cancel it."""
         if call.sent:
             self._cancelled_ids.append(call.id)
             self._in_flight.pop(call.id, None)
             call.sent = False
-        self._release_number(call)
-        self._wake.set()  # to send the cancellation, or a call for which there is room now
+        self._release_seq(call)
+        self._wake_sender.set()  # to send the cancellation, or a call that was waiting for a sequence number
         if not call.future.done():
             call.future.cancel()
-        # While no node is connected, nothing else takes calls from the queue, and each keeps its payload.
+        # Free the payloads of finished calls. While no node is connected, nothing else removes them from the queue.
         queue = self._queue_of(call)
         while queue and queue[0].future.done():
             queue.popleft()
 
-    def _release_number(self, call: PendingCall) -> None:
-        """The call has ended: the cluster may forget its answer, which makes room for another call in the session."""
+    def _release_seq(self, call: PendingCall) -> None:
+        """Mark the call's sequence number as complete, so that the cluster may discard the cached response."""
         if call.session is not None:
             call.session.complete(call.seq)
 
     def _fail(self, call: PendingCall, error: BaseException) -> None:
-        self._release_number(call)
+        self._release_seq(call)
         if not call.future.done():
             call.future.set_exception(error)
 
     def _fail_all(self, error: Exception) -> None:
-        """Fail all calls with `error`; those that may have been carried out fail with an error that says so."""
+        """Fail all calls with `error`. A mutation that may have been executed reports an unknown outcome instead."""
         calls = [*self._in_flight.values(), *self._queue, *self._reads, *self._backing_off]
-        for each in (self._in_flight, self._queue, self._reads, self._backing_off):
-            each.clear()
+        for collection in (self._in_flight, self._queue, self._reads, self._backing_off):
+            collection.clear()
         for call in calls:
-            raised = error
+            call_error = error
             perhaps_done = call.perhaps_done or (call.sent and not call.is_read)
             if isinstance(error, Closed):
-                raised = closed_in_flight(perhaps_done, attempts=call.attempts)
+                call_error = closed_in_flight(perhaps_done, attempts=call.attempts)
             elif perhaps_done:
                 fault = call.fault or Fault(FaultKind.UNREACHABLE, "UNREACHABLE", str(error), not_executed=False)
-                raised = outcome_unknown(fault, endpoint=None, attempts=call.attempts)
-            self._fail(call, raised)
+                call_error = outcome_unknown(fault, endpoint=None, attempts=call.attempts)
+            self._fail(call, call_error)
 
-    # --- the stream -------------------------------------------------------------------------------------------------
+    # Running the stream.
 
     async def _run(self) -> None:
-        """Run one stream after the other. A new one is opened only when calls are queued."""
-        unanswered_streams = 0  # in a row
+        """Open a stream whenever calls are queued and no stream is open. This is the pipeline's main loop."""
+        unanswered_streams = 0  # consecutive streams that delivered no response
         try:
             while not self.unsupported:
                 while not (self._queue or self._reads):
-                    self._wake.clear()
-                    await self._wake.wait()
+                    self._wake_sender.clear()
+                    await self._wake_sender.wait()
                 try:
-                    self._metadata = await self._pool.login.ensure()
-                    endpoint = await self._pick()
+                    self._metadata = await self._pool.login.ensure()  # logs in if necessary
+                    endpoint = await self._pick_endpoint()
                 except RaftkvError as error:
                     self._fail_all(error)
                     continue
                 answered = await self._run_stream(endpoint)
                 unanswered_streams = 0 if answered else unanswered_streams + 1
-                pause_s, self._pause_s = self._pause_s, 0.0
+                pause_s, self._reconnect_delay_s = self._reconnect_delay_s, 0.0
                 if unanswered_streams > 1:
                     pause_s = max(pause_s, backoff_s(Retry(), unanswered_streams, self._pool.random.random()))
                 if pause_s:
                     await asyncio.sleep(pause_s)
         finally:
-            self._end_reason = SessionsUnsupported() if self.unsupported else closed_in_flight(False)
-            self._fail_all(self._end_reason)
+            # False means that the call was not executed.
+            self._shutdown_error = SessionsUnsupported() if self.unsupported else closed_in_flight(False)
+            self._fail_all(self._shutdown_error)
 
-    async def _pick(self) -> Endpoint:
+    async def _pick_endpoint(self) -> Endpoint:
         while True:
             endpoint = self._pool.router.pick(self._purpose)
             if endpoint is not None:
@@ -258,57 +270,62 @@ class Pipeline:
             await self._pool.wait_ready(None)
 
     async def _run_stream(self, endpoint: Endpoint) -> bool:
-        """Send and receive over a stream to this node until it ends. Returns whether the node answered anything."""
+        """Send and receive on a stream to `endpoint` until the stream closes. Return whether the node responded."""
         pool = self._pool
-        epoch = endpoint.breaker.connection_epoch
+        epoch = endpoint.breaker.connection_epoch  # lets the circuit breaker ignore results from before a reconnect
         answers_before = endpoint.answer_count
         broken: StreamBroken | None = None
         try:
             stream = await open_session_stream(endpoint, self._metadata)
         except StreamBroken as error:
+            # A half-open circuit breaker admits a limited number of trial calls. Free our slot, if we had one.
             endpoint.breaker.release_trial(epoch)
             self._on_stream_broken(endpoint, epoch, error)
             return False
         self._stream, self._endpoint, self._epoch = stream, endpoint, epoch
-        self._is_token_refused = self._has_served = False
+        self._is_token_refused = self._stream_has_result = False
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._send(stream))
-                group.create_task(self._leave_if_silent(endpoint, stream, epoch))
+                group.create_task(self._watch_for_silence(endpoint, stream, epoch))
                 await stream.receive(partial(self._on_message, endpoint, epoch))
-                raise EOFError  # ends the group
+                raise EOFError  # cancels the other tasks of the group
         except* StreamBroken as errors:
             broken = next(error for error in errors.exceptions if isinstance(error, StreamBroken))
             self._refuse_too_large(endpoint, broken.fault)
-            self._refuse_unread(endpoint, broken.fault)
+            self._refuse_if_unauthorized(endpoint, broken.fault)
         except* EOFError:
             pass
         finally:
-            self._stream = self._largest = None
+            self._stream = self._largest_call = None
             stream.close()
             endpoint.breaker.release_trial(epoch)
+            # `opening` holds the ids of the unanswered requests to open a session.
             self._sessions.opening.clear()
             self._cancelled_ids.clear()
             self._requeue_unanswered(endpoint, broken.fault if broken is not None else _STREAM_ENDED)
         if being_cancelled():
-            raise asyncio.CancelledError  # the task group may have swallowed it
-        has_answered = endpoint.answer_count > answers_before and (self._has_served or not self._is_token_refused)
+            raise asyncio.CancelledError  # the task group may have swallowed our cancellation
+        # A stream with a rejected token and no successful call counts as unanswered, so that `_run` backs off.
+        has_answered = endpoint.answer_count > answers_before and (
+            self._stream_has_result or not self._is_token_refused
+        )
         if broken is not None:
             self._on_stream_broken(endpoint, epoch, broken)
         return has_answered and not pool.closed
 
     def _on_stream_broken(self, endpoint: Endpoint, epoch: int, broken: StreamBroken) -> None:
-        if broken.code is grpc.StatusCode.UNIMPLEMENTED and not self._ever_served:
+        if broken.code is grpc.StatusCode.UNIMPLEMENTED and not self._has_ever_responded:
             self.unsupported = True
             return
-        learn_from_fault(self._pool, endpoint, epoch, broken.fault)
+        update_routing_after_fault(self._pool, endpoint, epoch, broken.fault)
         for call in (*self._queue, *self._reads):
             call.fault = broken.fault
-        self._pause_s = broken.fault.retry_after_s
+        self._reconnect_delay_s = broken.fault.retry_after_s
 
     def _refuse_too_large(self, endpoint: Endpoint, fault: Fault) -> None:
-        """If gRPC ended the stream because a message was too large, refuse the largest call: that was the message."""
-        call = self._largest
+        """If the stream failed because a message was too large, blame the largest call in flight and reject it."""
+        call = self._largest_call
         if call is None or self._in_flight.get(call.id) is not call:
             return
         if fault.kind is FaultKind.TOO_LARGE and fault.not_executed:
@@ -316,9 +333,12 @@ class Pipeline:
             call.sent = False
             self._on_refusal(endpoint, call, fault)
 
-    def _refuse_unread(self, endpoint: Endpoint, fault: Fault) -> None:
-        """If the node has refused the whole stream for its caller, refuse all calls. It does so before it reads any."""
-        if fault.kind not in _CALLER_FAULTS or self._has_served:
+    def _refuse_if_unauthorized(self, endpoint: Endpoint, fault: Fault) -> None:
+        """Reject all calls if the node rejected the whole stream with an auth error.
+
+        The node checks authorization before it reads any request, so it has executed none of the calls.
+        """
+        if fault.kind not in _AUTH_FAULTS or self._stream_has_result:
             return
         calls = list(self._in_flight.values())
         self._in_flight.clear()
@@ -336,17 +356,18 @@ class Pipeline:
             self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
 
     def _needs_new_token(self, fault: Fault) -> bool:
-        """Whether `fault` refuses the stream's token, and the client can get another. If so, the stream will end."""
+        """Return whether the stream's token was rejected and can be renewed. If so, arrange to close the stream."""
+        # `on_refused` returns whether the client can log in again.
         if fault.kind is not FaultKind.TOKEN or not self._pool.login.on_refused(self._metadata):
             return False
         self._is_token_refused = True
-        self._wake.set()
+        self._wake_sender.set()
         return True
 
     def _requeue_unanswered(self, endpoint: Endpoint, fault: Fault) -> None:
-        """The stream has ended: put its unanswered calls back at the front of their queues, in their order.
+        """Move the unanswered calls of a closed stream back to the front of their queues, keeping their order.
 
-        Calls that have used up their attempts fail. But if the client is being closed, `_fail_all` fails all of them.
+        A call with no attempts left fails instead. During shutdown, `_fail_all` fails such calls later.
         """
         is_closing = self._pool.closed or being_cancelled()
         for call in reversed(self._in_flight.values()):
@@ -359,76 +380,78 @@ class Pipeline:
             self._pool.retries += 1
             self._queue_of(call).appendleft(call)
         self._in_flight.clear()
-        while self._for_next_stream:
-            self._requeue(self._for_next_stream.pop())
+        while self._awaiting_new_token:
+            self._requeue(self._awaiting_new_token.pop())
 
-    async def _leave_if_silent(self, endpoint: Endpoint, stream: SessionStream, epoch: int) -> None:
-        """Raise EOFError, which ends the stream, if the node stops answering and is dead or no longer the leader.
+    async def _watch_for_silence(self, endpoint: Endpoint, stream: SessionStream, epoch: int) -> None:
+        """Raise EOFError to close the stream if a silent node turns out to be dead or no longer the leader.
 
-        The node may be frozen, or cut off from the others. A node that is only busy still answers a probe. The decision
-        need not be certain, because sending a session's calls again is harmless. But it must be quick: a
-        frozen leader is replaced after some 200 ms, and by then the calls should already wait at another node.
+        A node that is merely busy still responds to a health probe. A frozen or partitioned node does not.
+
+        The timeouts are short because a frozen leader is replaced after about 200 ms. By then, the calls should be
+        waiting at another node. Closing a healthy stream by mistake is harmless, because the calls are safe to retry.
         """
-        silent_s = 0.0  # since the last answer
-        probed_at_s = 0.0  # the value of `silent_s` at the last probe
+        silent_s = 0.0  # the time since the last response
+        silent_s_at_probe = 0.0
         while True:
-            if not self._is_answer_due():
-                self._has_sent.clear()
-                await self._has_sent.wait()
+            if not self._is_awaiting_response():
+                self._message_sent.clear()
+                await self._message_sent.wait()
             answers_before = endpoint.answer_count
             await asyncio.sleep(CHECK_EVERY_S)
-            if not self._is_answer_due() or endpoint.answer_count != answers_before:
-                silent_s = probed_at_s = 0.0
+            if not self._is_awaiting_response() or endpoint.answer_count != answers_before:
+                silent_s = silent_s_at_probe = 0.0
                 continue
             silent_s += CHECK_EVERY_S
-            patience, distance_s = self._patience(), stream.round_trip_s
+            timeout_factor, round_trip_s = self._timeout_factor(), stream.round_trip_s
             if silent_s >= SILENCE_S:
                 if self._should_move():
                     raise EOFError
                 if silent_s < ELECTION_S:
                     self._pool.find_leader()
-            if silent_s - probed_at_s >= (SILENCE_S + distance_s) * patience:
-                asked_at = self._loop.time()
-                timeout_s = (PROBE_TIMEOUT_S + distance_s) * patience
+            if silent_s - silent_s_at_probe >= (SILENCE_S + round_trip_s) * timeout_factor:
+                probe_started_at = self._loop.time()
+                timeout_s = (PROBE_TIMEOUT_S + round_trip_s) * timeout_factor
                 is_alive = await stream.is_alive(timeout_s)
-                # If the client's own event loop was blocked, the missing answer proves nothing.
-                was_loop_blocked = self._loop.time() - asked_at > 1.5 * timeout_s
+                # If the client's own event loop was blocked, the missing response proves nothing.
+                was_loop_blocked = self._loop.time() - probe_started_at > 1.5 * timeout_s
                 if not is_alive and not was_loop_blocked and endpoint.answer_count == answers_before:
-                    self._pool.on_no_answer(endpoint, epoch, silent=True)
+                    self._pool.on_no_answer(endpoint, epoch, silent=True)  # silent: a timeout, not a broken connection
                     raise EOFError
-                probed_at_s = silent_s
+                silent_s_at_probe = silent_s
 
-    def _patience(self) -> int:
-        """How many times longer than usual to wait for the node. A call's first two attempts get the usual time."""
+    def _timeout_factor(self) -> int:
+        """Return the multiplier for the probe timeouts. It doubles with each unanswered attempt after the first."""
         unanswered = max((call.unanswered for call in self._in_flight.values()), default=0)
-        return min(1 << max(0, unanswered - 1), PATIENCE_MAX)
+        return min(1 << max(0, unanswered - 1), TIMEOUT_FACTOR_MAX)
 
-    def _is_answer_due(self) -> bool:
+    def _is_awaiting_response(self) -> bool:
         return bool(self._in_flight or self._sessions.opening)
 
     async def _send(self, stream: SessionStream) -> None:
         while True:
-            is_moving = self._is_token_refused or (
+            is_switching_streams = self._is_token_refused or (
                 (self._queue or self._reads) and not self._sessions.opening and self._should_move()
             )
-            if is_moving and not self._in_flight:
-                await stream.half_close()  # the node ends the stream, and the queued calls go to another one
+            if is_switching_streams and not self._in_flight:
+                await stream.half_close()  # the node then closes the stream, and queued calls use the next stream
                 return
-            message = None if is_moving else self._next_message()  # before moving, wait for the calls in flight
+            # Before switching streams, send nothing more and let the calls in flight finish.
+            message = None if is_switching_streams else self._next_message()
             if message is None:
-                self._wake.clear()
-                await self._wake.wait()
+                self._wake_sender.clear()
+                await self._wake_sender.wait()
                 continue
-            self._has_sent.set()
+            self._message_sent.set()
             await stream.send(message)
 
     def _should_move(self) -> bool:
-        """Whether the stream should go to another node because the leader has changed."""
+        """Return whether to switch to another node because the leader has changed."""
         assert self._endpoint is not None
         return self._pool.router.should_move(self._purpose, self._endpoint)
 
     def _next_message(self) -> session_pb2.SessionRequests | None:
-        """The next message with everything that can be sent now; None if there is nothing."""
+        """Build a message from the calls and cancellations that can be sent now. Return None if there are none."""
         if not (self._queue or self._reads or self._cancelled_ids):
             return None
         message = session_pb2.SessionRequests()
@@ -436,9 +459,9 @@ class Pipeline:
             message.cancelled.extend(self._cancelled_ids)
             self._cancelled_ids.clear()
         now = self._loop.time()
-        # If both kinds wait, each gets half of the message, so that neither has to wait for the other.
-        share = BATCH_CALLS_MAX // 2 if self._reads else BATCH_CALLS_MAX
-        count = self._add_mutations(message, share, now)
+        # If reads are queued, mutations get only half of the batch, so that neither kind starves the other.
+        mutations_max = BATCH_CALLS_MAX // 2 if self._reads else BATCH_CALLS_MAX
+        count = self._add_mutations(message, mutations_max, now)
         reads = self._reads
         while reads and count < BATCH_CALLS_MAX:
             call = reads.popleft()
@@ -448,7 +471,7 @@ class Pipeline:
         return message if count or message.requests or message.cancelled else None
 
     def _add_mutations(self, message: session_pb2.SessionRequests, calls_max: int, now: float) -> int:
-        """Add queued mutations to a message, as far as the sessions have room. Returns how many."""
+        """Add queued mutations to a message while sequence numbers are available. Return how many were added."""
         queue = self._queue
         count = size = 0
         while queue and count < calls_max and size < BATCH_BYTES_MAX:
@@ -461,21 +484,23 @@ class Pipeline:
                 break
             session = call.session
             if session is None:
-                session = self._sessions.with_room()
+                # Each session allows a limited number of mutations in flight. Find a session below that limit.
+                session = self._sessions.first_with_capacity()
                 if session is None:
-                    opening = self._sessions.open_request(self._new_id())
-                    if opening is not None:
-                        message.requests.append(opening)
+                    open_request = self._sessions.open_request(self._new_id())
+                    if open_request is not None:  # None if a session is being opened, or no more are allowed
+                        message.requests.append(open_request)
                     break
                 call.session, call.seq = session, session.assign_seq()
             queue.popleft()
             if payload_bytes > BATCH_BYTES_MAX and (
-                self._largest is None or payload_bytes > len(self._largest.payload)
+                self._largest_call is None or payload_bytes > len(self._largest_call.payload)
             ):
-                self._largest = call
+                self._largest_call = call
             request = self._add_request(message, call, now)
             request.session = session.id
             request.seq = call.seq
+            # The cluster may discard its cached responses for all sequence numbers below `first_incomplete`.
             request.first_incomplete = session.first_incomplete
             if call.perhaps_done:
                 request.perhaps_done = True
@@ -491,7 +516,7 @@ class Pipeline:
         call.sent = True
         call.attempts += 1
         self._in_flight[id] = call
-        request = message.requests.add()  # setting the fields one by one is faster: as arguments they cost 50 % more
+        request = message.requests.add()  # passing the fields as keyword arguments would be 50% slower
         request.id = id
         request.method = STREAM_METHODS[call.method]
         request.payload = call.payload
@@ -506,25 +531,25 @@ class Pipeline:
         self._next_id = id + 1
         return id
 
-    # --- answers ----------------------------------------------------------------------------------------------------
+    # Handling responses.
 
     def _on_message(self, endpoint: Endpoint, epoch: int, message: session_pb2.SessionResponses) -> None:
-        self._ever_served = True
+        self._has_ever_responded = True
         endpoint.answered(epoch)
         self._pool.router.mark_alive(endpoint)
         for response in message.responses:
-            self._on_answer(endpoint, response)
-        if self._sample_answer is not None:
-            # One answer is enough to learn who leads. Parsing each one would cost more than all the rest of this
-            # method.
-            method, payload = self._sample_answer
-            self._sample_answer, self._has_served = None, True
-            with contextlib.suppress(DecodeError):  # `call` parses the same answer, and raises this to its caller
-                self._pool.observe(endpoint, method.parse(payload).header)
+            self._on_response(endpoint, response)
+        if self._sample_response is not None:
+            # One response header is enough to learn which node is the leader. Parsing every response here would more
+            # than double the cost of this method.
+            method, payload = self._sample_response
+            self._sample_response, self._stream_has_result = None, True
+            with contextlib.suppress(DecodeError):  # `call` parses the response too, and reports the error
+                self._pool.observe(endpoint, method.parse(payload).header)  # records the revision, term and leader
         if self._queue or self._reads or self._cancelled_ids or self._is_token_refused:
-            self._wake.set()  # there may be room for more calls
+            self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
 
-    def _on_answer(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> None:
+    def _on_response(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> None:
         id = response.id
         if id in self._sessions.opening:
             self._on_session_opened(endpoint, response)
@@ -533,14 +558,14 @@ class Pipeline:
         if call is None:
             return  # cancelled by its caller
         call.sent = False
-        if call is self._largest:
-            self._largest = None
+        if call is self._largest_call:
+            self._largest_call = None
         payload = response.payload
-        if not payload and response.HasField("error"):  # in this order, because HasField is slow
+        if not payload and response.HasField("error"):  # test the payload first, because HasField is slow
             self._on_refusal(endpoint, call, fault_from_session_error(response.error))
             return
-        self._release_number(call)
-        self._sample_answer = (call.method, payload)
+        self._release_seq(call)
+        self._sample_response = (call.method, payload)
         if not call.future.done():
             call.future.set_result(payload)
 
@@ -549,23 +574,24 @@ class Pipeline:
             self._sessions.on_opened(response.id, response.payload)
             return
         fault = fault_from_session_error(response.error)
-        if fault.kind in _CALLER_FAULTS:
+        if fault.kind in _AUTH_FAULTS:
             self._sessions.opening.discard(response.id)
             if not self._needs_new_token(fault):
                 self._refuse_queued(endpoint, self._queue, fault)
             return
         for call in self._queue:
             call.fault = fault
-        learn_from_fault(self._pool, endpoint, self._epoch, fault)
+        update_routing_after_fault(self._pool, endpoint, self._epoch, fault)
         # The request stays in `opening` during the pause, so that no other session is opened meanwhile.
         pause_s = max(backoff_s(Retry(), 1, self._pool.random.random()), fault.retry_after_s)
         self._loop.call_later(pause_s, self._retry_opening, response.id)
 
     def _retry_opening(self, id: int) -> None:
         self._sessions.opening.discard(id)
-        self._wake.set()
+        self._wake_sender.set()
 
     def _on_refusal(self, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:
+        """Handle an error response by either retrying or failing the call."""
         call.fault = fault
         if fault.code == "SESSION_EXPIRED":
             self._on_session_expired(endpoint, call, fault)
@@ -573,22 +599,31 @@ class Pipeline:
         if self._needs_new_token(fault):
             call.attempts -= 1  # a login does not use up `Retry.attempts_max`
             self._pool.retries += 1
-            self._for_next_stream.append(call)
+            self._awaiting_new_token.append(call)
             return
-        if fault.kind in _CALLER_FAULTS and call.perhaps_done:  # this says nothing about the earlier attempt
+        if fault.kind in _AUTH_FAULTS and call.perhaps_done:  # an earlier attempt may still have been executed
             self._give_up(endpoint, call, fault, outcome_known=False)
             return
-        if fault.kind.is_final:  # the mutation will never be carried out under this number
-            # STALE_SEQUENCE: the cluster has forgotten this number, and with it what an earlier attempt did.
+        if is_permanent(fault, call.retry):
+            # STALE_SEQUENCE means that the cluster has discarded its record of this sequence number, so the outcome of
+            # an earlier attempt is unknown.
             outcome_known = call.is_read or (fault.not_executed and fault.code != "STALE_SEQUENCE")
             self._give_up(endpoint, call, fault, outcome_known=outcome_known)
             return
         call.perhaps_done = call.perhaps_done or not (call.is_read or fault.not_executed)
-        if call.is_last_attempt:
+        pause_s = max(backoff_s(call.retry, call.waits, self._pool.random.random()), fault.retry_after_s)
+        is_out_of_time = False
+        if fault.kind is FaultKind.QUOTA:  # the write would exceed the quota of a key prefix
+            # The cluster has cached this rejection as the result of the sequence number. So no earlier attempt has had
+            # any effect, and the retry needs a new sequence number.
+            self._release_seq(call)
+            call.session, call.perhaps_done = None, False
+            # A retry just before the deadline could time out, which would turn a rejection into an unknown outcome.
+            is_out_of_time = call.deadline is not None and self._loop.time() + 1.5 * pause_s >= call.deadline
+        if call.is_last_attempt or is_out_of_time:
             self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
             return
-        learn_from_fault(self._pool, endpoint, self._epoch, fault)
-        pause_s = max(backoff_s(call.retry, call.waits, self._pool.random.random()), fault.retry_after_s)
+        update_routing_after_fault(self._pool, endpoint, self._epoch, fault)
         call.waits += 1
         self._pool.retries += 1
         self._pool.hooks.fire(
@@ -599,30 +634,34 @@ class Pipeline:
         self._loop.call_later(pause_s, self._requeue, call)
 
     def _give_up(self, endpoint: Endpoint, call: PendingCall, fault: Fault, *, outcome_known: bool) -> None:
-        error = error_of if outcome_known else outcome_unknown
-        self._fail(call, error(fault, endpoint=endpoint.address, attempts=call.attempts))
+        make_error = error_of if outcome_known else outcome_unknown
+        self._fail(call, make_error(fault, endpoint=endpoint.address, attempts=call.attempts))
 
     def _requeue(self, call: PendingCall) -> None:
         self._backing_off.discard(call)
-        if not call.future.done():
-            # At the front, because calls without a number may be waiting until this one makes room in its session.
+        if call.future.done():
+            return
+        if call.is_read or call.session is not None:
+            # This call goes first, because newer calls may not get a sequence number until it completes.
             self._queue_of(call).appendleft(call)
-            self._wake.set()
+        else:  # the call needs a sequence number, so it must not block the calls that already hold one
+            self._queue.append(call)
+        self._wake_sender.set()
 
     def _on_session_expired(self, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:
-        """The session has expired, so this attempt did nothing; but an earlier attempt may have."""
+        """Retry the call in a new session, unless an earlier attempt may have been executed in the expired session."""
         assert call.session is not None
         self._sessions.on_expired(call.session)
         if call.perhaps_done:
             self._give_up(endpoint, call, fault, outcome_known=False)
             return
-        call.session = None  # no attempt did anything, so the call may be sent in a new session
+        call.session = None  # no attempt was executed, so a new sequence number is safe
         self._queue.append(call)
 
-    # --- the end ----------------------------------------------------------------------------------------------------
+    # Shutdown.
 
     async def close(self) -> None:
-        """Tell the cluster to forget our sessions, if that is possible at once. Otherwise they expire."""
+        """Try briefly to close our sessions in the cluster. If that fails, the sessions expire on their own."""
         stream, request = self._stream, self._sessions.close_request(self._new_id())
         if stream is None or request is None:
             return
@@ -634,7 +673,7 @@ class Pipeline:
 
 
 def pipeline_of(pool: Pool, purpose: Purpose = Purpose.SESSION) -> Pipeline:
-    """The pipeline for this purpose that a client shares with its clones, created on first use."""
+    """Return the pool's pipeline for this purpose, creating it on first use."""
     name = "pipeline" if purpose is Purpose.SESSION else "pipeline of stale reads"
     pipeline = pool.singletons.get(name)
     if pipeline is None:

@@ -1,14 +1,14 @@
-"""Decides whether, when and where a failed request is tried again. Pure: no I/O, no clock, no randomness of its own.
+"""The retry policy: whether, when and where to retry a failed request. These are pure functions, without I/O.
+
+The `pipeline` module has its own retries for writes that the server deduplicates.
 
 Rules, in this order:
-1. A write whose outcome is unknown is never repeated: in etcd #14890 and #18424, such repeats led to lost updates. The
-   writes of a session may be repeated, but `pipeline` handles those.
-2. An error that can never go away is raised, and so is the error of the last attempt that `Retry` allows.
-3. If the *endpoint* is at fault, the request moves to another one at once. Between two waits, it tries each endpoint
-   only once.
-4. Otherwise the request waits: exponential backoff with a maximum and full jitter, and at least as long as the server
-   asked for.
-5. One deadline covers everything: no wait begins that would end after it.
+1. A write with an unknown outcome is never retried. Such retries caused lost updates in etcd #14890 and #18424.
+2. The call fails if the error is permanent, or if the `Retry` settings allow no more attempts.
+3. If the error is specific to one endpoint, the request fails over to another immediately. Once all endpoints have been
+   tried, the request backs off.
+4. Other errors cause a capped exponential backoff with full jitter. The delay is at least what the server requested.
+5. One deadline covers all attempts. If a backoff would pass the deadline, the call fails immediately.
 """
 
 from __future__ import annotations
@@ -20,21 +20,23 @@ from dataclasses import dataclass
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.errors import ConfigError
 
-OTHER_ATTEMPTS_MAX = 3  # for errors of unknown meaning: enough to ask each node of a usual cluster once
+OTHER_ATTEMPTS_MAX = 3  # for unclassified errors; enough to try each node of a typical cluster once
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retry:
-    """How long to wait between attempts. The call's time limit always ends them."""
+    """Backoff settings for retries. Retries always stop when the call's timeout expires."""
 
     backoff_initial_s: float = 0.025
-    """Upper bound of the first wait; the same as in etcd's Go client."""
+    """Upper bound of the first wait between attempts; the same as in etcd's Go client."""
     backoff_max_s: float = 1.0
-    """Upper bound of every wait, so that a recovered cluster is found within a second."""
+    """Upper bound of every wait. With the default, the client notices a cluster's recovery within a second."""
     backoff_factor: float = 2.0
     """How much the upper bound grows with each wait."""
     attempts_max: int | None = None
-    """Maximum number of attempts; None: only the time limit ends them."""
+    """The maximum number of attempts. None retries until the timeout expires."""
+    wait_for_quota: bool = False
+    """Whether the client retries a write that exceeds a quota, instead of raising `QuotaExceeded` immediately."""
 
     def __post_init__(self) -> None:
         if not 0 < self.backoff_initial_s <= self.backoff_max_s:
@@ -49,9 +51,9 @@ class Action(enum.Enum):
     """What to do about a failed attempt."""
 
     AGAIN = enum.auto()
-    RAISE = enum.auto()  # the request was not carried out, and is not tried again
-    TIME_IS_UP = enum.auto()  # the request was not carried out, and there is no time for another attempt
-    UNKNOWN = enum.auto()  # the request may have been carried out
+    RAISE = enum.auto()  # the request was not executed, and is not retried
+    TIME_IS_UP = enum.auto()  # the request was not executed, and there is no time for another attempt
+    UNKNOWN = enum.auto()  # the request may have been executed
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +62,7 @@ class Decision:
 
     action: Action
     delay_s: float = 0.0
-    """How long to wait before AGAIN; always less than what is left of the call's time."""
+    """The delay before the retry, if the action is AGAIN. It is always less than the call's remaining time."""
 
 
 _RAISE = Decision(Action.RAISE)
@@ -85,15 +87,15 @@ def decide(
         fault: why the attempt failed.
         mutation: whether the request changes anything.
         attempts: how many attempts were made, including this one (>= 1).
-        waits: how often this request has already waited; determines the size of the next wait.
-        other_ready: another endpoint is connected that this request has not tried yet.
-        remaining_s: what is left of the call's time; None is without limit.
-        policy: None makes only one attempt.
+        waits: how many times this request has already backed off.
+        other_ready: whether there is a connected endpoint that this request has not tried yet.
+        remaining_s: the time until the call's deadline, or None if it has no deadline.
+        policy: the backoff settings, or None to disable retries.
         uniform: returns a random number from [0, 1).
     """
-    if mutation and not fault.not_executed:
+    if mutation and not fault.not_executed:  # the write may have been executed
         return _UNKNOWN
-    if fault.kind.is_final or policy is None:
+    if policy is None or is_permanent(fault, policy):
         return _RAISE
     if remaining_s is not None and remaining_s <= 0:
         return _TIME_IS_UP
@@ -109,18 +111,26 @@ def decide(
     return Decision(Action.AGAIN, delay_s)
 
 
+def is_permanent(fault: Fault, policy: Retry) -> bool:
+    """Return whether the error must be raised, even if the call has time and attempts left."""
+    return fault.kind.is_final and not (fault.kind is FaultKind.QUOTA and policy.wait_for_quota)
+
+
 def decide_login(logins: int, remaining_s: float | None, uniform: Callable[[], float]) -> Decision:
-    """Decide when to send a request again, with a new token. `Retry` has no say: the node has not looked at it.
+    """Decide when to resend a request whose auth token was rejected.
+
+    The user's `Retry` policy does not apply, because the node has not processed the request.
 
     Args:
-        logins: how many tokens of this request were refused before. etcd may refuse one after each change of rights.
+        logins: how many times this request's token was rejected before. etcd may invalidate tokens on every permission
+            change.
     """
     delay_s = backoff_s(Retry(), logins - 1, uniform()) if logins else 0.0
     return _TIME_IS_UP if remaining_s is not None and delay_s >= remaining_s else Decision(Action.AGAIN, delay_s)
 
 
 def backoff_s(policy: Retry, waits: int, jitter: float) -> float:
-    """How long to wait ("full jitter"): a random share, `jitter`, of a bound that grows with the waits so far.
+    """Return a "full jitter" delay: the fraction `jitter` of a bound that grows exponentially with `waits`.
 
     Args:
         jitter: a random number from [0, 1).
@@ -133,16 +143,16 @@ def backoff_s(policy: Retry, waits: int, jitter: float) -> float:
 def attempt_timeout_s(
     attempts: int, *, attempt_s: float | None, remaining_s: float | None, other_ready: bool
 ) -> float | None:
-    """How long the next attempt of a read may take before the request moves on to another endpoint.
+    """Return the timeout for the next attempt of a read. After a timeout, the read tries another endpoint.
 
-    The time doubles with every attempt, so that a read that simply takes long does not move on for ever. Without
-    another endpoint to move to, the attempt gets all the time that is left.
+    The timeout doubles with every attempt, so that a slow read can eventually finish. If no other endpoint is
+    connected, the attempt gets all the remaining time.
 
     Args:
         attempts: how many attempts were made before this one.
-        attempt_s: `Timeout.attempt`.
-        remaining_s: what is left of the call's time; None is without limit.
-        other_ready: another endpoint is connected.
+        attempt_s: the timeout of the first attempt.
+        remaining_s: the time until the call's deadline, or None if it has no deadline.
+        other_ready: whether another endpoint is connected.
     """
     if attempt_s is None or not other_ready:
         return remaining_s

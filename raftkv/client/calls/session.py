@@ -1,11 +1,13 @@
-"""The client's side of sessions: the sequence number of each mutation, and the answers that the cluster may forget.
+"""Client-side bookkeeping for Raft client sessions, which make mutations execute exactly once.
 
-A mutation keeps its (session, number) whenever it is sent again. So the cluster carries it out once, and repeats the
-same answer. Pure: no I/O, no clock.
+Each mutation gets a sequence number within a session, and keeps that number when it is retried. The cluster executes
+the mutation once and returns the cached response to any retry. This module performs no I/O and reads no clock.
 
-Invariants: every number in flight is in [first_incomplete, first_incomplete + WINDOW), because the cluster keeps WINDOW
-answers per session. first_incomplete is the lowest number in flight, or next_seq if there is none.
-See: Ongaro 6.3; docs/invariants.md, X1 to X4.
+The cluster caches `WINDOW` responses per session. `first_incomplete` is the lowest sequence number in flight, or
+`next_seq` if there is none. All numbers in flight must lie in [first_incomplete, first_incomplete + WINDOW). A
+session's window is *full* when `next_seq` lies outside this range.
+
+See section 6.3 of Ongaro's Raft thesis, and the exactly-once rules X1 to X4 in docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -25,74 +27,77 @@ STREAM_METHODS: Final[dict[Method[Any, Any], session_pb2.SessionMethod.ValueType
     LEASE_GRANT: session_pb2.SESSION_METHOD_LEASE_GRANT,
     LEASE_REVOKE: session_pb2.SESSION_METHOD_LEASE_REVOKE,
 }
-"""The calls that a session stream can carry. All but RANGE are mutations, which need a number in a session."""
+"""The methods that the client can batch on one gRPC stream. All except RANGE need a sequence number."""
 WINDOW: Final = 64  # mutations of one session that may be in flight
 TTL_MS: Final = 10 * 60 * 1000
-"""How long a session survives without requests. After that, the next mutation opens a new one."""
-SESSIONS_MAX: Final = 8  # of one client; when each has WINDOW mutations in flight, further mutations wait
+"""An unused session expires after this time. The next mutation then opens a new session."""
+SESSIONS_MAX: Final = 8  # per client; when all sessions have a full window, further mutations wait
 OPEN_TIMEOUT_MS: Final = 5_000  # for a request to open a session
 
 
 class ServerSession:
     """One session in the replicated state, as seen by its client."""
 
-    __slots__ = ("_incomplete", "expired", "first_incomplete", "id", "next_seq")
+    __slots__ = ("_in_flight_seqs", "expired", "first_incomplete", "id", "next_seq")
 
     def __init__(self, id: int) -> None:
         self.id: Final = id
         self.next_seq = 1  # the number that the next mutation gets
         self.first_incomplete = 1
-        """The cluster may forget the answers to all mutations with a lower number."""
+        """The cluster may discard the cached responses for all lower sequence numbers."""
         self.expired = False  # the cluster no longer knows this session
-        self._incomplete: set[int] = set()  # the numbers in flight
+        self._in_flight_seqs: set[int] = set()
 
     @property
     def in_flight(self) -> int:
-        """How many mutations have a number but no answer yet."""
-        return len(self._incomplete)
+        """How many mutations have a sequence number but no response yet."""
+        return len(self._in_flight_seqs)
 
     def has_room(self) -> bool:
-        """Whether another mutation can get a number now."""
+        """Return whether another sequence number can be assigned now."""
         return not self.expired and self.next_seq < self.first_incomplete + WINDOW
 
     def assign_seq(self) -> int:
-        """Give the next mutation its number."""
+        """Return the next sequence number, and mark it as in flight."""
         seq = self.next_seq
-        assert seq < self.first_incomplete + WINDOW, "more mutations in flight than the cluster keeps answers"
+        assert seq < self.first_incomplete + WINDOW, "the sequence number is outside the window of cached responses"
         self.next_seq = seq + 1
-        self._incomplete.add(seq)
+        self._in_flight_seqs.add(seq)
         return seq
 
     def complete(self, seq: int) -> None:
-        """The mutation with this number was answered, or its caller has given up."""
-        incomplete = self._incomplete
-        incomplete.discard(seq)
+        """Mark a sequence number as complete, because its response has arrived or its caller has stopped waiting."""
+        in_flight_seqs = self._in_flight_seqs
+        in_flight_seqs.discard(seq)
         if seq == self.first_incomplete:
-            while seq < self.next_seq and seq not in incomplete:
+            while seq < self.next_seq and seq not in in_flight_seqs:
                 seq += 1
             self.first_incomplete = seq
 
 
-class Sessions:
-    """The sessions of one client. Another one is opened whenever all are full."""
+class ClientSessions:
+    """The sessions of one client. A new session is opened when all existing sessions have a full window."""
 
     def __init__(self) -> None:
-        self._open: list[ServerSession] = []
+        self._open_sessions: list[ServerSession] = []
         self.opening: set[int] = set()  # ids of unanswered requests to open a session
 
     def __iter__(self) -> Iterator[ServerSession]:
-        return iter(self._open)
+        return iter(self._open_sessions)
 
-    def with_room(self) -> ServerSession | None:
-        """The first session in which another mutation can get a number, or None."""
-        for session in self._open:
+    def first_with_capacity(self) -> ServerSession | None:
+        """Return the first session that can assign another sequence number, or None."""
+        for session in self._open_sessions:
             if session.has_room():
                 return session
         return None
 
     def open_request(self, id: int) -> session_pb2.SessionRequest | None:
-        """The request, with this id, to open another session. None if one is being opened or SESSIONS_MAX are open."""
-        if self.opening or len(self._open) >= SESSIONS_MAX:
+        """Build a request to open a session. `id` identifies the request, not the session.
+
+        Return None if such a request is already in flight, or if `SESSIONS_MAX` sessions are open.
+        """
+        if self.opening or len(self._open_sessions) >= SESSIONS_MAX:
             return None
         self.opening.add(id)
         payload = state_pb2.SessionOpen(ttl_ms=TTL_MS).SerializeToString()
@@ -101,19 +106,19 @@ class Sessions:
         )
 
     def on_opened(self, id: int, payload: bytes) -> None:
-        """The request `id` has opened a session."""
+        """Add a newly opened session. `payload` is the response to request `id`."""
         self.opening.discard(id)
-        self._open.append(ServerSession(state_pb2.SessionOpened.FromString(payload).session))
+        self._open_sessions.append(ServerSession(state_pb2.SessionOpened.FromString(payload).session))
 
     def on_expired(self, session: ServerSession) -> None:
-        """The cluster no longer knows this session."""
+        """Remove a session that has expired in the cluster."""
         session.expired = True
-        if session in self._open:
-            self._open.remove(session)
+        if session in self._open_sessions:
+            self._open_sessions.remove(session)
 
     def close_request(self, id: int) -> session_pb2.SessionRequest | None:
-        """The request, with this id, to end all sessions with nothing in flight. None if there are none."""
-        ids = [session.id for session in self._open if not session.in_flight]
+        """Build a request to close all idle sessions, or return None if there are none. `id` identifies the request."""
+        ids = [session.id for session in self._open_sessions if not session.in_flight]
         if not ids:
             return None
         payload = state_pb2.SessionExpire(sessions=ids).SerializeToString()

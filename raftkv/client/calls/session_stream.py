@@ -1,9 +1,9 @@
-"""The session stream, which carries a client's mutations to one node and their answers back, in two kinds.
+"""Two implementations of the session stream, the gRPC stream that carries a client's batched requests to a node.
 
-    direct endpoint ──► DirectStream: over a connection of its own, so that no large answer delays the writes
-    otherwise       ──► ChannelStream: over the endpoint's grpc.aio channel, with interceptors, options or a proxy
+    DirectStream     uses a dedicated connection, so that large responses to other calls cannot delay writes
+    ChannelStream    uses the endpoint's grpc.aio channel, which supports interceptors, channel options and proxies
 
-On the wire both kinds are the same. `Endpoint.is_direct` decides which one is used.
+Both use the same wire protocol. `Endpoint.is_direct` selects the implementation.
 """
 
 from __future__ import annotations
@@ -27,23 +27,24 @@ from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import connect
 from raftkv.rpc.limits import Limits
 
-DIAL_TIMEOUT_S: Final = 1.0  # short, because the endpoint's channel is connected already
-CONNECT_ROUND_TRIPS: Final = 2  # one for TCP and one for HTTP/2's settings; TLS adds one
-LIMITS: Final = Limits(  # of a direct stream's connection; each message leaves at once
-    message_bytes_max=(1 << 31) - 1,  # answers of any size
+DIAL_TIMEOUT_S: Final = 1.0  # short, because another connection to the node has already succeeded
+CONNECT_ROUND_TRIPS: Final = 2  # the TCP handshake and HTTP/2's settings exchange; TLS is not counted
+# The settings for the connection of a `DirectStream`. The connection does not batch its writes.
+LIMITS: Final = Limits(
+    message_bytes_max=(1 << 31) - 1,  # accept responses of any size
     keepalive_s=KEEPALIVE_S,
-    answer_s=KEEPALIVE_ANSWER_S,
+    answer_s=KEEPALIVE_ANSWER_S,  # the timeout for a ping's acknowledgement
 )
 
 OnAnswers = Callable[[session_pb2.SessionResponses], None]  # called in the event loop; must not block
 
 
 class StreamBroken(Exception):
-    """A stream ended with an error, without being cancelled.
+    """The stream failed with an error. This is not raised for a local cancellation.
 
     Attributes:
         code: the gRPC status.
-        fault: what the status means.
+        fault: the client's classification of that status.
     """
 
     def __init__(self, code: grpc.StatusCode, fault: Fault) -> None:
@@ -53,10 +54,10 @@ class StreamBroken(Exception):
 
 
 class SessionStream(Protocol):
-    """An open stream; `close` must follow.
+    """An open session stream. Its owner must call `close`.
 
     Attributes:
-        round_trip_s: about how long the line takes for a message and its answer; 0.0 if that is not known.
+        round_trip_s: the estimated network round-trip time, or 0.0 if it is unknown.
     """
 
     round_trip_s: float
@@ -70,11 +71,11 @@ class SessionStream(Protocol):
         ...
 
     async def send(self, message: session_pb2.SessionRequests) -> None:
-        """Send a message; waits while flow control holds it back.
+        """Send a message, and wait while flow control blocks it.
 
         Raises:
             StreamBroken: the stream has ended with an error.
-            EOFError: the stream has ended otherwise.
+            EOFError: the stream was closed normally or cancelled.
         """
         ...
 
@@ -83,20 +84,20 @@ class SessionStream(Protocol):
         ...
 
     async def is_alive(self, timeout_s: float) -> bool:
-        """Whether the node gives a sign of life within `timeout_s`."""
+        """Probe the node, and return whether it responds within `timeout_s`."""
         ...
 
     def cancel(self) -> None:
-        """End the stream, so that `receive` returns."""
+        """Cancel the stream, which makes `receive` return."""
         ...
 
     def close(self) -> None:
-        """End the stream and release what belongs to it."""
+        """Cancel the stream and release its resources."""
         ...
 
 
 async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) -> SessionStream:
-    """Open a session stream to the node behind `endpoint`; `endpoint.abandon_streams` may end it.
+    """Open a session stream to the node at `endpoint`. `endpoint.abandon_streams` can cancel the stream later.
 
     Raises:
         StreamBroken: the node cannot be reached.
@@ -104,17 +105,18 @@ async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) 
     if not endpoint.is_direct:
         return ChannelStream(endpoint, metadata)
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started_at = loop.time()
     try:
+        # `endpoint.secured` holds the TLS settings, or None for plaintext.
         connection = await connect(endpoint.address, DIAL_TIMEOUT_S, LIMITS, endpoint.secured)
     except OSError as error:
-        code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {str(error) or 'no answer'}"
+        code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {str(error) or 'no response'}"
         raise StreamBroken(code, fault_from_status(code, text, None)) from None
-    return DirectStream(endpoint, connection, (loop.time() - began) / CONNECT_ROUND_TRIPS, metadata)
+    return DirectStream(endpoint, connection, (loop.time() - started_at) / CONNECT_ROUND_TRIPS, metadata)
 
 
 class DirectStream:
-    """A `SessionStream` over a connection of its own."""
+    """A `SessionStream` over a dedicated connection."""
 
     def __init__(
         self, endpoint: Endpoint, connection: Connection, round_trip_s: float, metadata: TokenMetadata
@@ -128,19 +130,19 @@ class DirectStream:
 
     async def receive(self, on_answers: OnAnswers) -> None:
         parse = SESSION_STREAM.parse
-        self._call.hand_to(lambda message: on_answers(parse(message)))
-        error = self._end_error(await self._call.wait_end())
+        self._call.set_message_handler(lambda message: on_answers(parse(message)))
+        error = self._exception_for(await self._call.wait_end())
         if isinstance(error, StreamBroken):
             raise error
 
     async def send(self, message: session_pb2.SessionRequests) -> None:
         call = self._call
         call.send(message.SerializeToString())
-        if call.blocked:
+        if call.blocked:  # the node's flow-control window or the socket is full
             try:
                 await call.drain()
             except CallStatus as status:
-                raise self._end_error(status) from None
+                raise self._exception_for(status) from None
 
     async def half_close(self) -> None:
         self._call.half_close()
@@ -148,7 +150,7 @@ class DirectStream:
     async def is_alive(self, timeout_s: float) -> bool:
         if self._call.ended is not None:
             return False
-        # Ask over this very connection, because another one may work although this one is dead.
+        # The stream's connection may be dead while other connections work, so probe this connection.
         call = self._connection.open(health.CHECK_PATH, ())
         call.send(health.encode_request(health.LIVENESS))
         call.half_close()
@@ -171,7 +173,7 @@ class DirectStream:
         self.cancel()
         self._connection.abort("the stream has ended")
 
-    def _end_error(self, status: CallStatus) -> StreamBroken | EOFError:
+    def _exception_for(self, status: CallStatus) -> StreamBroken | EOFError:
         if self._cancelled or status.code is grpc.StatusCode.OK:
             return EOFError()
         return StreamBroken(status.code, fault_from_status(status.code, status.reason, status.trailers))
@@ -190,11 +192,11 @@ class ChannelStream:
             try:
                 message = await self._call.read()
             except asyncio.CancelledError:
-                if being_cancelled():
+                if being_cancelled():  # the current task itself is being cancelled
                     raise
                 return  # the stream was cancelled by `abandon_streams`
             except grpc.aio.AioRpcError as error:
-                raise _broken(error) from None
+                raise _as_stream_broken(error) from None
             if not isinstance(message, session_pb2.SessionResponses):
                 return  # grpc.aio.EOF: the node has ended the stream
             on_answers(message)
@@ -203,7 +205,7 @@ class ChannelStream:
         try:
             await self._call.write(message)
         except grpc.aio.AioRpcError as error:
-            raise _broken(error) from None
+            raise _as_stream_broken(error) from None
         except (asyncio.InvalidStateError, grpc.aio.UsageError):
             raise EOFError from None
 
@@ -211,7 +213,7 @@ class ChannelStream:
         try:
             await self._call.done_writing()
         except grpc.aio.AioRpcError as error:
-            raise _broken(error) from None
+            raise _as_stream_broken(error) from None
 
     async def is_alive(self, timeout_s: float) -> bool:
         return await self._endpoint.is_alive(timeout_s)
@@ -223,5 +225,5 @@ class ChannelStream:
         self._endpoint.close_stream(self._call)
 
 
-def _broken(error: grpc.aio.AioRpcError) -> StreamBroken:
+def _as_stream_broken(error: grpc.aio.AioRpcError) -> StreamBroken:
     return StreamBroken(error.code(), fault_from_rpc_error(error))

@@ -1,9 +1,10 @@
-"""One unary call: pick an endpoint, send the request, and decide about another attempt if it fails.
+"""The retry loop for a unary call: pick an endpoint, send the request, and retry on failure.
 
-It is a plain loop without a task or timer per call, because gRPC keeps the deadline. If the first attempt succeeds, the
-loop adds a few microseconds to the cost of grpc.aio (bench/client_overhead.py measures it). A library for retries would
-not help: the loop changes its endpoint between attempts and waits for connections within the same deadline, so only
-the sleeping would be left to the library.
+The loop needs no task or timer per call, because gRPC enforces the deadline. If the first attempt succeeds, the loop
+adds a few microseconds to the cost of grpc.aio (see bench/client_overhead.py). A retry library would not simplify the
+code, because most of the work is switching endpoints and waiting for connections under one deadline.
+
+The `Pool` holds a client's endpoints, routing state and call counters. A `Fault` says why one attempt failed.
 """
 
 from __future__ import annotations
@@ -18,15 +19,15 @@ import grpc.aio
 from raftkv.client.calls.faults import (
     Fault,
     FaultKind,
+    add_timeout_to_error,
     closed_in_flight,
     error_of,
     fault_from_rpc_error,
-    name_time_limit,
     outcome_unknown,
 )
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Action, Decision, Retry, attempt_timeout_s, decide, decide_login
-from raftkv.client.calls.tracing import traceparent
+from raftkv.client.calls.tracing import traceparent  # the W3C trace header of the current context
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
@@ -37,16 +38,16 @@ from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
 
 
-class _FailedAttempts:
-    """The failed attempts of one call; created when the first has failed."""
+class _RetryState:
+    """The retry state of one call, created on the first failure."""
 
-    __slots__ = ("count", "logins", "tried", "waits")
+    __slots__ = ("backoff_count", "failure_count", "login_count", "tried_endpoints")
 
     def __init__(self) -> None:
-        self.count = 0
-        self.logins = 0  # attempts whose token was refused; `count` leaves them out
-        self.waits = 0  # pauses between attempts so far
-        self.tried: set[Endpoint] = set()  # endpoints that failed this request since its last pause
+        self.failure_count = 0
+        self.login_count = 0  # attempts whose auth token was rejected; not included in `failure_count`
+        self.backoff_count = 0
+        self.tried_endpoints: set[Endpoint] = set()  # endpoints that failed this request since its last backoff
 
 
 async def invoke(
@@ -58,14 +59,15 @@ async def invoke(
     timeout: Timeout,
     retry: Retry | None,
 ) -> ResponseT:
-    """Make one call, with as many attempts as `calls.retry.decide` allows.
+    """Make one call, with as many attempts as the retry policy (`decide`) allows.
 
     Args:
-        purpose: what the request needs of its node; it also tells whether the request changes anything.
-        retry: the pauses between attempts; None: only one attempt.
+        purpose: the kind of request, which determines its routing and whether it is a mutation.
+        timeout: the limits for the whole call (`total`), for one attempt of a read (`attempt`), and for connecting.
+        retry: the backoff settings, or None for a single attempt.
     Raises:
-        OutcomeUnknown: a write was sent and its answer did not arrive.
-        Unavailable: the request was not carried out.
+        OutcomeUnknown: a write was sent and its response did not arrive.
+        Unavailable: the request was not executed.
         InvalidRequest, ConditionFailed: the server refused the request.
         Closed: the client is closed.
     """
@@ -74,124 +76,132 @@ async def invoke(
     router = pool.router
     deadline = None if timeout.total is None else loop.time() + timeout.total
     mutation = purpose is Purpose.WRITE or purpose is Purpose.LEADER  # LEADER: a transfer of leadership
-    failed: _FailedAttempts | None = None
-    trace = (("traceparent", header),) if (header := traceparent.get()) else ()
+    retry_state: _RetryState | None = None
+    trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
     needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
     try:
         while True:
-            if pool.login.is_due and needs_token:
+            if pool.login.is_required and needs_token:
                 await _log_in(pool, purpose, timeout, deadline)
-            if mutation and router.must_hold_writes():
+            if mutation and router.must_hold_writes():  # etcd has lost its leader
                 await _wait_for_leader(pool, deadline)
-            avoid = failed.tried if failed is not None else ()
+            avoid = retry_state.tried_endpoints if retry_state is not None else ()
             endpoint = router.pick(purpose, avoid)
             if endpoint is None:
                 endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
-            if failed is None and (mutation or timeout.attempt is None):  # as `_attempt_limit_s`, but cheaper
-                limit_s = timeout.total if deadline is None else deadline - loop.time()
+            if retry_state is None and (mutation or timeout.attempt is None):  # fast path of `_next_timeout_s`
+                timeout_s = timeout.total if deadline is None else deadline - loop.time()
             else:
-                limit_s = _attempt_limit_s(pool, endpoint, mutation, timeout, deadline, failed)
-            epoch = endpoint.breaker.connection_epoch  # so that a late failure does not count against a new connection
+                timeout_s = _next_timeout_s(pool, endpoint, mutation, timeout, deadline, retry_state)
+            # The epoch increases when the endpoint reconnects. The circuit breaker ignores results from older epochs.
+            epoch = endpoint.breaker.connection_epoch
             if pool.monitor.is_idle:
-                pool.monitor.wake()
+                pool.monitor.wake()  # resumes the background check for stalled calls
             metadata = pool.login.metadata if needs_token else ()
             endpoint.inflight += 1
             try:
-                response = await endpoint.unary(method)(request, timeout=limit_s, metadata=metadata + trace)
+                response = await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata + trace_metadata)
             except grpc.aio.AioRpcError as error:
                 failure = error
             except asyncio.CancelledError:
-                endpoint.breaker.release_trial(epoch)
-                _raise_if_closed(pool, endpoint, mutation, failed)
+                endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
+                _raise_if_closed(pool, endpoint, mutation, retry_state)
                 raise
             else:
                 endpoint.answered(epoch)
-                pool.observe(endpoint, response.header)
+                pool.observe(endpoint, response.header)  # records the revision, term and leader
                 return response
             finally:
                 endpoint.inflight -= 1
-            if failed is None:
-                failed = _FailedAttempts()
-            if needs_token and await _is_for_new_token(pool, endpoint, epoch, failure, metadata, deadline, failed):
+            if retry_state is None:
+                retry_state = _RetryState()
+            if needs_token and await _handle_rejected_token(
+                pool, endpoint, epoch, failure, metadata, deadline, retry_state
+            ):
                 continue
-            await _after_failure(pool, endpoint, epoch, method, failure, mutation, deadline, retry, failed)
+            await _back_off_or_raise(pool, endpoint, epoch, method, failure, mutation, deadline, retry, retry_state)
     except RaftkvError as error:
         pool.failures += 1
-        name_time_limit(error, timeout.total)
-        if failed is not None and not error.attempts:
-            error.attempts = failed.count  # not set yet if the error came between two attempts
+        add_timeout_to_error(error, timeout.total)
+        if retry_state is not None and not error.attempts:
+            error.attempts = retry_state.failure_count  # an error raised between two attempts lacks this count
         raise
 
 
-def _attempt_limit_s(
+def _next_timeout_s(
     pool: Pool,
     endpoint: Endpoint,
     mutation: bool,
     timeout: Timeout,
     deadline: float | None,
-    failed: _FailedAttempts | None,
+    retry_state: _RetryState | None,
 ) -> float | None:
-    """How long the next attempt may take."""
+    """Return how long the next attempt may take."""
     assert pool.loop is not None
     remaining_s = None if deadline is None else max(0.001, deadline - pool.loop.time())
     if mutation:
         return remaining_s  # ending the attempt early would leave its outcome unknown
-    avoid = {endpoint} if failed is None else failed.tried | {endpoint}
+    avoid = {endpoint} if retry_state is None else retry_state.tried_endpoints | {endpoint}
     return attempt_timeout_s(
-        0 if failed is None else failed.count,
+        0 if retry_state is None else retry_state.failure_count,
         attempt_s=timeout.attempt,
         remaining_s=remaining_s,
-        other_ready=pool.router.is_another_ready(avoid),
+        other_ready=pool.router.any_ready_except(avoid),
     )
 
 
 async def wait_for_endpoint(pool: Pool, purpose: Purpose, timeout: Timeout, deadline: float | None) -> Endpoint:
-    """Wait until an endpoint is connected. Nothing was sent in this attempt, so running out of time is harmless."""
+    """Wait for a connected endpoint and return it. Raise Unavailable on a timeout."""
     assert pool.loop is not None
-    limits = [limit for limit in (timeout.connect,) if limit is not None]
+    timeouts_s = [limit for limit in (timeout.connect,) if limit is not None]
     if deadline is not None:
-        limits.append(max(0.0, deadline - pool.loop.time()))
-    limit_s = min(limits, default=None)
-    until = None if limit_s is None else pool.loop.time() + limit_s
+        timeouts_s.append(max(0.0, deadline - pool.loop.time()))
+    timeout_s = min(timeouts_s, default=None)
+    wait_deadline = None if timeout_s is None else pool.loop.time() + timeout_s
     while True:
         endpoint = pool.router.pick(purpose)
         if endpoint is not None:
             return endpoint
-        remaining_s = None if until is None else until - pool.loop.time()
+        remaining_s = None if wait_deadline is None else wait_deadline - pool.loop.time()
         if (remaining_s is not None and remaining_s <= 0) or not await pool.wait_ready(remaining_s):
             time_is_up = deadline is not None and pool.loop.time() >= deadline - 0.001
             error_class = DeadlineExceeded if time_is_up else Unavailable
-            raise error_class(pool.unreachable_text(), code="UNREACHABLE")
+            raise error_class(pool.unreachable_message(), code="UNREACHABLE")
 
 
 async def _log_in(pool: Pool, purpose: Purpose, timeout: Timeout, deadline: float | None) -> None:
-    if not pool.router.is_another_ready(()):  # `Timeout.connect` limits this wait too
+    # If no endpoint is connected, wait for a connection before the login, so that `Timeout.connect` applies.
+    if not pool.router.any_ready_except(()):
         endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
+        # Picking the endpoint may have reserved a trial call of its half-open breaker. Release the unused trial.
         endpoint.breaker.release_trial(endpoint.breaker.connection_epoch)
     await pool.login.ensure(deadline)
 
 
-async def _is_for_new_token(
+async def _handle_rejected_token(
     pool: Pool,
     endpoint: Endpoint,
     epoch: int,
     error: grpc.aio.AioRpcError,
-    sent: TokenMetadata,
+    sent_metadata: TokenMetadata,
     deadline: float | None,
-    failed: _FailedAttempts,
+    retry_state: _RetryState,
 ) -> bool:
-    """Whether the attempt failed for its token, and the client can get another. If so, returns when it is time to."""
+    """If the node rejected the auth token, wait until the retry is due and return True.
+
+    Return False if the attempt failed for another reason, or if the client has no credentials to log in with.
+    """
     assert pool.loop is not None
     fault = fault_from_rpc_error(error)
-    if fault.kind is not FaultKind.TOKEN or not fault.not_executed or not pool.login.on_refused(sent):
+    if fault.kind is not FaultKind.TOKEN or not fault.not_executed or not pool.login.on_refused(sent_metadata):
         return False
     endpoint.answered(epoch)
     decision = decide_login(
-        failed.logins, None if deadline is None else deadline - pool.loop.time(), pool.random.random
+        retry_state.login_count, None if deadline is None else deadline - pool.loop.time(), pool.random.random
     )
     if decision.action is not Action.AGAIN:
-        _give_up(pool, endpoint, fault, decision, failed, error)
-    failed.logins += 1
+        _raise_final_error(pool, endpoint, fault, decision, retry_state, error)
+    retry_state.login_count += 1
     pool.retries += 1
     await asyncio.sleep(decision.delay_s)
     pool.ensure_open()
@@ -199,13 +209,13 @@ async def _is_for_new_token(
 
 
 async def _wait_for_leader(pool: Pool, deadline: float | None) -> None:
-    """Wait until the next leader is known. Only for etcd: its followers answer no write without a leader."""
+    """Wait until the next leader is known. This is only needed for etcd, where writes hang while there is no leader."""
     assert pool.loop is not None
     if not await pool.wait_leader(None if deadline is None else deadline - pool.loop.time()):
-        raise DeadlineExceeded("the leader is gone, and no other was known in time", code="NO_LEADER")
+        raise DeadlineExceeded("the leader was lost, and no new leader was found in time", code="NO_LEADER")
 
 
-async def _after_failure(
+async def _back_off_or_raise(
     pool: Pool,
     endpoint: Endpoint,
     epoch: int,
@@ -214,36 +224,37 @@ async def _after_failure(
     mutation: bool,
     deadline: float | None,
     retry: Retry | None,
-    failed: _FailedAttempts,
+    retry_state: _RetryState,
 ) -> None:
-    """Return when it is time for another attempt, or raise the error for the caller.
+    """Handle a failed attempt. Either back off and return so that the caller retries, or raise the final error.
 
     Args:
         epoch: `endpoint.breaker.connection_epoch` when the attempt was sent.
         mutation: whether the request changes anything.
-        deadline: the end of the whole call in `loop.time()`; None: no deadline.
-        failed: the attempts before this one. This function adds the present one.
+        deadline: the end of the whole call in `loop.time()`, or None for no deadline.
+        retry_state: the earlier failures. This function adds the current failure.
     """
     assert pool.loop is not None
     if pool.closed:
-        _raise_if_closed(pool, endpoint, mutation, failed)
+        _raise_if_closed(pool, endpoint, mutation, retry_state)
     fault = fault_from_rpc_error(error)
-    if method.path == AUTHENTICATE.path:  # the calls that wait for the login may end sooner, and should say why
+    # Remember the login's rate limit. Calls that time out waiting for the login report this limit.
+    if method.path == AUTHENTICATE.path:
         pool.login.retry_after_s = fault.retry_after_s if fault.kind is FaultKind.OVERLOADED else 0.0
-    failed.count += 1
-    failed.tried.add(endpoint)
-    learn_from_fault(pool, endpoint, epoch, fault)
+    retry_state.failure_count += 1
+    retry_state.tried_endpoints.add(endpoint)
+    update_routing_after_fault(pool, endpoint, epoch, fault)
     decision = decide(
         fault,
         mutation=mutation,
-        attempts=failed.count,
-        waits=failed.waits,
-        other_ready=pool.router.is_another_ready(failed.tried),
+        attempts=retry_state.failure_count,
+        waits=retry_state.backoff_count,
+        other_ready=pool.router.any_ready_except(retry_state.tried_endpoints),
         remaining_s=None if deadline is None else deadline - pool.loop.time(),
         policy=retry,
         uniform=pool.random.random,
     )
-    again = decision.action is Action.AGAIN
+    will_retry = decision.action is Action.AGAIN
     pool.hooks.fire(
         "attempt_failed",
         AttemptFailed(
@@ -251,45 +262,48 @@ async def _after_failure(
             endpoint.address,
             fault.code,
             fault.text,
-            failed.count,
-            decision.delay_s if again else None,
+            retry_state.failure_count,
+            decision.delay_s if will_retry else None,
         ),
     )
-    if not again:
-        _give_up(pool, endpoint, fault, decision, failed, error)
+    if not will_retry:
+        _raise_final_error(pool, endpoint, fault, decision, retry_state, error)
     pool.retries += 1
     if decision.delay_s > 0:
-        failed.waits += 1
-        failed.tried.clear()  # after a pause, every endpoint may be tried again
+        retry_state.backoff_count += 1
+        retry_state.tried_endpoints.clear()  # after a backoff, every endpoint may be retried
         await asyncio.sleep(decision.delay_s)
         pool.ensure_open()
 
 
-def _give_up(
+def _raise_final_error(
     pool: Pool,
     endpoint: Endpoint,
     fault: Fault,
     decision: Decision,
-    failed: _FailedAttempts,
+    retry_state: _RetryState,
     error: grpc.aio.AioRpcError,
 ) -> NoReturn:
-    if decision.action is Action.UNKNOWN:
+    if decision.action is Action.UNKNOWN:  # the write may or may not have been executed
         pool.outcomes_unknown += 1
-        raise outcome_unknown(fault, endpoint=endpoint.address, attempts=failed.count) from error
+        raise outcome_unknown(fault, endpoint=endpoint.address, attempts=retry_state.failure_count) from error
     time_is_up = decision.action is Action.TIME_IS_UP
-    if time_is_up and fault.kind in (FaultKind.SILENT, FaultKind.TIMEOUT) and pool.no_node_serves():
-        text = "no node can serve: the cluster has no leader, or no quorum"
+    # SILENT: the attempt timed out without a response.
+    if time_is_up and fault.kind in (FaultKind.SILENT, FaultKind.TIMEOUT) and pool.all_nodes_not_serving():
+        text = "no node can serve requests: the cluster has no leader or no quorum"
         fault = replace(fault, kind=FaultKind.NO_LEADER, code="NO_LEADER", text=text)
-    raise error_of(fault, endpoint=endpoint.address, attempts=failed.count, time_is_up=time_is_up) from error
+    raise error_of(
+        fault, endpoint=endpoint.address, attempts=retry_state.failure_count, time_is_up=time_is_up
+    ) from error
 
 
-def _raise_if_closed(pool: Pool, endpoint: Endpoint, mutation: bool, failed: _FailedAttempts | None) -> None:
-    """Raise Closed if the call was cancelled because the client was closed, and not by its caller.
+def _raise_if_closed(pool: Pool, endpoint: Endpoint, mutation: bool, retry_state: _RetryState | None) -> None:
+    """Raise Closed if closing the client cancelled the call. Do nothing if the caller's own task is being cancelled.
 
     Args:
-        failed: the attempts before the one that was cancelled.
+        retry_state: the attempts before the one that was cancelled.
     """
     task = asyncio.current_task()
     if pool.closed and (task is None or not task.cancelling()):
-        attempts = 1 if failed is None else failed.count + 1
+        attempts = 1 if retry_state is None else retry_state.failure_count + 1
         raise closed_in_flight(mutation, endpoint=endpoint.address, attempts=attempts) from None

@@ -1,4 +1,4 @@
-"""Which addresses a client talks to: from an argument, the environment, or a URL.
+"""Parses a client's endpoints from an argument, the environment, or a URL.
 
 Everything is checked before a connection is opened, and errors name what is wrong.
 """
@@ -34,21 +34,21 @@ _IPV6 = re.compile(r"[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?")
 def resolve_endpoints(
     endpoints: str | Sequence[str] | None, environment: Mapping[str, str] | None = None, *, tls: bool = False
 ) -> tuple[str, ...]:
-    """The endpoints to use, each as `host:port` (IPv6 hosts in brackets), in the given order, without duplicates.
+    """Return the endpoints as `host:port`, in the given order and without duplicates. IPv6 hosts are in brackets.
 
     Args:
-        endpoints: "h1:2379,h2:2379" (semicolons and whitespace also separate), a sequence with one endpoint per item,
-            or None for RAFTKV_ENDPOINTS, then ETCDCTL_ENDPOINTS, then 127.0.0.1:2379.
+        endpoints: a sequence of endpoints, or a string such as "h1:2379,h2:2379". The string may also use semicolons or
+            whitespace as separators. None uses RAFTKV_ENDPOINTS, then ETCDCTL_ENDPOINTS, then 127.0.0.1:2379.
         environment: replaces `os.environ`.
         tls: whether the client uses TLS. With TLS, an endpoint may begin with `https://`; without TLS, with `http://`.
     Raises:
-        ConfigError: an endpoint is malformed; the error names the argument or variable, and the text.
+        ConfigError: an endpoint is malformed. The error names the endpoint and its source.
     """
     source = "endpoints"
     if endpoints is None:
         for name in ENDPOINT_VARIABLES:
-            if found := variable(name, environment):
-                endpoints, source = found, name
+            if env_value := variable(name, environment):
+                endpoints, source = env_value, name
                 break
         else:
             return (DEFAULT_ENDPOINT,)
@@ -61,41 +61,44 @@ def resolve_endpoints(
 
 
 def refuse_credentials(text: str, source: str) -> None:
-    """Raise ConfigError if endpoints seem to include a password. Other errors would show it, or a part of it."""
+    """Raise ConfigError if `text` appears to contain a password. `source` names the setting in the error.
+
+    Call this before any other check. Other error messages quote `text`, so they would reveal the password.
+    """
     if "@" in text:
-        raise ConfigError(source, "an endpoint is host:port, without `user:password@`; give those separately")
+        raise ConfigError(source, "expected host:port, without `user:password@`; pass the credentials separately")
 
 
 def parse_endpoint(text: str, source: str = "endpoints", *, tls: bool = False) -> str:
-    """One endpoint as `host:port`. The scheme is removed, and a missing port becomes 2379. Errors name `source`."""
+    """Normalize an endpoint to `host:port`, with 2379 as the default port. `source` names the setting in errors."""
     if not isinstance(text, str):
-        raise ConfigError(source, f"{text!r} is not text")
+        raise ConfigError(source, f"{text!r} is not a string")
     refuse_credentials(text, source)
-    bare = unquoted(text).removesuffix("/")
-    scheme, separator, rest = bare.partition("://")
+    address = unquoted(text).removesuffix("/")
+    scheme, separator, after_scheme = address.partition("://")
     if separator:
         scheme = scheme.lower()
         if scheme not in ("http", "https"):
             raise ConfigError(source, f"{text!r}: unknown scheme {scheme!r}; use host:port")
         if tls and scheme == "http":
-            raise ConfigError(source, f"{text!r} is an endpoint without TLS, and the client was given `tls`")
+            raise ConfigError(source, f"{text!r} is an endpoint without TLS, but the client was given `tls`")
         if not tls and scheme == "https":
             raise ConfigError(source, f"{text!r} needs TLS: give the client `tls=raftkv.client.TLS(ca=…)`")
-        bare = rest
-    if not bare:
+        address = after_scheme
+    if not address:
         raise ConfigError(source, f"{text!r} is an empty endpoint; expected host:port")
-    host, port = _split(bare, text, source)
+    host, port = _split_host_port(address, text, source)
     if host.startswith("["):
-        valid = _IPV6.fullmatch(host[1:-1]) is not None
+        is_valid = _IPV6.fullmatch(host[1:-1]) is not None
     else:
-        valid = _HOST.fullmatch(host) is not None
-    if not valid:
+        is_valid = _HOST.fullmatch(host) is not None
+    if not is_valid:
         raise ConfigError(source, f"{text!r}: {host!r} is not a host name or address; expected host:port")
     return f"{host}:{port}"
 
 
 def is_loopback(endpoint: str) -> bool:
-    """Whether `host:port` is on this machine, as far as its text tells."""
+    """Return whether `host:port` is a loopback address. Host names are not resolved."""
     host = endpoint.rpartition(":")[0].strip("[]").lower().removesuffix(".")
     if host == "localhost" or host.endswith(".localhost"):
         return True
@@ -106,38 +109,38 @@ def is_loopback(endpoint: str) -> bool:
 
 
 def proxy_variable(environment: Mapping[str, str] | None = None) -> str:
-    """The variable of the environment that names gRPC's proxy; empty if there is none."""
+    """Return the name of the environment variable that sets gRPC's proxy, or "" if none is set."""
     variables = os.environ if environment is None else environment
     return next((name for name in PROXY_VARIABLES if variables.get(name)), "")
 
 
 def is_proxied(endpoint: str, environment: Mapping[str, str] | None = None) -> bool:
-    """Whether gRPC reaches `host:port` through the HTTP proxy that the environment names. This machine needs none.
+    """Return whether the environment makes gRPC use an HTTP proxy for `host:port`. Loopback is never proxied.
 
-    May return True although gRPC uses no proxy: it understands more forms of `no_proxy` than the suffixes checked here.
+    False positives are possible, because this function treats every `no_proxy` entry as a host suffix.
     """
     variables = os.environ if environment is None else environment
     if is_loopback(endpoint) or not proxy_variable(environment):
         return False
-    exceptions = next((variables[name] for name in NO_PROXY_VARIABLES if variables.get(name)), "")
+    no_proxy = next((variables[name] for name in NO_PROXY_VARIABLES if variables.get(name)), "")
     host = endpoint.rpartition(":")[0].strip("[]")
-    return not any(host.endswith(suffix) for suffix in exceptions.replace(" ", "").split(",") if suffix)
+    return not any(host.endswith(suffix) for suffix in no_proxy.replace(" ", "").split(",") if suffix)
 
 
-def _split(bare: str, text: str, source: str) -> tuple[str, int]:
-    """Host and port of `bare`, which is `text` without its scheme. An IPv6 host keeps its brackets.
+def _split_host_port(address: str, text: str, source: str) -> tuple[str, int]:
+    """Split `address` into host and port. An IPv6 host keeps its brackets.
 
-    Errors show `text`, as the user wrote it.
+    `text` is the user's original input, for error messages.
     """
-    if bare.startswith("["):
-        host, bracket, rest = bare.partition("]")
-        if not bracket or (rest and not rest.startswith(":")):
+    if address.startswith("["):
+        host, bracket, after_host = address.partition("]")
+        if not bracket or (after_host and not after_host.startswith(":")):
             raise ConfigError(source, f"{text!r}: expected [IPv6 address]:port")
-        host, port_text = host + "]", rest[1:] if rest else str(DEFAULT_PORT)
-    elif bare.count(":") > 1:
+        host, port_text = host + "]", after_host[1:] if after_host else str(DEFAULT_PORT)
+    elif address.count(":") > 1:
         raise ConfigError(source, f"{text!r}: an IPv6 address must be in brackets: [address]:port")
     else:
-        host, colon, port_text = bare.partition(":")
+        host, colon, port_text = address.partition(":")
         port_text = port_text if colon else str(DEFAULT_PORT)
     if not (port_text.isascii() and port_text.isdigit() and 1 <= int(port_text[:6]) <= 65535):
         raise ConfigError(source, f"{text!r}: port {port_text!r} is not a number from 1 to 65535")
@@ -159,22 +162,22 @@ def parse_url(url: str) -> ParsedUrl:
     """Parse `raftkv://user:password@h1:2379,h2:2379/namespace?timeout=2&routing=leader`.
 
     Raises:
-        ConfigError: names the part of the URL that is wrong, and shows no part of the password.
+        ConfigError: the URL is invalid. The message never contains any part of the password.
     """
-    found = _USER_INFO.match(url)
-    rest = url if found is None else found["scheme"] + url[found.end() :]
+    user_info = _USER_INFO.match(url)
+    url_without_user = url if user_info is None else user_info["scheme"] + url[user_info.end() :]
     try:
-        parsed = _parse_without_user(rest)
+        parsed = _parse_without_user(url_without_user)
     except ConfigError:
-        if "@" not in rest:
+        if "@" not in url_without_user:
             raise
-        # What was taken for a host or an option may be a part of the password.
+        # Hide the original error. If the password has unescaped characters, that error may quote part of it.
         problem = "expected raftkv://user:password@host:port; in a password, write / as %2F, ? as %3F and # as %23"
         raise ConfigError("url", problem) from None
-    if found is None:
+    if user_info is None:
         return parsed
-    user, colon, password = found["info"].partition(":")
-    decode = partial(unquote, errors="surrogateescape")  # `Credentials` refuses what is not UTF-8
+    user, colon, password = user_info["info"].partition(":")
+    decode = partial(unquote, errors="surrogateescape")  # invalid UTF-8 is rejected when credentials are checked
     return replace(parsed, user=decode(user), password=decode(password) if colon else None)
 
 
@@ -186,7 +189,7 @@ def _parse_without_user(url: str) -> ParsedUrl:
     if parts.scheme not in URL_SCHEMES:
         raise ConfigError("url", f"scheme {parts.scheme!r} is not raftkv:// (or etcd://)")
     if parts.fragment:
-        raise ConfigError("url", f"a fragment (#{parts.fragment}) has no meaning here")
+        raise ConfigError("url", f"a fragment (#{parts.fragment}) is not allowed")
     options: dict[str, str] = {}
     for name, value in parse_qsl(parts.query, keep_blank_values=True):
         if name not in URL_OPTIONS:
@@ -198,7 +201,7 @@ def _parse_without_user(url: str) -> ParsedUrl:
     return ParsedUrl(endpoints, unquote(parts.path.removeprefix("/")), options)
 
 
-def suggestion(name: str, known: Sequence[str]) -> str:
-    """The end of an error about an unknown `name`: " (did you mean 'x'?)", or the list of known names."""
-    close = get_close_matches(name, known, n=1)
-    return f" (did you mean {close[0]!r}?)" if close else f" (there are: {', '.join(known)})"
+def suggestion(name: str, valid_names: Sequence[str]) -> str:
+    """Return a hint to append to an error about an unknown `name`: the closest match, or all valid names."""
+    matches = get_close_matches(name, valid_names, n=1)
+    return f" (did you mean {matches[0]!r}?)" if matches else f" (valid names: {', '.join(valid_names)})"

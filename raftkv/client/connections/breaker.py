@@ -1,13 +1,17 @@
 """A circuit breaker: after several failures in a row, an endpoint gets no calls for a while.
 
-    CLOSED --failures_max in a row--> OPEN --reset_s passed, or connection_ready()--> HALF_OPEN
-    HALF_OPEN --a trial failed--> OPEN            HALF_OPEN --trials_max successes--> CLOSED
+A *trial* is a call that a half-open breaker admits to test the endpoint. The state changes as follows:
 
-The breaker must never delay a recovery. So it becomes half-open as soon as the endpoint reconnects, without waiting for
-`reset_s`. A new *epoch* begins when the endpoint reconnects, or answers again after a silence. The breaker ignores the
-result of a call that was sent in an earlier epoch, because that result says nothing about the endpoint now.
+    CLOSED    -> OPEN        after `failures_max` failures in a row
+    OPEN      -> HALF_OPEN   after `reset_s` seconds, or as soon as the endpoint reconnects (for faster recovery)
+    HALF_OPEN -> OPEN        when a trial fails
+    HALF_OPEN -> CLOSED      after `trials_max` successful trials
 
-A failure is a call without an answer; an answer that reports an error is a success here.
+A new *epoch* starts whenever the endpoint reconnects or becomes responsive again. The breaker ignores the results of
+calls that were sent in an earlier epoch.
+
+Only a call without any response counts as a failure. An error response counts as a success.
+
 Invariant: 0 <= trials in flight <= trials_max.
 """
 
@@ -21,7 +25,7 @@ from raftkv.client.errors import ConfigError
 
 
 class BreakerState(enum.Enum):
-    """Which calls a breaker lets through: all, none, or a few trials."""
+    """A closed breaker admits all calls, an open one admits none, and a half-open one admits a few trials."""
 
     CLOSED = "closed"
     OPEN = "open"
@@ -30,14 +34,16 @@ class BreakerState(enum.Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BreakerConfig:
-    """When an endpoint gets no more calls, and when it gets another chance."""
+    """Settings for the circuit breaker of each endpoint."""
 
     failures_max: int = 5
-    """Failures in a row that open the breaker. Fewer would let one burst of lost packets exclude a healthy node."""
+    """Consecutive failures that open the breaker. With a lower value, brief packet loss could exclude a healthy
+    node.
+    """
     reset_s: float = 30.0
     """How long the breaker stays open, unless the endpoint reconnects earlier."""
     trials_max: int = 3
-    """Calls let through at a time while half-open, and successes needed to close."""
+    """A half-open breaker admits this many trials at once, and closes after this many successes."""
 
     def __post_init__(self) -> None:
         if self.failures_max < 1:
@@ -49,7 +55,7 @@ class BreakerConfig:
 
 
 class Breaker:
-    """The breaker of one endpoint. It calls `on_change` with the new state at each change of its state."""
+    """The breaker of one endpoint. It calls `on_change` with the new state on every transition."""
 
     __slots__ = (
         "_clock",
@@ -67,7 +73,7 @@ class Breaker:
         self, config: BreakerConfig, clock: Callable[[], float], on_change: Callable[[BreakerState], None]
     ) -> None:
         self.state = BreakerState.CLOSED
-        self.connection_epoch = 0  # number of the current epoch (see the module docstring)
+        self.connection_epoch = 0
         self._config = config
         self._clock = clock
         self._on_change = on_change
@@ -77,7 +83,7 @@ class Breaker:
         self._opened_at = 0.0
 
     def would_admit(self) -> bool:
-        """Whether `admit` would return True now."""
+        """Return whether `admit` would return True now."""
         if self.state is BreakerState.CLOSED:
             return True
         if self.state is BreakerState.OPEN:
@@ -85,29 +91,32 @@ class Breaker:
         return self._trials < self._config.trials_max
 
     def admit(self) -> bool:
-        """Ask to send one call. After True, exactly one of `succeeded`, `failed` and `release_trial` must follow."""
+        """Return whether a call may be sent.
+
+        If so, report its result with exactly one of `succeeded`, `failed` and `release_trial`.
+        """
         if self.state is BreakerState.CLOSED:
             return True
         if not self.would_admit():
             return False
         if self.state is BreakerState.OPEN:
-            self._change(BreakerState.HALF_OPEN)
+            self._set_state(BreakerState.HALF_OPEN)
         self._trials += 1
         return True
 
     def succeeded(self, epoch: int) -> None:
-        """A call sent in `epoch` was answered."""
+        """Record that a call sent in `epoch` got a response."""
         if epoch != self.connection_epoch:
             return
         if self.state is BreakerState.HALF_OPEN:
             self._trials = max(0, self._trials - 1)
             self._successes += 1
             if self._successes >= self._config.trials_max:
-                self._change(BreakerState.CLOSED)
+                self._set_state(BreakerState.CLOSED)
         self._failures = 0
 
     def failed(self, epoch: int) -> None:
-        """A call sent in `epoch` got no answer."""
+        """Record that a call sent in `epoch` got no response."""
         if epoch != self.connection_epoch:
             return
         if self.state is BreakerState.HALF_OPEN:
@@ -118,22 +127,22 @@ class Breaker:
                 self._open()
 
     def release_trial(self, epoch: int) -> None:
-        """A call sent in `epoch` was cancelled, which says nothing about the node. If it was a trial, allow another."""
+        """Record that a call sent in `epoch` was cancelled. This frees its trial slot without counting a result."""
         if epoch == self.connection_epoch and self.state is BreakerState.HALF_OPEN:
             self._trials = max(0, self._trials - 1)
 
     def connection_ready(self) -> None:
-        """The endpoint reconnected or answers again: begin a new epoch, and turn an open breaker half-open."""
+        """Start a new epoch because the endpoint has reconnected or recovered. An open breaker becomes half-open."""
         self.connection_epoch += 1
         self._failures = 0
         if self.state is not BreakerState.CLOSED:
-            self._change(BreakerState.HALF_OPEN)
+            self._set_state(BreakerState.HALF_OPEN)
 
     def _open(self) -> None:
         self._opened_at = self._clock()
-        self._change(BreakerState.OPEN)
+        self._set_state(BreakerState.OPEN)
 
-    def _change(self, state: BreakerState) -> None:
+    def _set_state(self, state: BreakerState) -> None:
         self._trials = 0
         self._successes = 0
         self._failures = 0

@@ -1,4 +1,4 @@
-"""The name and password with which a client logs in: from arguments, or from the environment."""
+"""Reads a client's user name and password from arguments or the environment."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client.errors import ConfigError
-from raftkv.user_text import variable
+from raftkv.user_text import variable  # reads an environment variable; "" if it is unset
 
 VARIABLE_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")
 
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """A user's name and password. Raises ConfigError, which shows neither, if one of them cannot be sent."""
+    """A user name and password. An invalid value raises ConfigError, which never quotes the value."""
 
     user: str
     password: str = field(repr=False)
@@ -25,7 +25,10 @@ class Credentials:
 
 
 def check_text(name: str, value: object) -> None:
-    """Raise ConfigError unless `value` is text that UTF-8 can encode, and not empty. The error does not show it."""
+    """Raise ConfigError unless `value` is a non-empty string that UTF-8 can encode.
+
+    The error mentions the setting's `name`, but never its value.
+    """
     if not isinstance(value, str):
         raise ConfigError(name, f"must be str, not {type(value).__name__}")
     if not value:
@@ -35,30 +38,33 @@ def check_text(name: str, value: object) -> None:
 
 
 def credentials_from(user: str | None, password: str | None) -> Credentials | None:
-    """The credentials for the arguments of a client; None if both are None."""
+    """Combine `user` and `password` into `Credentials`. Return None if both are None."""
     if user is None and password is None:
         return None
     if user is None or password is None:
-        raise ConfigError("user" if user is None else "password", "missing: a user and a password go together")
+        raise ConfigError(
+            "user" if user is None else "password", "missing: a user and a password must be given together"
+        )
     return Credentials(user, password)
 
 
 def split_user(text: str, password: str | None) -> tuple[str, str | None]:
-    """Name and password from `NAME[:PASSWORD]`. As in etcdctl, all of `text` is the name if `password` is given."""
-    name, colon, rest = text.partition(":")
-    return (name, rest) if colon and password is None else (text, password)
+    """Split `NAME[:PASSWORD]` into name and password. As in etcdctl, `text` is not split if `password` is given."""
+    name, colon, inline_password = text.partition(":")
+    return (name, inline_password) if colon and password is None else (text, password)
 
 
 def from_environment(user: str | None = None, password: str | None = None) -> tuple[str | None, str | None]:
-    """Name and password from the arguments, else RAFTKV_USER and RAFTKV_PASSWORD, else etcdctl's variables.
+    """Return (name, password) from the arguments, falling back to the RAFTKV_ and then the ETCDCTL_ variables.
 
-    Each user is `NAME[:PASSWORD]`. Either result may be missing.
+    `user`, RAFTKV_USER and ETCDCTL_USER have the form `NAME[:PASSWORD]`. Either result may be None.
     """
     users = [user, *(variable(f"{prefix}USER") for prefix in VARIABLE_PREFIXES)]
-    # Quotes and blanks may be part of a password. Only the line end of an env file is not.
+    # Quotes and spaces may be part of a password, so only strip the line ending that an env file may leave.
     passwords = [password, *(os.environ.get(f"{prefix}PASSWORD", "").rstrip("\r\n") for prefix in VARIABLE_PREFIXES)]
-    for source, text in enumerate(users):
+    # The first non-empty entry of each list wins, so the name and the password may come from different sources.
+    for source_index, text in enumerate(users):
         if text:
-            name, passwords[source] = split_user(text, passwords[source] or None)
+            name, passwords[source_index] = split_user(text, passwords[source_index] or None)
             return name, next(filter(None, passwords), None)
     return None, None

@@ -1,13 +1,13 @@
 """One endpoint: its channel, and what is known about the node behind it.
 
-    not connected --the channel becomes READY--> trusted --a request got no answer--> suspect
-                                                 suspect --a probe or any call is answered--> trusted
+An endpoint becomes *suspect* when a request gets no response. It stays suspect until the channel reconnects or the node
+answers a call or a *probe* (the health check in `is_alive`).
 
-The endpoint's circuit breaker counts *epochs* (see `breaker`): a new one begins when the endpoint reconnects, or
-answers again after a silence. A failure of a call that was sent in an earlier epoch is ignored.
+The endpoint's circuit breaker counts *epochs*. A new epoch starts when the endpoint reconnects or becomes responsive
+again. Failures of calls from an earlier epoch are ignored.
 
-An endpoint only keeps what is known. `routing` chooses the endpoint for a call, and `calls.retry` decides what a failed
-call means.
+An `Endpoint` only tracks state. The module `routing` chooses the endpoint for a call, and the module `calls.retry`
+handles failed calls.
 """
 
 from __future__ import annotations
@@ -25,27 +25,27 @@ from raftkv.client.connections.health import Health
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import Method, RequestT, ResponseT, StreamedT, StreamMethod
 from raftkv.rpc.channel import Channel
-from raftkv.rpc.dialing import Secured
+from raftkv.rpc.dialing import ClientTls
 from raftkv.rpc.limits import Limits
 
 READY: Final = grpc.ChannelConnectivity.READY
 TRANSIENT_FAILURE: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE
-CONNECT_ERROR_TIMEOUT_S: Final = 1.0  # for the call that learns from gRPC why the channel cannot connect
+CONNECT_ERROR_TIMEOUT_S: Final = 1.0
 
-KEEPALIVE_S: Final = 10.0  # between two keepalive pings
-KEEPALIVE_ANSWER_S: Final = 5.0  # without an answer to a ping for this long, the connection is closed
+KEEPALIVE_S: Final = 10.0  # the interval between keepalive pings
+KEEPALIVE_ANSWER_S: Final = 5.0  # the connection is closed if a ping is not acknowledged in this time
 
 LIMITS: Final = Limits(
-    message_bytes_max=(1 << 31) - 1,  # answers of any size
+    message_bytes_max=(1 << 31) - 1,  # responses of any size
     keepalive_s=KEEPALIVE_S,
     answer_s=KEEPALIVE_ANSWER_S,
-    batches_writes=True,
+    batches_writes=True,  # one socket write per event-loop iteration
 )
-"""The limits of connections without grpc.aio."""
+"""Connection limits for channels of `raftkv.rpc`, the project's own gRPC implementation."""
 
-# Options of grpc.aio's channels. Measurements showed that these keepalive settings notice a frozen or unreachable
-# server. How long gRPC waits for the answer is set by `grpc.http2.ping_timeout_ms` (default: a minute);
-# `grpc.keepalive_timeout_ms` alone does nothing.
+# Options for grpc.aio channels. Measurements confirmed that these keepalive settings detect a frozen or unreachable
+# server. `grpc.keepalive_timeout_ms` alone has no effect, because gRPC takes the ping timeout from
+# `grpc.http2.ping_timeout_ms` (one minute by default).
 CHANNEL_OPTIONS: Final[Mapping[str, int]] = {
     "grpc.keepalive_time_ms": int(KEEPALIVE_S * 1000),
     "grpc.keepalive_timeout_ms": int(KEEPALIVE_ANSWER_S * 1000),
@@ -54,11 +54,11 @@ CHANNEL_OPTIONS: Final[Mapping[str, int]] = {
     "grpc.http2.max_pings_without_data": 0,  # no limit
     # After an outage, reconnect within about a second; by default, gRPC may wait two minutes before it tries again.
     "grpc.initial_reconnect_backoff_ms": 100,
-    "grpc.min_reconnect_backoff_ms": 1_000,  # despite its name, the least time that one attempt to connect gets
+    "grpc.min_reconnect_backoff_ms": 1_000,  # despite its name, the minimum timeout of a connection attempt
     "grpc.max_reconnect_backoff_ms": 800,
-    # gRPC must not retry by itself: a write that it repeats may be carried out twice.
+    # Disable gRPC's own retries, which could execute a write twice.
     "grpc.enable_retries": 0,
-    # No limit on our side. The server limits requests, and its error says so.
+    # No size limits in the client. The server limits requests and returns a clear error.
     "grpc.max_receive_message_length": -1,
     "grpc.max_send_message_length": -1,
     # Two clients in one process must not share a connection: if it broke, the calls of both would fail.
@@ -67,12 +67,12 @@ CHANNEL_OPTIONS: Final[Mapping[str, int]] = {
 
 
 class Cancellable(Protocol):
-    """An open stream or a long unary call. The client cancels it when its node falls silent or shuts down."""
+    """An open stream or a long unary call. It is cancelled when the node stops responding or shuts down."""
 
     def cancel(self) -> object: ...
 
 
-MultiCallable = Callable[..., Any]  # a channel's function that starts calls of one method; typed in `Endpoint.unary`
+MultiCallable = Callable[..., Any]  # a gRPC stub for one method; `Endpoint.unary` adds precise types
 
 
 class Endpoint:
@@ -80,16 +80,16 @@ class Endpoint:
 
     Args:
         address: `host:port`.
-        options: gRPC channel options of the user; they override `CHANNEL_OPTIONS`.
-        interceptors: gRPC interceptors of the user, for all calls of the channel.
+        options: the user's gRPC channel options; they override `CHANNEL_OPTIONS`.
+        interceptors: the user's gRPC interceptors, for all calls on the channel.
         breaker: the limits of the circuit breaker.
         clock: returns the event loop's time in seconds.
         on_breaker: called in the event loop each time the breaker changes its state, with the new state.
-        tls: None for a connection without TLS.
-        secured: the same, for a connection without grpc.aio.
+        tls: the TLS settings for a grpc.aio channel, or None for plaintext.
+        secured: the same TLS settings, converted for a `raftkv.rpc` channel.
 
-    The endpoint has a channel of `raftkv.rpc`. But if the user passes options or interceptors of gRPC, or if a proxy is
-    in the way, it has one of grpc.aio.
+    By default, the channel uses `raftkv.rpc`. It uses grpc.aio instead if the user passes gRPC options or interceptors,
+    or if the connection goes through a proxy.
     """
 
     __slots__ = (
@@ -127,14 +127,15 @@ class Endpoint:
         clock: Callable[[], float],
         on_breaker: Callable[[Endpoint, BreakerState], None],
         tls: TLS | None = None,
-        secured: Secured | None = None,
+        secured: ClientTls | None = None,
     ) -> None:
         self.address: Final = address
         self.secured: Final = secured
         self.is_direct: Final = not (options or interceptors or is_proxied(address))
-        """Whether the channel is one of `raftkv.rpc`."""
+        """Whether the channel uses `raftkv.rpc` instead of grpc.aio."""
+        # The cast is safe, because `Channel` implements the parts of `grpc.aio.Channel` that the SDK uses.
         self.channel: Final[grpc.aio.Channel] = (
-            cast("grpc.aio.Channel", Channel(address, LIMITS, secured))  # it has all that the SDK uses
+            cast("grpc.aio.Channel", Channel(address, LIMITS, secured))
             if self.is_direct
             else _grpc_channel(address, options, interceptors, tls)
         )
@@ -143,17 +144,19 @@ class Endpoint:
         self._bidi_streams: dict[StreamMethod[Any, Any], MultiCallable] = {}
         self._server_streams: dict[Method[Any, Any], MultiCallable] = {}
         self.breaker: Final = Breaker(breaker, clock, lambda state: on_breaker(self, state))
-        self.health = Health.UNKNOWN
-        self.suspect = False  # the last request got no answer, and nothing was heard from the node since
-        self.cluster_id = 0  # 0: not known yet
-        self.is_foreign = False  # belongs to another cluster, so it is never used
-        self.alive_generation = -1  # `Router.generation` when the node last gave a sign of life
-        self.inflight = 0  # unary calls without an answer yet; >= 0
-        self.answer_count = 0  # calls and stream messages answered since the start
-        self.is_learner = False  # a member without a vote, which refuses most requests
+        self.health = Health.UNKNOWN  # the status that the node reports through gRPC's health service
+        self.suspect = False  # the last request got no response, and the node has not responded since
+        self.cluster_id = 0  # 0 if not known yet
+        self.is_foreign = False  # the node belongs to another cluster and is never used
+        # The generation in which this node last responded. `EndpointRouter` starts a new generation after cluster
+        # events such as a leader change.
+        self.alive_generation = -1
+        self.inflight = 0  # the number of unary calls in flight
+        self.answer_count = 0  # the total number of responses and stream messages received
+        self.is_learner = False  # a non-voting member, which refuses most requests
         self.open_streams: set[Cancellable] = set()  # including the long calls of `open_call`
-        self.member_id = 0  # 0: not known yet
-        self.connect_error = ""  # why the channel could not connect, if `fetch_connect_error` found out
+        self.member_id = 0  # 0 if not known yet
+        self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`
         self.health_watch: Final[MultiCallable] = self.channel.unary_stream(
             health.WATCH_PATH, request_serializer=health.encode_request, response_deserializer=health.decode_response
         )
@@ -162,15 +165,15 @@ class Endpoint:
         )
 
     def is_ready(self) -> bool:
-        """Whether the channel is connected now. Takes 0.1 µs: it only reads the state that the channel keeps."""
+        """Return whether the channel is connected. This check takes only 0.1 µs."""
         return self._get_state() is READY
 
     def connectivity(self, *, connect: bool = False) -> grpc.ChannelConnectivity:
-        """The channel's state. With `connect`, an idle channel starts to connect."""
+        """Return the channel's state. With `connect`, an idle channel starts to connect."""
         return self._get_state(connect)
 
     def unary(self, method: Method[RequestT, ResponseT]) -> Callable[..., grpc.aio.UnaryUnaryCall[RequestT, ResponseT]]:
-        """The function that starts calls of `method`; created on first use."""
+        """Return the function that starts calls of `method`; created on first use."""
         call = self._unary.get(method)
         if call is None:
             call = self._unary[method] = self.channel.unary_unary(
@@ -181,7 +184,7 @@ class Endpoint:
     def server_stream(
         self, method: Method[RequestT, ResponseT]
     ) -> Callable[..., grpc.aio.UnaryStreamCall[RequestT, ResponseT]]:
-        """The function that starts calls of a server-streaming `method`; created on first use."""
+        """Return the function that starts calls of a server-streaming `method`; created on first use."""
         call = self._server_streams.get(method)
         if call is None:
             call = self._server_streams[method] = self.channel.unary_stream(
@@ -192,7 +195,7 @@ class Endpoint:
     def open_stream(
         self, method: StreamMethod[RequestT, StreamedT], metadata: Sequence[tuple[str, str]] = ()
     ) -> grpc.aio.StreamStreamCall[RequestT, StreamedT]:
-        """Begin a bidirectional stream. `abandon_streams` may cancel it; the caller must end it by `close_stream`."""
+        """Open a bidirectional stream, which `abandon_streams` may cancel. The caller must call `close_stream`."""
         multicallable = self._bidi_streams.get(method)
         if multicallable is None:
             multicallable = self._bidi_streams[method] = self.channel.stream_stream(
@@ -205,35 +208,38 @@ class Endpoint:
     def open_call(
         self, method: Method[RequestT, ResponseT], request: RequestT, metadata: Sequence[tuple[str, str]] = ()
     ) -> grpc.aio.UnaryUnaryCall[RequestT, ResponseT]:
-        """Begin a unary call that may take long. As for `open_stream`, the caller must end it by `close_stream`."""
+        """Start a long-running unary call that is tracked like a stream. The caller must call `close_stream`."""
         call = self.unary(method)(request, metadata=tuple(metadata))
         self.open_streams.add(call)
         return call
 
     def close_stream(self, call: Cancellable) -> None:
-        """End what `open_stream` or `open_call` began. grpc.aio does not cancel dropped calls (grpc #43462)."""
+        """Cancel a call from `open_stream` or `open_call`.
+
+        Dropping the last reference to a call is not enough, because grpc.aio leaves it running (grpc #43462).
+        """
         self.open_streams.discard(call)
         call.cancel()
 
     def abandon_streams(self) -> None:
-        """Cancel all streams; their owners open new ones, at another node if possible.
+        """Cancel all streams, so that their owners reopen them on another node if possible.
 
-        The node is silent, cut off from the others, stopping, a learner, or of another cluster.
+        This is used when the node is unresponsive, partitioned, stopping, a learner, or in a different cluster.
         """
         for call in tuple(self.open_streams):
             call.cancel()
 
     def became_ready(self) -> None:
-        """The channel has connected: forget the failures of its previous connection."""
+        """Reset the failure state after the channel has connected."""
         self.breaker.connection_ready()
         self.suspect = False
         self.connect_error = ""
         self.health = Health.UNKNOWN
 
     async def fetch_connect_error(self) -> None:
-        """Learn why the channel cannot connect.
+        """Store in `connect_error` why the channel cannot connect.
 
-        grpc.aio gives the reason only to calls. So this method makes one, which fails at once.
+        grpc.aio reveals the reason only when a call fails. The health check below fails immediately.
         """
         if self.is_direct:
             self.connect_error = cast("Channel", self.channel).connect_error
@@ -245,7 +251,7 @@ class Endpoint:
                 self.connect_error = (error.details() or "").rpartition("last error: ")[2]
 
     async def is_alive(self, timeout_s: float) -> bool:
-        """Whether the node answers a health check within `timeout_s`; an error is an answer too."""
+        """Return whether the node responds to a health check within `timeout_s`, even with an error."""
         try:
             await self.health_check(health.LIVENESS, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
@@ -253,22 +259,22 @@ class Endpoint:
         return True
 
     def answered(self, epoch: int) -> None:
-        """A request sent in `epoch` was answered, with a result or an error."""
+        """Record that a request sent in `epoch` got a response, which may be an error."""
         self.answer_count += 1
         self.breaker.succeeded(epoch)
         self.suspect = False
 
     def connection_failed(self, epoch: int) -> None:
-        """The connection broke before a request sent in `epoch` was answered, or a probe got no answer."""
+        """Record that the connection broke during a request sent in `epoch`, or that a probe got no response."""
         if epoch == self.breaker.connection_epoch:
             self.suspect = True
         self.breaker.failed(epoch)
 
-    def stayed_silent(self, epoch: int) -> None:
-        """A request sent in `epoch` got no answer before its deadline.
+    def record_timeout(self, epoch: int) -> None:
+        """Record that a request sent in `epoch` timed out.
 
-        The node may be innocent: the cluster may be slow, or the caller allowed little time. So the node becomes
-        suspect, and a probe decides. Only a half-open breaker opens again at once.
+        A timeout does not prove that the node is faulty: the whole cluster may be slow, or the timeout may have been
+        short. The node therefore only becomes suspect. The breaker counts a timeout only in its half-open state.
         """
         if epoch == self.breaker.connection_epoch:
             self.suspect = True
@@ -285,9 +291,9 @@ def _grpc_channel(
     interceptors: Sequence[grpc.aio.ClientInterceptor],
     tls: TLS | None,
 ) -> grpc.aio.Channel:
-    own: dict[str, Any] = {**CHANNEL_OPTIONS, "grpc.enable_http_proxy": int(not is_loopback(address))}
-    merged = {**own, **(tls.channel_options() if tls else {}), **dict(options)}
-    settings: dict[str, Any] = {"options": list(merged.items()), "interceptors": list(interceptors)}
+    default_options: dict[str, Any] = {**CHANNEL_OPTIONS, "grpc.enable_http_proxy": int(not is_loopback(address))}
+    merged_options = {**default_options, **(tls.channel_options() if tls else {}), **dict(options)}
+    settings: dict[str, Any] = {"options": list(merged_options.items()), "interceptors": list(interceptors)}
     if tls is None:
         return grpc.aio.insecure_channel(address, **settings)
     return grpc.aio.secure_channel(address, tls.credentials(), **settings)

@@ -1,4 +1,4 @@
-"""The events that a client reports to the user's hooks, one frozen class for each."""
+"""The events that a client reports to the user's hooks. Each event has its own frozen dataclass."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ class AttemptFailed:
     code: str
     """raftkv's error code, such as NOT_LEADER."""
     text: str
-    """What went wrong, for people."""
+    """A human-readable description of the error."""
     attempt: int
     """Number of this attempt, counted from 1."""
     delay_s: float | None
-    """Wait before the next attempt; None if there is none."""
+    """The delay before the next attempt, or None if the call is not retried."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,19 +50,19 @@ class LeaderSeen:
     member_id: int
     term: int
     endpoint: str | None
-    """None if no endpoint of the client is known to be the leader's."""
+    """The leader's address, or None if the client cannot match the leader to an endpoint."""
 
 
 @dataclass(frozen=True, slots=True)
 class ConnectionChanged:
-    """Event `connection`: the state of the client as a whole changed."""
+    """Event `connection`: the client's overall connection state changed."""
 
     state: ConnectionState
 
 
 EVENTS: Final = ("attempt_failed", "breaker", "leader", "connection")
 
-Hook = Callable[[Any], object]  # gets the event, an object of one of the classes above; its result is ignored
+Hook = Callable[[Any], object]  # called with an instance of an event class; its result is ignored
 
 
 class Hooks:
@@ -72,17 +72,17 @@ class Hooks:
 
     def __init__(self, hooks: Mapping[str, Hook | Sequence[Hook]] | None) -> None:
         self._by_event: dict[str, tuple[Hook, ...]] = {}
-        for event, given in (hooks or {}).items():
+        for event, hook_or_hooks in (hooks or {}).items():
             if event not in EVENTS:
                 raise ConfigError("event_hooks", f"unknown event {event!r}{suggestion(event, EVENTS)}")
-            callbacks = tuple(given) if isinstance(given, Sequence) else (given,)
+            callbacks = tuple(hook_or_hooks) if isinstance(hook_or_hooks, Sequence) else (hook_or_hooks,)
             for callback in callbacks:
                 if not callable(callback):
-                    raise ConfigError("event_hooks", f"{event}: {callback!r} cannot be called")
+                    raise ConfigError("event_hooks", f"{event}: {callback!r} is not callable")
             self._by_event[event] = callbacks
 
     def fire(self, event: str, details: object) -> None:
-        """Call the callbacks of `event` with its `details`, one of the classes above."""
+        """Call the callbacks of `event` with its `details`, an instance of the event's class."""
         for callback in self._by_event.get(event, ()):
             try:
                 callback(details)

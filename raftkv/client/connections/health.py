@@ -1,7 +1,8 @@
 """The part of `grpc.health.v1.Health` that a client needs, without generated code.
 
-Each of its two messages has one field. Generated code would register them with protobuf a second time if the process
-also uses `grpcio-health-checking`, which can fail if the versions differ.
+The request and the response have one field each, so they are encoded by hand. Generated code would register both
+messages with protobuf. `grpcio-health-checking` registers them too, and a second registration in the same process can
+fail if the versions differ.
 """
 
 from __future__ import annotations
@@ -11,8 +12,8 @@ from typing import Final
 
 WATCH_PATH: Final = "/grpc.health.v1.Health/Watch"
 CHECK_PATH: Final = "/grpc.health.v1.Health/Check"
-KV_SERVICE: Final = "raftkv.v1.KV"  # its status says whether the node can serve reads and writes now
-LIVENESS: Final = ""  # the status of the whole server: SERVING while the process runs
+KV_SERVICE: Final = "raftkv.v1.KV"  # this service is SERVING while the node can serve reads and writes
+LIVENESS: Final = ""  # the empty name means the whole server, which is SERVING while it runs
 
 
 class Health(enum.IntEnum):
@@ -21,22 +22,24 @@ class Health(enum.IntEnum):
     UNKNOWN = 0
     SERVING = 1
     NOT_SERVING = 2
-    SERVICE_UNKNOWN = 3  # not a raftkv node: etcd knows only the service ""
+    SERVICE_UNKNOWN = 3  # etcd reports this status, because it knows only the service ""
 
 
-_KNOWN: Final = frozenset(int(health) for health in Health)
+_VALID_STATUSES: Final = frozenset(int(health) for health in Health)
 
 
 def encode_request(service: str) -> bytes:
-    """Encode `HealthCheckRequest{1: service}`."""
+    """Encode a `HealthCheckRequest`, whose only field is the service name."""
     name = service.encode()
     if len(name) > 127:
-        raise ValueError("the service name needs a longer length prefix")
+        raise ValueError("the service name is longer than 127 bytes, the maximum for a one-byte length prefix")
+    # 0x0A is the protobuf tag for field 1, length-delimited.
     return bytes((0x0A, len(name))) + name if name else b""
 
 
 def decode_response(data: bytes) -> Health:
-    """Decode `HealthCheckResponse{1: status}`. Anything else gives UNKNOWN, with which the node still gets calls."""
-    if len(data) >= 2 and data[0] == 0x08 and data[1] in _KNOWN:
+    """Decode a `HealthCheckResponse`. Return UNKNOWN for unexpected data, so that the client keeps using the node."""
+    # 0x08 is the protobuf tag for field 1, varint.
+    if len(data) >= 2 and data[0] == 0x08 and data[1] in _VALID_STATUSES:
         return Health(data[1])
     return Health.UNKNOWN

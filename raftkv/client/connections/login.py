@@ -1,11 +1,11 @@
-"""The token that a client sends with its calls, and when it gets a new one.
+"""Manages a client's auth token, and logs in whenever a new token is needed.
 
-    due --a call needs the token--> logging in --answered--> valid --a node refuses the token--> due
-                                               --failed--> due; the calls that waited get the error
+A login is required before the first call, and again whenever a node rejects the token. Calls wait for that login. If
+the cluster is unavailable, the client retries the login. Any other error fails the waiting calls, and the next call
+starts a new login.
 
-One login serves all calls that wait for it. It runs in the background, so it also ends if each caller allows less time
-than a node needs to check a password. The client does not know when a token expires: a refused call has changed
-nothing, and is sent again.
+All waiting calls share one background login, which continues even if every caller times out. The client does not track
+token expiry. A node rejects a call with an expired token without executing it, and the client resends the call.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
 TOKEN_HEADER: Final = "token"
-PAUSE_S: Final = 0.1  # at least, after a login that the cluster was not able to answer
+RETRY_DELAY_S: Final = 0.1  # the minimum delay after a login failed because the cluster was unavailable
 
 TokenMetadata: TypeAlias = tuple[tuple[str, str], ...]
 """The gRPC metadata that carries a token; empty without a token."""
@@ -30,48 +30,53 @@ Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
 
 
 class Login:
-    """The token of one client and its clones.
+    """The auth token that a client shares with its `with_options` clones.
 
     Attributes:
         metadata: carries the latest token, which may have expired.
-        is_due: whether calls have to wait for a login. Never true for a client without credentials.
-        retry_after_s: the pause that a node's limit on logins has asked of the latest attempt; 0.0 if none.
+        is_required: whether calls have to wait for a login. Never true for a client without credentials.
+        retry_after_s: the delay that a node requested when it rate-limited the latest login attempt, or 0.0.
+            `calls/unary.py` sets this value.
     """
 
-    __slots__ = ("_authenticate", "_ended", "_failure", "_pool", "is_due", "metadata", "retry_after_s")
+    __slots__ = ("_authenticate", "_done_event", "_failure", "_pool", "is_required", "metadata", "retry_after_s")
 
     def __init__(self, pool: Pool, authenticate: Authenticate | None) -> None:
         """
         Args:
+            pool: the client's endpoints, routing state and background tasks.
             authenticate: None for a client without credentials.
         """
         self.metadata: TokenMetadata = ()
-        self.is_due = authenticate is not None
+        self.is_required = authenticate is not None
         self.retry_after_s = 0.0
         self._pool: Final = pool
         self._authenticate: Final = authenticate
-        self._ended: asyncio.Event | None = None  # of the login that is under way
-        self._failure: RaftkvError | None = None  # of the last login
+        self._done_event: asyncio.Event | None = None  # signals the end of the login in progress; None while idle
+        self._failure: RaftkvError | None = None  # the error of the last login
 
-    def on_refused(self, sent: TokenMetadata) -> bool:
-        """A node has refused the token in `sent`, or has missed one. Returns whether the client can log in."""
+    def on_refused(self, sent_metadata: TokenMetadata) -> bool:
+        """Record that a node rejected the token in `sent_metadata` as invalid or missing.
+
+        Return whether the client has credentials to log in with.
+        """
         if self._authenticate is None:
             return False
-        if sent is self.metadata:  # otherwise, the client has logged in since
-            self.is_due = True
+        if sent_metadata is self.metadata:  # otherwise, a newer token has already replaced the rejected token
+            self.is_required = True
         return True
 
     async def ensure(self, deadline: float | None = None) -> TokenMetadata:
-        """The metadata for a call, after a login if one is due.
+        """Return the auth metadata for a call, logging in first if necessary.
 
         Args:
-            deadline: in the loop's time; None waits until the cluster answers.
+            deadline: a `loop.time()` value; None waits until the cluster responds.
         Raises:
             Unauthenticated: the cluster has refused the name or the password.
-            DeadlineExceeded: the cluster did not answer in time.
+            DeadlineExceeded: the cluster did not respond in time.
             Closed: the client is closed.
         """
-        while self.is_due:
+        while self.is_required:
             self._pool.ensure_open()
             try:
                 async with asyncio.timeout_at(deadline):
@@ -82,48 +87,54 @@ class Login:
                 raise copy.copy(self._failure)  # each caller gets a traceback of its own
         return self.metadata
 
-    def start_if_due(self) -> None:
-        """Log in without waiting for it. A password that the cluster has refused is only tried again for a call."""
-        if self.is_due and not self._pool.closed and (self._failure is None or isinstance(self._failure, Unavailable)):
+    def start_if_required(self) -> None:
+        """Start a background login if one is required. Leave the retry of a rejected login to `ensure`."""
+        if (
+            self.is_required
+            and not self._pool.closed
+            and (self._failure is None or isinstance(self._failure, Unavailable))
+        ):
             self._start()
 
     def close(self) -> None:
-        """The client is closed: wake the calls that wait."""
-        if self._ended is not None:
-            self._ended.set()
+        """Wake the waiting calls because the client is closing."""
+        if self._done_event is not None:
+            self._done_event.set()
 
     def _start(self) -> asyncio.Event:
-        if self._ended is None:
-            self._ended = asyncio.Event()
-            self._pool.spawn(self._log_in(self._ended), "login")
-        return self._ended
+        if self._done_event is None:
+            self._done_event = asyncio.Event()
+            self._pool.spawn(self._log_in(self._done_event), "login")
+        return self._done_event
 
-    async def _log_in(self, ended: asyncio.Event) -> None:
+    async def _log_in(self, done_event: asyncio.Event) -> None:
         assert self._authenticate is not None
         try:
             token = await self._authenticate(self._pool)
         except RaftkvError as error:
             self._failure = error
             if isinstance(error, Unavailable):
-                await asyncio.sleep(max(PAUSE_S, error.retry_after_s))
+                await asyncio.sleep(max(RETRY_DELAY_S, error.retry_after_s))
         else:
             self.metadata = ((TOKEN_HEADER, token),) if token else ()
-            self.is_due, self._failure = False, None
-            self._pool.find_leader()  # the nodes may have refused to say that without a token
+            self.is_required, self._failure = False, None
+            self._pool.find_leader()  # leader discovery may have been rejected for lack of a token
         finally:
-            self._ended, self.retry_after_s = None, 0.0
-            ended.set()
+            self._done_event, self.retry_after_s = None, 0.0
+            done_event.set()
 
     def timeout_error(self) -> DeadlineExceeded:
-        """The error for a call whose time ran out while it waited for the login."""
+        """Return the error for a call that timed out while waiting for the login."""
         pool = self._pool
-        if not pool.router.is_another_ready(()):
-            return DeadlineExceeded(pool.unreachable_text(), code="UNREACHABLE")
-        if pool.no_node_serves():
-            return NoLeaderInTime("no node can serve: the cluster has no leader, or no quorum", code="NO_LEADER")
+        if not pool.router.any_ready_except(()):  # no endpoint is connected
+            return DeadlineExceeded(pool.unreachable_message(), code="UNREACHABLE")
+        if pool.all_nodes_not_serving():
+            return NoLeaderInTime(
+                "no node can serve requests: the cluster has no leader or no quorum", code="NO_LEADER"
+            )
         if self.retry_after_s:
-            text = "the login has to wait: too many logins, or too many wrong passwords from this address"
+            text = "the login was rate-limited: too many logins, or too many wrong passwords from this address"
             error = DeadlineExceeded(text, code="TOO_MANY_REQUESTS")
             error.retry_after_s = self.retry_after_s
             return error
-        return DeadlineExceeded(f"the login did not end in time: {', '.join(pool.addresses)}", code="DEADLINE_EXCEEDED")
+        return DeadlineExceeded(f"the login timed out: {', '.join(pool.addresses)}", code="DEADLINE_EXCEEDED")

@@ -1,8 +1,13 @@
-"""Background tasks that keep watching the cluster: which nodes are connected, which answer, which can serve, who leads.
+"""Background tasks that track the connection and health of each node, and discover the leader.
 
-For each endpoint, one task watches the channel's state, one watches the node's health, and one probes the node when it
-may have fallen silent. For all of them together, one task finds the leader, and two notice nodes that stopped
-answering.
+A *probe* is a health check RPC that tests whether a node responds at all.
+
+For each endpoint, one task watches the channel state, one reads health reports, and one sends probes. Three more tasks
+cover all endpoints. They discover the leader, detect stalled calls, and check nodes with open streams.
+
+A node is *suspect* after it fails to respond to a call or probe. A node is *proven* if it has responded since the last
+cluster event, such as a leader change or a lost connection. Each such event starts a new *generation*. The client's
+*router* counts the generations and chooses an endpoint for each call.
 """
 
 from __future__ import annotations
@@ -27,39 +32,40 @@ if TYPE_CHECKING:
 
 LOG: Final = logging.getLogger("raftkv")
 
-PROBE_TIMEOUT_S: Final = 0.5  # without an answer for this long, a node becomes suspect
-SUSPECT_PROBE_TIMEOUT_S: Final = 1.0  # for the answer of a node that is suspect already
-SUSPECT_PROBE_PAUSE_S: Final = 0.5  # between two probes of a suspect node
-PROGRESS_TICK_S: Final = 0.25  # a node that has calls in flight and answers none for this long is probed
-HEALTH_PAUSE_S: Final = 0.5  # before the health of a connected node is watched again
+PROBE_TIMEOUT_S: Final = 0.5  # a node becomes suspect if it does not respond to a probe in this time
+SUSPECT_PROBE_TIMEOUT_S: Final = 1.0  # the probe timeout for a node that is already suspect
+SUSPECT_PROBE_PAUSE_S: Final = 0.5  # the delay between probes of a suspect node
+FAILOVER_S: Final = 0.04  # about how long it takes to replace a leader that has died
+PROGRESS_TICK_S: Final = 0.25  # a node is probed if none of its calls in flight completes in this time
+HEALTH_PAUSE_S: Final = 0.5  # the delay before reopening the health stream of a connected node
 STREAM_CHECK_S: Final = 2.0  # how often a node with open streams is probed
-# A node keeps its streams for this long after it said that it cannot serve. By then an election is over, so a node that
-# still cannot serve is probably cut off from the others.
+# How long to keep the streams to a node after it reports NOT_SERVING. An election normally finishes within this time. A
+# node that still cannot serve afterwards is probably partitioned.
 ABANDON_AFTER_S: Final = 0.1
-# A discovery round asks the connected nodes who leads.
-DISCOVERY_TIMEOUT_S: Final = 1.0  # for the answer of each node
-DISCOVERY_PAUSE_S: Final = 0.05  # between two rounds, because an election takes about this long
-DISCOVERY_PAUSE_MAX_S: Final = 2.0  # while no leader is known, the pause doubles after each round up to this
-# With these codes, a node refuses its status to a caller whose token has expired or is missing.
+# A discovery round asks the connected nodes for the current leader.
+DISCOVERY_TIMEOUT_S: Final = 1.0  # the timeout for each node
+DISCOVERY_PAUSE_S: Final = 0.05  # the delay between rounds, which is about the duration of an election
+DISCOVERY_PAUSE_MAX_S: Final = 2.0  # the pause doubles after each round that finds no leader
+# The gRPC codes with which a node rejects a status request whose auth token is expired or missing.
 TOKEN_CODES: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 
 
 class ClusterMonitor:
-    """The background tasks of one `Pool`, and the methods that tell them when there is something to do."""
+    """The monitoring tasks of one connection `Pool`, and the methods that trigger them."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool: Final = pool
-        self._find_leader_due = asyncio.Event()  # set to begin a discovery round
+        self._discovery_requested = asyncio.Event()  # set to begin a discovery round
         self.is_idle = False  # no call is in flight, so `_watch_progress` sleeps until `wake`
         self._has_calls = asyncio.Event()  # set by `wake`
-        self._probe_due: dict[Endpoint, asyncio.Event] = {}  # set to have the node probed
+        self._probe_requested: dict[Endpoint, asyncio.Event] = {}  # set to have the node probed
         self._connected: dict[Endpoint, asyncio.Event] = {}  # set while the endpoint's channel is connected
-        self._abandon_timers: dict[Endpoint, asyncio.TimerHandle] = {}  # of nodes that said that they cannot serve
+        self._abandon_timers: dict[Endpoint, asyncio.TimerHandle] = {}  # for nodes that reported NOT_SERVING
 
     def add(self, endpoints: Iterable[Endpoint]) -> None:
         """Prepare to monitor these endpoints; `run_in` starts the monitoring."""
         for endpoint in endpoints:
-            self._probe_due[endpoint] = asyncio.Event()
+            self._probe_requested[endpoint] = asyncio.Event()
             self._connected[endpoint] = asyncio.Event()
 
     def run_in(self, group: asyncio.TaskGroup) -> None:
@@ -76,22 +82,23 @@ class ClusterMonitor:
     # --- notifications ----------------------------------------------------------------------------------------------
 
     def on_connected(self, endpoint: Endpoint) -> None:
-        """The endpoint's channel is connected."""
+        """Record that the endpoint's channel has connected, and start a discovery round."""
         self._connected[endpoint].set()
-        self._find_leader_due.set()
+        self._discovery_requested.set()
 
     def on_disconnected(self, endpoint: Endpoint) -> None:
-        """The endpoint's channel is not connected any longer."""
+        """Record that the endpoint's channel has disconnected."""
         self._connected[endpoint].clear()
 
     def probe_soon(self, endpoint: Endpoint) -> None:
-        """Check whether this node still answers."""
-        self._probe_due[endpoint].set()
+        """Schedule a probe of this node."""
+        self._probe_requested[endpoint].set()
 
     def on_not_serving(self, endpoint: Endpoint) -> None:
-        """This node says that it cannot serve: end its streams once another node has proven that it is alive.
+        """Handle a NOT_SERVING report by scheduling the cancellation of the node's streams.
 
-        Nothing ends if the node serves again within `ABANDON_AFTER_S`.
+        The node is checked every `ABANDON_AFTER_S`. If it has recovered, it keeps its streams. Otherwise they are
+        cancelled as soon as they can move to a healthy, proven node.
         """
         self.probe_unproven()
         if endpoint not in self._abandon_timers:
@@ -105,30 +112,39 @@ class ClusterMonitor:
         if self._pool.closed or endpoint.health is not Health.NOT_SERVING:
             return
         if self._pool.router.is_another_proven(endpoint):
-            endpoint.abandon_streams()
+            endpoint.abandon_streams()  # cancels the streams, so that their owners reopen them elsewhere
         else:
             self.on_not_serving(endpoint)
 
     def find_leader(self) -> None:
-        """Ask the nodes who leads."""
-        self._find_leader_due.set()
+        """Schedule a leader discovery round."""
+        self._discovery_requested.set()
 
     def wake(self) -> None:
-        """A call begins while `is_idle`: watch the progress of calls again."""
+        """Resume checking for stalled calls. Call this when a call starts while `is_idle` is set."""
         self.is_idle = False
         self._has_calls.set()
 
+    def probe_after_failover(self) -> None:
+        """Call `probe_unproven` after `FAILOVER_S`, because a connection has just broken.
+
+        If the leader has died, immediate probes from all clients would slow down the election and the reconnects.
+        """
+        pool = self._pool
+        assert pool.loop is not None
+        pool.loop.call_later(FAILOVER_S, lambda: None if pool.closed else self.probe_unproven())
+
     def probe_unproven(self) -> None:
-        """Probe every connected node that has given no sign of life in the present `Router.generation`."""
+        """Probe every connected node that has not responded in the current generation."""
         pool = self._pool
         for endpoint in pool.endpoints:
             if endpoint.alive_generation != pool.router.generation and endpoint.is_ready():
-                self._probe_due[endpoint].set()
+                self._probe_requested[endpoint].set()
 
-    # --- its tasks --------------------------------------------------------------------------------------------------
+    # --- tasks ------------------------------------------------------------------------------------------------------
 
     async def _watch_channel(self, endpoint: Endpoint) -> None:
-        """Keep the channel connected, and tell the pool at once when it connects or disconnects."""
+        """Keep the channel connected, and notify the pool when it connects or disconnects."""
         pool = self._pool
         was_ready = False
         while True:
@@ -142,7 +158,7 @@ class ClusterMonitor:
             await endpoint.channel.wait_for_state_change(state)
 
     async def _watch_health(self, endpoint: Endpoint) -> None:
-        """While the node is connected, learn at once when it cannot serve: it has no quorum, or it is stopping."""
+        """Stream the connected node's health, to learn immediately if it loses its quorum or is stopping."""
         pool = self._pool
         connected = self._connected[endpoint]
         while True:
@@ -164,31 +180,37 @@ class ClusterMonitor:
             await endpoint.channel.wait_for_state_change(READY)
 
     async def _probe(self, endpoint: Endpoint) -> None:
-        """Probe the node whenever that is due, and a suspect node until it answers, so that no call has to test it."""
+        """Probe the node whenever its `_probe_requested` event is set.
+
+        A suspect node is probed repeatedly until it responds. This detects its recovery without risking a user's call.
+        """
         pool = self._pool
-        probe_due = self._probe_due[endpoint]
+        probe_requested = self._probe_requested[endpoint]
         while True:
-            await probe_due.wait()
-            probe_due.clear()
+            await probe_requested.wait()
+            probe_requested.clear()
             if not endpoint.suspect and endpoint.is_ready():
+                # The epoch identifies the connection, so that the circuit breaker can ignore old connections.
                 epoch = endpoint.breaker.connection_epoch
                 if await endpoint.is_alive(PROBE_TIMEOUT_S):
                     pool.router.mark_alive(endpoint)
+                    if not endpoint.suspect:
+                        probe_requested.clear()  # probes requested in the meantime are no longer needed
                     continue
-                LOG.info("raftkv client: %s has fallen silent", endpoint.address)
+                LOG.info("raftkv client: %s has stopped responding", endpoint.address)
                 endpoint.abandon_streams()
-                endpoint.connection_failed(epoch)
-                pool.router.invalidate()
+                endpoint.connection_failed(epoch)  # makes the node suspect, unless it has reconnected since
+                pool.router.invalidate()  # starts a new generation, so no node is proven
                 self.probe_unproven()
             while endpoint.suspect:
                 if endpoint.is_ready():
                     epoch = endpoint.breaker.connection_epoch
                     if await endpoint.is_alive(SUSPECT_PROBE_TIMEOUT_S):
-                        # The node answers again, so treat it as if it had reconnected.
+                        # The node responds again, so treat it as if it had reconnected.
                         endpoint.suspect = False
                         endpoint.breaker.connection_ready()
                         pool.router.mark_alive(endpoint)
-                        pool.router.forget_choices()
+                        pool.router.clear_route_cache()
                         pool.wake_waiters()
                         break
                     endpoint.abandon_streams()
@@ -196,85 +218,90 @@ class ClusterMonitor:
                 await asyncio.sleep(SUSPECT_PROBE_PAUSE_S)
 
     async def _watch_progress(self) -> None:
-        """Notice a node that answers none of its calls, long before these calls reach their deadlines.
+        """Detect a node whose calls have all stalled, long before they time out.
 
-        A frozen node (SIGSTOP, a virtual machine being moved) keeps its connections open, and keepalive takes 15 s to
-        find out. Writes already sent to the frozen node must wait there, but later writes can go to another node.
+        A frozen node (SIGSTOP, a virtual machine being moved) keeps its connections open, and gRPC's keepalive takes
+        15 s to notice. Writes already sent to the frozen node must wait there, but later writes can go to another node.
         """
         pool = self._pool
-        before: dict[Endpoint, int] = {}  # `answer_count` a tick ago
+        previous_counts: dict[Endpoint, int] = {}  # each endpoint's `answer_count` at the previous tick
         while True:
             if not any(endpoint.inflight for endpoint in pool.endpoints):
-                before.clear()
+                previous_counts.clear()
                 self._has_calls.clear()
                 self.is_idle = True
                 await self._has_calls.wait()
             await asyncio.sleep(PROGRESS_TICK_S)
             for endpoint in pool.endpoints:
                 if not endpoint.inflight:
-                    before.pop(endpoint, None)
+                    previous_counts.pop(endpoint, None)
                     continue
-                if before.get(endpoint) == endpoint.answer_count:
-                    self._probe_due[endpoint].set()
-                before[endpoint] = endpoint.answer_count
+                if previous_counts.get(endpoint) == endpoint.answer_count:
+                    self._probe_requested[endpoint].set()
+                previous_counts[endpoint] = endpoint.answer_count
 
     async def _check_streams(self) -> None:
-        """Probe nodes with open streams regularly: a silent stream does not show whether its node is alive."""
+        """Regularly probe nodes with open streams, because an idle stream does not show whether its node is alive."""
         pool = self._pool
         while True:
             await asyncio.sleep(STREAM_CHECK_S)
             for endpoint in pool.endpoints:
                 if endpoint.open_streams and endpoint.is_ready():
-                    self._probe_due[endpoint].set()
+                    self._probe_requested[endpoint].set()
 
     async def _find_leader(self) -> None:
-        """Ask the nodes for their member ids and the leader whenever one of these may be unknown or out of date."""
+        """Run a discovery round whenever the leader or a node's member id may be unknown or outdated."""
         pool = self._pool
         pause_s = DISCOVERY_PAUSE_S
         while True:
-            known = pool.router.leader_id != 0 and not pool.router.leader_gone
+            # `leader_gone` applies only to etcd. It is true while writes wait for an unreachable leader to be replaced.
+            is_leader_known = pool.router.leader_id != 0 and not pool.router.leader_gone
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if known else pause_s):
-                    await self._find_leader_due.wait()
-            self._find_leader_due.clear()
-            ready = [endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_foreign]
-            if pool.router.leader_gone:  # a frozen node would delay the round until its timeout
-                ready = [endpoint for endpoint in ready if not endpoint.suspect]
-            unidentified = [endpoint for endpoint in ready if endpoint.member_id == 0]
-            # Ask all of them: the first node to answer may be cut off from the others and name an old leader.
+                async with asyncio.timeout(None if is_leader_known else pause_s):
+                    await self._discovery_requested.wait()
+            self._discovery_requested.clear()
+            # A *foreign* endpoint belongs to a different cluster.
+            ready_endpoints = [
+                endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_foreign
+            ]
+            # While writes are waiting, skip suspect nodes. A frozen node would delay the round until its timeout.
+            if pool.router.leader_gone:
+                ready_endpoints = [endpoint for endpoint in ready_endpoints if not endpoint.suspect]
+            unidentified = [endpoint for endpoint in ready_endpoints if endpoint.member_id == 0]
+            # Wait for every response, because the fastest node may be partitioned and report an old leader.
             async with asyncio.TaskGroup() as group:
-                for endpoint in unidentified or ready:
-                    group.create_task(self._ask_status(endpoint))
+                for endpoint in unidentified or ready_endpoints:
+                    group.create_task(self._fetch_status(endpoint))
             if pool.router.leader_id:
                 pause_s = DISCOVERY_PAUSE_S
             else:
                 pause_s = min(2 * pause_s, DISCOVERY_PAUSE_MAX_S)
             await asyncio.sleep(DISCOVERY_PAUSE_S)
 
-    async def _ask_status(self, endpoint: Endpoint) -> None:
+    async def _fetch_status(self, endpoint: Endpoint) -> None:
         pool = self._pool
         request, metadata = maintenance_pb2.StatusRequest(), pool.login.metadata
         try:
             status = await endpoint.unary(STATUS)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
         except grpc.aio.AioRpcError as error:
             if error.code() in TOKEN_CODES and pool.login.on_refused(metadata):
-                pool.login.start_if_due()
-            return  # asked again in the next round
+                pool.login.start_if_required()
+            return  # the next round retries
         header = status.header
         endpoint.cluster_id = header.cluster_id
         if pool.cluster_id == 0 and status.leader:
-            # The first node that knows a leader decides which cluster this client uses. A node that knows none may have
-            # been started with a list of members of its own.
+            # The first node that knows a leader determines which cluster this client uses. A node without a leader
+            # may have been started with a different member list.
             pool.cluster_id = header.cluster_id
             pool.router.forget_leader()
         if pool.cluster_id:
-            for each in pool.endpoints:
-                self._exclude_if_foreign(each)
+            for candidate in pool.endpoints:
+                self._exclude_if_foreign(candidate)
             if endpoint.is_foreign:
                 return
         if status.isLearner is not endpoint.is_learner:
             endpoint.is_learner = status.isLearner
-            pool.router.forget_choices()
+            pool.router.clear_route_cache()
         if status.leader and not header.leader and not pool.is_raftkv_cluster:
             pool.router.set_etcd(True)  # etcd's headers never name the leader
         pool.observe(endpoint, header)
@@ -296,7 +323,8 @@ class ClusterMonitor:
         )
         endpoint.is_foreign = True
         endpoint.abandon_streams()
-        pool.router.forget_choices()
-        if endpoint.member_id:  # it has answered before, so the known term and leader may be those of its cluster
+        pool.router.clear_route_cache()
+        # A member id means that the pool has used a response from this node. The cached term and leader may be wrong.
+        if endpoint.member_id:
             endpoint.member_id = 0
             pool.router.forget_leader()

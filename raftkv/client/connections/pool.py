@@ -1,11 +1,15 @@
-"""The endpoints of one client, and the background tasks that run beside its calls.
+"""`Pool`, which owns a client's endpoints and background tasks.
 
-One task group holds all background tasks: those of `ClusterMonitor` and those that other parts of the client spawn. The
-group starts with the first call, in that call's event loop, and ends with `close`. If one task fails, all of them end,
-and every later call raises an error that says so.
+One task group holds all background tasks, including those that monitor the nodes. The group starts with the first call,
+in that call's event loop, and runs until `close`. If a task fails, the other tasks are cancelled and every later call
+raises an error.
 
-    client state:  LOST, SUSPENDED --an endpoint is READY--> CONNECTED --no endpoint is READY--> SUSPENDED
-                   SUSPENDED --lost_after_s passed--> LOST
+The client's `ConnectionState` changes as follows:
+
+    from                 to           when
+    LOST or SUSPENDED    CONNECTED    an endpoint is connected
+    CONNECTED            SUSPENDED    no endpoint is connected
+    SUSPENDED            LOST         `lost_after_s` has passed
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ import logging
 import os
 import random
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn
 
 import grpc
@@ -31,36 +35,36 @@ from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, 
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.login import Authenticate, Login
 from raftkv.client.connections.monitor import ClusterMonitor
-from raftkv.client.connections.routing import Purpose, Router
+from raftkv.client.connections.routing import EndpointRouter, Purpose
 from raftkv.client.connections.tls import TLS
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.options import Routing
 
 LOG: Final = logging.getLogger("raftkv")
 
-HOLD_WRITES_S: Final = 3.0  # how long writes wait at most for etcd's next leader; its elections take 1 to 2 s
-# How long `close` waits at most for the work of `spawn_awaited_by_close`: revocations of leases, which take up to 2 s.
+HOLD_WRITES_S: Final = 3.0  # writes wait at most this long for an etcd election, which takes 1 to 2 s
+# How long `close` waits for tasks from `spawn_awaited_by_close`. Those tasks need up to 2 s to revoke a lease.
 CLOSE_WAIT_S: Final = 2.5
 
-# The process in which this SDK used grpc.aio, whose threads do not survive a fork: in the child, grpc.aio would hang
-# without an error, so the SDK raises one.
+# The pid of the process that has used grpc.aio. gRPC's threads do not survive a fork, so calls in a forked child would
+# hang. The SDK raises an error instead.
 _grpc_pid: int | None = None
 
 
 class ConnectionState(enum.Enum):
-    """Whether a client can reach its cluster; the same three states as in kazoo."""
+    """Whether a client can reach its cluster. The states are those of kazoo, the ZooKeeper client."""
 
     CONNECTED = "connected"
     """At least one endpoint is connected."""
     SUSPENDED = "suspended"
     """No endpoint is connected at the moment. Programs that rely on the cluster should pause."""
     LOST = "lost"
-    """No endpoint has been connected for `lost_after_s`, or none ever was, or the client is closed."""
+    """The client is closed, has never connected, or has been disconnected for `lost_after_s`."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClientStats:
-    """Counters since the client was made."""
+    """Counters since the client was created."""
 
     calls: int = 0
     """Calls started."""
@@ -77,7 +81,7 @@ class ClientStats:
 
 
 class Pool:
-    """What a client and all its `with_options` clones share: endpoints, what is known about them, background tasks."""
+    """The endpoints, routing state and background tasks that a client shares with its `with_options` clones."""
 
     def __init__(
         self,
@@ -93,82 +97,86 @@ class Pool:
         authenticate: Authenticate | None = None,
     ) -> None:
         self.addresses: Final = tuple(endpoints)  # each as `host:port`
-        self.hooks: Final = hooks
-        self.loop: asyncio.AbstractEventLoop | None = None  # the loop of the first call; None: the pool is not open yet
+        self.hooks: Final = hooks  # the user's event callbacks
+        self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
         self.endpoints: tuple[Endpoint, ...] = ()  # one for each address, from the first call on
-        self.random: Final = random.Random()  # picks one of several equal endpoints, and the length of pauses
-        self.router = Router((), routing, self.random)
+        self.random: Final = random.Random()  # for backoff jitter and for breaking ties between endpoints
+        self.router = EndpointRouter((), routing, self.random)
         self.state = ConnectionState.LOST
         self.closed = False
-        # Counters for `ClientStats`. The modules that send calls increment these four.
+        # The next four attributes are `ClientStats` counters, incremented by the modules that send calls.
         self.calls = 0
         self.retries = 0
         self.failures = 0
         self.outcomes_unknown = 0
-        self.cluster_id = 0  # from the first node that knows a leader; 0: not known yet
-        self.revision = 0  # the highest that an answer has named
+        self.cluster_id = 0  # from the first node that knows a leader; 0 if not known yet
+        self.revision = 0  # the highest revision seen in any response
         self._breakers_opened = 0
         self._leader_changes = 0
         self._routing: Final = routing
-        self._breaker: Final = breaker
+        self._breaker_config: Final = breaker
         self._channel_options: Final = tuple(channel_options)
         self._interceptors: Final = tuple(interceptors)
         self._lost_after_s: Final = lost_after_s
         self.tls: Final = tls
-        self._pid = 0  # the process that opened the pool; 0: not open yet
-        self.is_raftkv_cluster = False  # True after the first answer that names the leader: etcd's answers never do
-        self.singletons: dict[str, Any] = {}  # objects that a client and its clones share, by name, such as "pipeline"
-        self.before_close: list[Callable[[], Awaitable[None]]] = []  # awaited by `close` before the tasks end
-        self.on_close: list[Callable[[], None]] = []  # called first by `close`, while calls are still possible
+        self.server_names: dict[str, str] = {}
+        """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
+        self._pid = 0  # the process that opened the pool; 0 if not open yet
+        self.is_raftkv_cluster = False  # only raftkv names the leader in its response headers
+        self.singletons: dict[str, Any] = {}  # named objects shared with clones, such as the lease renewer
+        # `close` first runs `on_close`, while calls are still possible. It then rejects new calls, runs `before_close`,
+        # and cancels the background tasks.
+        self.before_close: list[Callable[[], Awaitable[None]]] = []
+        self.on_close: list[Callable[[], None]] = []
         self._awaited_by_close: set[asyncio.Future[None]] = set()  # one for each unfinished `spawn_awaited_by_close`
         self._group: asyncio.TaskGroup | None = None
         # Arguments of `_spawn` for tasks that were requested before the task group exists.
         self._to_spawn: list[tuple[Coroutine[Any, Any, None], str, asyncio.Future[None]]] = []
         self._background_task: asyncio.Task[None] | None = None  # runs `_group`
-        self._failure: BaseException | None = None  # why the background tasks ended, if one of them failed
+        self._failure: BaseException | None = None  # the error of a failed background task
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
         self._listeners: list[Callable[[ConnectionState], None]] = []
         self.login: Final = Login(self, authenticate)
-        self.monitor: Final = ClusterMonitor(self)
+        self.monitor: Final = ClusterMonitor(self)  # probes the nodes and finds the leader
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("this object belongs to a raftkv client and cannot be pickled: pickle the client instead")
 
-    # --- life -------------------------------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------------------------
 
     def ensure_open(self) -> asyncio.AbstractEventLoop:
         """Open the pool on first use, and raise if it cannot be used here. Returns the running event loop."""
         loop = asyncio.get_running_loop()
         if loop is self.loop and self._pid == os.getpid() and not self.closed and self._failure is None:
             return loop
-        self._refuse_unusable(loop)
+        self._raise_if_unusable(loop)
         if self.loop is None:
             self._open(loop)
         return loop
 
-    def _refuse_unusable(self, loop: asyncio.AbstractEventLoop) -> None:
-        here = os.getpid()
+    def _raise_if_unusable(self, loop: asyncio.AbstractEventLoop) -> None:
+        pid = os.getpid()
         if self.closed:
             raise Closed("this client is closed")
-        if self._pid not in (0, here):
+        if self._pid not in (0, pid):
             raise Closed(
-                f"this client belongs to process {self._pid} and this process ({here}) was forked from it; connections "
-                "do not survive a fork: make a client in the child, started by `spawn` or by subprocess"
+                f"this client belongs to process {self._pid} and this process ({pid}) was forked from it; connections "
+                "do not survive a fork, so start the child with `spawn` or subprocess and create a new client there"
             )
         if self.loop is not None and self.loop is not loop:
             raise ConfigError(
-                "event loop", "this client was first used in another event loop; make one client for each loop"
+                "event loop", "this client was first used in another event loop; create one client per loop"
             )
         if self._failure is not None:
             raise RaftkvError(f"this client's background work failed: {self._failure!r}") from self._failure
-        if _grpc_pid not in (None, here) and self._needs_grpc():
+        if _grpc_pid not in (None, pid) and self._needs_grpc():
             raise Closed(
-                f"this process ({here}) was forked from process {_grpc_pid} after raftkv had connected there; gRPC "
-                "cannot work in such a child: start it by `spawn` or by subprocess, or fork before the first call"
+                f"this process ({pid}) was forked from process {_grpc_pid} after raftkv had connected there; gRPC "
+                "does not survive a fork, so start the child with `spawn` or subprocess, or fork before the first call"
             )
 
     def _needs_grpc(self) -> bool:
-        """Whether an endpoint gets a channel of grpc.aio."""
+        """Return whether any endpoint needs grpc.aio instead of the built-in `raftkv.rpc` transport."""
         return bool(self._channel_options or self._interceptors) or any(map(is_proxied, self.addresses))
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -176,34 +184,36 @@ class Pool:
         self._pid = os.getpid()
         if self._needs_grpc():
             _grpc_pid = self._pid
-        secured = None if self.tls is None else self.tls.secured()
+        tls_settings = None if self.tls is None else self.tls.secured()
+        default_name = None if self.tls is None else self.tls.server_name
+        server_names = {address: self.server_names.get(address, default_name) for address in self.addresses}
         self.loop = loop
         self.endpoints = tuple(
             Endpoint(
                 endpoint,
                 options=self._channel_options,
                 interceptors=self._interceptors,
-                breaker=self._breaker,
+                breaker=self._breaker_config,
                 clock=loop.time,
                 on_breaker=self._breaker_changed,
-                tls=self.tls,
-                secured=secured,
+                tls=self.tls and replace(self.tls, server_name=server_names[endpoint]),
+                secured=tls_settings and replace(tls_settings, server_name=server_names[endpoint]),
             )
             for endpoint in self.addresses
         )
-        self.router = Router(self.endpoints, self._routing, self.random)
+        self.router = EndpointRouter(self.endpoints, self._routing, self.random)
         self.monitor.add(self.endpoints)
         for endpoint in self.endpoints:
             endpoint.connectivity(connect=True)
         self._background_task = loop.create_task(self._run(), name="raftkv-client")
 
     async def _run(self) -> None:
-        """Run all background tasks until this one is cancelled or one of them fails."""
+        """Run the task group until it is cancelled or a background task fails."""
         try:
             async with asyncio.TaskGroup() as group:
                 self._group = group
-                for coroutine, name, ended in self._to_spawn:
-                    self._spawn(coroutine, name, ended)
+                for coroutine, name, cancel_request in self._to_spawn:
+                    self._spawn(coroutine, name, cancel_request)
                 self._to_spawn.clear()
                 self.monitor.run_in(group)
                 group.create_task(self._declare_lost(), name="raftkv-client lost")
@@ -217,32 +227,32 @@ class Pool:
 
         The coroutine must not raise: if it does, the whole client fails.
         """
-        assert self.loop is not None, "spawn() comes after ensure_open()"
-        ended = self.loop.create_future()
+        assert self.loop is not None, "spawn() must be called after ensure_open()"
+        cancel_request = self.loop.create_future()
         if self._group is None:
-            self._to_spawn.append((coroutine, name, ended))
+            self._to_spawn.append((coroutine, name, cancel_request))
         else:
-            self._spawn(coroutine, name, ended)
+            self._spawn(coroutine, name, cancel_request)
 
-        def end() -> None:
-            if not ended.done():
-                ended.set_result(None)
+        def cancel() -> None:
+            if not cancel_request.done():
+                cancel_request.set_result(None)
 
-        return end
+        return cancel
 
-    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str, ended: asyncio.Future[None]) -> None:
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str, cancel_request: asyncio.Future[None]) -> None:
         assert self._group is not None
-        # In an empty context, because the task serves all callers and must not join the trace of the first.
+        # Use an empty context. The task serves all callers, so it must not inherit one caller's tracing span.
         task = self._group.create_task(coroutine, name=f"raftkv-client {name}", context=contextvars.Context())
-        ended.add_done_callback(lambda _: task.cancel())
-        task.add_done_callback(lambda _: None if ended.done() else ended.cancel())
+        cancel_request.add_done_callback(lambda _: task.cancel())
+        task.add_done_callback(lambda _: None if cancel_request.done() else cancel_request.cancel())
 
     def spawn_awaited_by_close(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """As `spawn`, but `close` waits until the coroutine has ended, for `CLOSE_WAIT_S` at most.
+        """Run a coroutine like `spawn`, but make `close` wait up to `CLOSE_WAIT_S` for it to finish.
 
         Meant for requests that should reach the cluster even if the client is closed meanwhile.
         """
-        assert self.loop is not None, "spawn_awaited_by_close() comes after ensure_open()"
+        assert self.loop is not None, "spawn_awaited_by_close() must be called after ensure_open()"
         done = self.loop.create_future()
         self._awaited_by_close.add(done)
 
@@ -256,20 +266,21 @@ class Pool:
 
         self.spawn(run(), name)
 
-    async def pick_for_stream(self, avoid: Collection[Endpoint] = ()) -> Endpoint:
-        """Choose a node to open a stream at: a healthy one, preferably not the leader. Waits until one is connected.
+    async def pick_for_stream(self, avoid: Collection[Endpoint] = (), *, prefer_leader: bool = False) -> Endpoint:
+        """Return a connected node for a new stream, waiting if necessary. Prefer a healthy follower.
 
         Args:
             avoid: endpoints that just refused the stream; used only when there is no other.
+            prefer_leader: prefer the leader instead, if it is healthy.
         """
         while True:
-            endpoint = self.router.pick(Purpose.STALE_READ, avoid)
+            endpoint = self.router.pick(Purpose.WRITE if prefer_leader else Purpose.STALE_READ, avoid)
             if endpoint is not None:
                 return endpoint
             await self.wait_ready(None)
 
     async def close(self, grace_s: float = 0.0) -> None:
-        """Wait for the work of `spawn_awaited_by_close`, then refuse new calls, end the tasks, and disconnect.
+        """Wait for the `spawn_awaited_by_close` tasks, then reject new calls, cancel all tasks, and disconnect.
 
         Calls in flight get `grace_s` to finish before their connections are closed.
         """
@@ -279,16 +290,16 @@ class Pool:
             self.closed = True
             return
         if self.loop is not asyncio.get_running_loop():
-            raise ConfigError("event loop", "close a client in the event loop it was used in")
+            raise ConfigError("event loop", "a client must be closed in the event loop where it was used")
         if self._failure is None:
-            for give_back in self.on_close:
-                give_back()
+            for callback in self.on_close:
+                callback()
         if self._awaited_by_close and self._failure is None:
             await asyncio.wait(self._awaited_by_close, timeout=CLOSE_WAIT_S)
-        await self._end(grace_s)
+        await self._shut_down(grace_s)
 
-    async def _end(self, grace_s: float) -> None:
-        if self.closed:  # by another task, while this one waited
+    async def _shut_down(self, grace_s: float) -> None:
+        if self.closed:  # another task closed the pool in the meantime
             return
         self.closed = True
         for callback in self.before_close:
@@ -297,7 +308,7 @@ class Pool:
         self.wake_waiters()
         if self._background_task is not None:
             self._background_task.cancel()
-            # `wait` does not raise when the task ends as cancelled, but it does when our caller is cancelled.
+            # Unlike a plain await, `wait` raises CancelledError only if the current task is cancelled.
             await asyncio.wait([self._background_task])
         for endpoint in self.endpoints:
             await endpoint.channel.close(grace_s or None)
@@ -306,14 +317,14 @@ class Pool:
     # --- for calls --------------------------------------------------------------------------------------------------
 
     async def wait_ready(self, timeout_s: float | None) -> bool:
-        """Wait until an endpoint is connected or `wake_waiters` is called. Returns False if `timeout_s` pass first."""
+        """Wait until an endpoint is connected or `wake_waiters` is called. Return False on timeout."""
         assert self.loop is not None
         waiter = self.loop.create_future()
         self._waiters.append(waiter)
         try:
-            if self.router.is_another_ready(()):
+            if self.router.any_ready_except(()):  # any endpoint is connected
                 return True
-            if all(endpoint.is_foreign for endpoint in self.endpoints):
+            if all(endpoint.is_foreign for endpoint in self.endpoints):  # foreign: part of a different cluster
                 raise Unavailable("no endpoint belongs to the cluster that answered first")
             async with asyncio.timeout(timeout_s):
                 await waiter
@@ -321,49 +332,52 @@ class Pool:
             return False
         finally:
             self._waiters.remove(waiter)
-        self.ensure_open()  # closed or failed meanwhile?
+        self.ensure_open()  # raises if the pool was closed or failed during the wait
         return True
 
     async def wait_leader(self, timeout_s: float | None) -> bool:
-        """Wait until etcd's next leader is known or `HOLD_WRITES_S` pass. Returns False if `timeout_s` pass first."""
+        """Delay a write until etcd has a leader again, or until `HOLD_WRITES_S` has passed.
+
+        Return True if the write may be sent now, or False if `timeout_s` expired first.
+        """
         assert self.loop is not None
-        held_until = self.loop.time() + HOLD_WRITES_S
-        until = held_until if timeout_s is None else min(held_until, self.loop.time() + timeout_s)
-        while self.router.leader_gone:
+        hold_deadline = self.loop.time() + HOLD_WRITES_S
+        deadline = hold_deadline if timeout_s is None else min(hold_deadline, self.loop.time() + timeout_s)
+        while self.router.leader_gone:  # etcd has lost its leader, and no new leader is known yet
             now = self.loop.time()
-            if now >= held_until:
+            if now >= hold_deadline:
                 self.router.release_held_writes()
                 self.wake_waiters()
-            if now >= until:
+            if now >= deadline:
                 return not self.router.leader_gone
             self.find_leader()
             waiter = self.loop.create_future()
             self._waiters.append(waiter)
             try:
-                async with asyncio.timeout_at(until):
+                async with asyncio.timeout_at(deadline):
                     await waiter
             except TimeoutError:
                 pass
             finally:
                 self._waiters.remove(waiter)
-            self.ensure_open()  # closed or failed meanwhile?
+            self.ensure_open()  # raises if the pool was closed or failed during the wait
         return True
 
     async def connect(self, timeout_s: float | None) -> None:
-        """Wait until any endpoint is connected, and log in. Raises DeadlineExceeded if `timeout_s` pass first."""
+        """Wait until any endpoint is connected, and log in. Raise DeadlineExceeded on timeout."""
         loop = self.ensure_open()
-        until = None if timeout_s is None else loop.time() + timeout_s
-        while not self.router.is_another_ready(()):
-            remaining_s = None if until is None else until - loop.time()
+        deadline = None if timeout_s is None else loop.time() + timeout_s
+        while not self.router.any_ready_except(()):
+            remaining_s = None if deadline is None else deadline - loop.time()
             if (remaining_s is not None and remaining_s <= 0) or not await self.wait_ready(remaining_s):
-                raise DeadlineExceeded(self.unreachable_text(), code="UNREACHABLE")
-        await self.login.ensure(until)
+                raise DeadlineExceeded(self.unreachable_message(), code="UNREACHABLE")
+        await self.login.ensure(deadline)
 
     def observe(self, endpoint: Endpoint, header: common_pb2.ResponseHeader) -> None:
-        """Learn from the header of an answer which member gave it and who leads.
+        """Update the revision, the endpoint's member id and the leader from a response header.
 
-        Ignores nodes of another cluster, whose terms and member ids mean nothing in ours. `Cluster.status` asks such
-        nodes too.
+        `client.cluster.status()` queries every endpoint, so a response may come from a node of a different cluster.
+        Such a response is ignored, because its term and member ids mean nothing in our cluster.
         """
         if endpoint.is_foreign:
             return
@@ -371,50 +385,61 @@ class Pool:
         member_id = header.member_id
         if member_id and member_id != endpoint.member_id:
             endpoint.member_id = member_id
-            self.router.forget_choices()
+            self.router.clear_route_cache()
         if header.leader and not self.is_raftkv_cluster:
             self.is_raftkv_cluster = True
             self.router.set_etcd(False)
         term = header.raft_term
         router = self.router
+        # The router starts a new *generation* on each cluster event, such as a leader change. A node is
+        # *unproven* until it responds in the current generation.
         if term == router.term and header.leader == router.leader_id:
             if endpoint.alive_generation != router.generation:
                 router.mark_alive(endpoint)
             return
         if term > router.term and not header.leader:
-            self.monitor.find_leader()  # there was an election, and this server's headers do not say who won
+            self.monitor.find_leader()  # there was an election, and this header does not name the winner
         self.observe_leader(term, header.leader)
-        if term >= router.term:  # an answer from an earlier term may be old, and proves nothing
+        if term >= router.term:  # a response from an earlier term may be too old to prove liveness
             router.mark_alive(endpoint)
 
     def observe_leader(self, term: int, leader_id: int) -> None:
-        """Learn which member leads in `term`. A `leader_id` of 0 means that the answering node knows no leader."""
+        """Record the leader of `term`. A `leader_id` of 0 means that the responding node knows no leader."""
         generation = self.router.generation
         if self.router.observe(term, leader_id):
             self._on_new_leader()
-        if self.router.generation != generation:  # every node has to give a sign of life again (see `routing`)
+        if self.router.generation != generation:  # the term or leader changed, so recheck which nodes are alive
             self.monitor.probe_unproven()
 
     def on_no_answer(self, endpoint: Endpoint, epoch: int, *, silent: bool) -> None:
-        """A request to `endpoint` got no answer: its time ran out (`silent`) or the connection broke."""
-        was_suspect = endpoint.suspect
+        """Record that a request got no response.
+
+        Args:
+            epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. That counter increases
+                whenever the endpoint reconnects or recovers.
+            silent: True for a timeout, and False for a broken connection.
+        """
+        was_suspect = endpoint.suspect  # suspect: the node missed a response and has not responded since
         if silent:
-            endpoint.stayed_silent(epoch)
+            endpoint.record_timeout(epoch)
         else:
             endpoint.connection_failed(epoch)
         if endpoint.suspect:
             self.monitor.probe_soon(endpoint)
             if not was_suspect:
-                self.router.invalidate()
-                self.monitor.probe_unproven()
+                self.router.invalidate()  # starts a new generation
+                if silent:
+                    self.monitor.probe_unproven()
+                else:
+                    self.monitor.probe_after_failover()  # immediate probes could slow down an election
 
-    def no_node_serves(self) -> bool:
-        """Whether every connected node says of itself that it cannot serve."""
+    def all_nodes_not_serving(self) -> bool:
+        """Return whether every connected node reports NOT_SERVING."""
         ready = [endpoint for endpoint in self.endpoints if endpoint.is_ready() and not endpoint.is_foreign]
         return bool(ready) and all(endpoint.health is Health.NOT_SERVING for endpoint in ready)
 
-    def unreachable_text(self) -> str:
-        """The message for the error "no endpoint is connected": all addresses, the reasons if known, and the proxy.
+    def unreachable_message(self) -> str:
+        """Describe the failure to connect, with the addresses and any known causes.
 
         The proxy's address is not shown, because it may contain a password.
         """
@@ -422,33 +447,35 @@ class Pool:
         reasons = dict.fromkeys(endpoint.connect_error for endpoint in self.endpoints if endpoint.connect_error)
         text = f"{text} ({'; '.join(reasons)})" if reasons else text
         if any(map(is_proxied, self.addresses)):
-            text += f"; the variable {proxy_variable()} sends these connections through a proxy, no_proxy prevents that"
+            text += f"; the variable {proxy_variable()} sends these connections through a proxy"
+            text += " (use no_proxy to bypass it)"
         return text
 
     def set_health(self, endpoint: Endpoint, status: Health) -> None:
-        """The node behind `endpoint` says whether it serves."""
+        """Record the health status that a node has reported."""
         if status is endpoint.health:
             return
         endpoint.health = status
         if status is Health.NOT_SERVING:
-            # The other nodes' last reports may be out of date: a frozen leader last reported that it serves.
+            # Recheck the other nodes too, because their reports may be outdated. For example, a frozen leader cannot
+            # send a new report, so it still appears to be SERVING.
             self.router.invalidate()
             self.router.mark_alive(endpoint)
             self.monitor.on_not_serving(endpoint)
-        self.router.forget_choices()
+        self.router.clear_route_cache()
 
     def on_shutting_down(self, endpoint: Endpoint) -> None:
-        """The node behind `endpoint` says that it is shutting down: stop using it at once."""
+        """Immediately stop using a node that has reported that it is shutting down."""
         endpoint.health = Health.NOT_SERVING  # until the node reports otherwise or is connected again
-        self.router.forget_choices()
+        self.router.clear_route_cache()
         endpoint.abandon_streams()
 
     def find_leader(self) -> None:
-        """Ask the nodes who leads, because what is known about that is out of date."""
+        """Schedule a leader discovery, because the cached leader is outdated."""
         self.monitor.find_leader()
 
     def stats(self) -> ClientStats:
-        """The counters now."""
+        """Return the current counters."""
         return ClientStats(
             self.calls,
             self.retries,
@@ -471,8 +498,8 @@ class Pool:
     # --- connection state -------------------------------------------------------------------------------------------
 
     def connection_changed(self, endpoint: Endpoint, ready: bool) -> None:
-        """The endpoint's channel has connected (`ready`) or lost its connection."""
-        self.router.forget_choices()
+        """Record that the endpoint's channel has connected (`ready`) or disconnected."""
+        self.router.clear_route_cache()
         if ready:
             LOG.debug("raftkv client: connected to %s", endpoint.address)
             endpoint.became_ready()
@@ -481,12 +508,12 @@ class Pool:
             self._set_state(ConnectionState.CONNECTED)
             self.wake_waiters()
         else:
-            LOG.info("raftkv client: connection to %s is gone", endpoint.address)
+            LOG.info("raftkv client: lost the connection to %s", endpoint.address)
             self.monitor.on_disconnected(endpoint)
             endpoint.health = Health.UNKNOWN
             self.router.invalidate()
-            self.monitor.probe_unproven()
-            if not any(each.is_ready() for each in self.endpoints):
+            self.monitor.probe_after_failover()
+            if not any(candidate.is_ready() for candidate in self.endpoints):
                 self._set_state(ConnectionState.SUSPENDED)
 
     async def _declare_lost(self) -> None:
@@ -503,16 +530,16 @@ class Pool:
     async def _next_state(self) -> None:
         assert self.loop is not None
         changed = self.loop.create_future()
-        stop = self.on_state_change(lambda _: None if changed.done() else changed.set_result(None))
+        remove_listener = self.on_state_change(lambda _: None if changed.done() else changed.set_result(None))
         try:
             await changed
         finally:
-            stop()
+            remove_listener()
 
     # --- notifications ----------------------------------------------------------------------------------------------
 
     def wake_waiters(self) -> None:
-        """Have all waiting calls check again whether they can go on."""
+        """Wake all calls that wait for a connection or a leader, so that they recheck their condition."""
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
@@ -531,13 +558,13 @@ class Pool:
     def _breaker_changed(self, endpoint: Endpoint, state: BreakerState) -> None:
         if state is BreakerState.OPEN:
             self._breakers_opened += 1
-            LOG.warning("raftkv client: %s failed repeatedly; leaving it alone for a while", endpoint.address)
+            LOG.warning("raftkv client: %s failed repeatedly; avoiding it for a while", endpoint.address)
         self.hooks.fire("breaker", BreakerChanged(endpoint.address, state))
 
     def _on_new_leader(self) -> None:
         self._leader_changes += 1
         leader = self.router.leader()
-        if leader is None and any(each.member_id == 0 for each in self.endpoints):
+        if leader is None and any(candidate.member_id == 0 for candidate in self.endpoints):
             self.monitor.find_leader()
         endpoint = leader.address if leader is not None else None
         LOG.debug("raftkv client: member %x leads term %d", self.router.leader_id, self.router.term)

@@ -2,7 +2,7 @@
 
     AsyncClient("https://10.0.0.1:2379", tls=TLS(ca="ca.pem", cert="client.pem", key="client-key.pem"))
 
-The files are read when `TLS` is created, so a bad file is reported then, by name.
+The files are read when `TLS` is created, so an invalid file is reported immediately.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ import grpc
 from raftkv.client.connections.addresses import ENDPOINT_VARIABLES
 from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
-from raftkv.rpc.dialing import Secured
+from raftkv.rpc.dialing import ClientTls
 from raftkv.rpc.tls import CERTIFICATE, PRIVATE_KEY, load_certificate, read_pem
-from raftkv.user_text import variable
+from raftkv.user_text import variable  # reads an environment variable; "" if it is unset
 
 Pem = str | os.PathLike[str] | bytes
 """The path of a PEM file, or its contents as bytes."""
 
-GRPC_AUTHORITIES: Final = Path(grpc.__file__).with_name("_cython") / "_credentials" / "roots.pem"
+GRPC_ROOT_CERTS: Final = Path(grpc.__file__).with_name("_cython") / "_credentials" / "roots.pem"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,71 +33,72 @@ class TLS:
     """How a client secures its connections. `ca`, `cert` and `key` are each a file's path, or the PEM text as bytes.
 
     Raises:
-        ConfigError: a file cannot be read or holds something else, or `cert` is given without `key` or the reverse. The
-            error names the field.
+        ConfigError: a file is unreadable or has the wrong content, or only one of `cert` and `key` is given. The error
+            names the field.
     """
 
     ca: Pem | None = None
-    """Certificates of the authorities that may sign the servers' certificates. None: those that this machine or gRPC
-    trusts."""
+    """The CA certificates for verifying servers. None uses the root certificates of the system or of gRPC."""
     cert: Pem | None = None
-    """The client's certificate (and the chain above it), if the servers ask for one."""
+    """The client's certificate chain, for servers that require a client certificate."""
     key: Pem | None = field(default=None, repr=False)
     """The private key of `cert`, not encrypted."""
     server_name: str | None = None
-    """The name that the servers' certificates must contain, instead of the host of each endpoint."""
+    """The name that the servers' certificates must contain. The default is each endpoint's host."""
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
-            missing = "cert" if self.cert is None else "key"
-            raise ConfigError(f"tls.{missing}", "missing: a certificate and its private key go together")
-        # Read once, now: later, a relative path may mean another file.
-        for name, wanted in (("ca", CERTIFICATE), ("cert", CERTIFICATE), ("key", PRIVATE_KEY)):
-            object.__setattr__(self, name, _pem(f"tls.{name}", getattr(self, name), wanted))
+            missing_field = "cert" if self.cert is None else "key"
+            raise ConfigError(
+                f"tls.{missing_field}", "missing: a certificate and its private key must be given together"
+            )
+        # Read the files now, because a relative path may resolve differently later.
+        for name, expected_label in (("ca", CERTIFICATE), ("cert", CERTIFICATE), ("key", PRIVATE_KEY)):
+            object.__setattr__(self, name, _load_pem(f"tls.{name}", getattr(self, name), expected_label))
 
-    def secured(self) -> Secured:
-        """The settings for a connection of `raftkv.rpc`.
+    def secured(self) -> ClientTls:
+        """Return these settings in the form used by `raftkv.rpc`, the project's own gRPC transport.
 
         Raises:
             ConfigError: OpenSSL cannot use one of the files.
         """
-        step = "tls.ca"
+        field_name = "tls.ca"  # the field to blame if the next step fails
         try:
             if self.ca is None:
                 context = ssl.create_default_context()
-                if GRPC_AUTHORITIES.exists():
-                    context.load_verify_locations(GRPC_AUTHORITIES)
+                if GRPC_ROOT_CERTS.exists():
+                    context.load_verify_locations(GRPC_ROOT_CERTS)
             else:
                 assert isinstance(self.ca, bytes)
                 context = ssl.create_default_context(cadata=self.ca.decode("ascii", "replace"))
-            step = "tls.cert"
+            field_name = "tls.cert"
             if self.cert is not None:
                 assert isinstance(self.cert, bytes)
                 assert isinstance(self.key, bytes)
                 load_certificate(context, self.cert, self.key)
         except (ssl.SSLError, ValueError) as error:
-            raise ConfigError(step, f"OpenSSL cannot use it: {error}") from None
-        # As in gRPC: certificates may lack the extensions that only the newest rules demand.
+            raise ConfigError(field_name, f"OpenSSL cannot use it: {error}") from None
+        # Like gRPC, accept certificates without the extensions that strict X.509 checking requires.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         context.set_alpn_protocols(["h2"])
-        return Secured(context, self.server_name)
+        return ClientTls(context, self.server_name)
 
     def credentials(self) -> grpc.ChannelCredentials:
-        """The credentials for a gRPC channel."""
+        """Return the credentials for a gRPC channel."""
         assert not isinstance(self.ca, str | os.PathLike)
         assert not isinstance(self.cert, str | os.PathLike)
         assert not isinstance(self.key, str | os.PathLike)
         return grpc.ssl_channel_credentials(self.ca, self.key, self.cert)
 
     def channel_options(self) -> dict[str, str]:
-        """The options that the channel needs in addition."""
+        """Return the additional gRPC channel options for these settings."""
         return {} if self.server_name is None else {"grpc.ssl_target_name_override": self.server_name}
 
 
 def tls_from_environment() -> TLS | None:
-    """The files that RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY name, or etcdctl's variables.
+    """Return TLS settings from RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY, or from their ETCDCTL_ equivalents.
 
-    Returns None unless the endpoints in the environment begin with https://.
+    Returns None unless the endpoints in RAFTKV_ENDPOINTS (or else ETCDCTL_ENDPOINTS) begin with https://.
     """
     if "https://" not in next(filter(None, map(variable, ENDPOINT_VARIABLES)), "").lower():
         return None
@@ -108,8 +109,8 @@ def tls_from_environment() -> TLS | None:
     return TLS(ca=path("CACERT"), cert=path("CERT"), key=path("KEY"))
 
 
-def _pem(name: str, source: Pem | None, wanted: bytes) -> bytes | None:
+def _load_pem(name: str, source: Pem | None, expected_label: bytes) -> bytes | None:
     try:
-        return None if source is None else read_pem(source, wanted)
+        return None if source is None else read_pem(source, expected_label)
     except ValueError as error:
         raise ConfigError(name, str(error)) from None

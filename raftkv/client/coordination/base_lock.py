@@ -1,11 +1,12 @@
-"""The base of everything that is held under a lease: locks, leaderships, and the permits and claims of the recipes.
+"""Base classes for everything that is held under a lease, such as locks, leaderships and semaphore permits.
 
 In this file, all of them are called locks.
 
-    IDLE --acquire--> WAITING --own turn, confirmed by a linearizable read--> HELD --> AT_RISK --> LOST
+Acquiring a lock moves it from IDLE to WAITING. It becomes HELD when a linearizable read confirms the ownership. If
+renewals fail, it becomes AT_RISK and then LOST (see `LockState`).
 
-An `Acquisition` is a lease and a key bound to it. It is lost when the lease ends or the key is deleted. A
-`BaseLock` is the object in the user's hands, which makes a new acquisition each time it is acquired.
+An `Acquisition` is a lease and a key attached to it. It is lost when the lease expires or is revoked, or when the key
+is deleted. A `BaseLock` is the user-facing object, which creates a new `Acquisition` each time it is acquired.
 """
 
 from __future__ import annotations
@@ -20,27 +21,28 @@ from typing import Final, Generic, Self, TypeVar
 
 from raftkv.client import callbacks
 from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
-from raftkv.client.keys import Text, to_bytes
+from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.txn import Guard
 
-KEY_GONE: Final = "its key is gone"
-PAUSE_MAX_S: Final = 2.0  # between two attempts to watch our key; a tenth of the ttl if that is shorter
+KEY_GONE: Final = "its key is gone"  # a reason for losing a lock, used in error messages
+WATCH_RETRY_MAX_S: Final = 2.0  # the longest delay before a failed watch on the lock's key is retried
 
 
 class LockState(enum.Enum):
-    """How a lock stands, as far as its holder can know."""
+    """The state of a lock, from its holder's point of view."""
 
     IDLE = "idle"
     """Never acquired, or released."""
     WAITING = "waiting"
-    """Being acquired: another holder has it, or the cluster has not answered yet."""
+    """Being acquired: another holder has it, or the cluster has not responded yet."""
     HELD = "held"
     AT_RISK = "at risk"
-    """No renewal was confirmed for half of the ttl; still certainly held."""
+    """No renewal has been confirmed for half of the ttl, but the lock is still guaranteed to be held."""
     LOST = "lost"
-    """The lease ran out or the key is gone. The lock can be acquired again, which gives a new fencing token."""
+    """The lease expired or the key is gone. The lock can be acquired again, which gives a new fencing token."""
 
 
 class Acquisition(abc.ABC):
@@ -62,21 +64,22 @@ class Acquisition(abc.ABC):
     ) -> None:
         """
         Args:
-            value: what the key holds, for people to see.
-            key: the key that stands for the lock; b"" if it is chosen later.
+            value: the value of the key, for information only.
+            key: the key that represents the lock, or b"" if it is chosen later.
             namespace: the prefix that `key` has on the server.
-            lost_error: the class of the error that says that the lock is not held.
+            lost_error: the exception class to raise when the lock is not held.
         """
         self.lease: Final = lease
         self.value = value
         self.key = key
         self.fence = 0
-        self._acquired = False  # True from `hold` to the release, also while the lock is lost
+        self._acquired = False  # True from `hold` until the release, even if the lock is lost in between
         self.lost: Final = asyncio.Event()
         self._namespace = namespace
         self._lost_error = lost_error
-        self._lost_reason = ""  # why the lock is lost, if its lease is not the reason
-        self._when_lost: Final = callbacks.Callbacks()
+        # Why the lock was lost. For a lost lease, `lease.why_lost` holds the reason instead.
+        self._lost_reason = ""
+        self._lost_callbacks: Final = callbacks.Callbacks()
         self._remove_lease_callback: Callable[[], object] = _do_nothing
         self._stop_key_watch: Callable[[], object] = _do_nothing
 
@@ -84,11 +87,14 @@ class Acquisition(abc.ABC):
 
     @abc.abstractmethod
     async def check_key(self) -> int:
-        """Read our key, linearizably, and return the revision of the read. Raises LockLost if it is no longer ours."""
+        """Verify with a linearizable read that we still own the key. Return the read's revision, or raise LockLost."""
 
     @abc.abstractmethod
     async def _wait_until_deleted(self, key: bytes, revision: int) -> bool:
-        """Wait until `key` is deleted, at `revision` or later. Returns False if it may or may not have been deleted."""
+        """Wait until `key` is deleted at `revision` or later.
+
+        Return True if the deletion was seen. Return False if the wait ended early and the key may still exist.
+        """
 
     @abc.abstractmethod
     def _start_key_watch(self) -> None:
@@ -98,51 +104,51 @@ class Acquisition(abc.ABC):
 
     @property
     def state(self) -> LockState:
-        """The state now. Reads the clock; never waits."""
+        """The current state. Does not block."""
         if not self._acquired:
             return LockState.WAITING
-        lease = self.lease.state
-        if self._lost_reason or lease is LeaseState.LOST:
+        lease_state = self.lease.state
+        if self._lost_reason or lease_state is LeaseState.LOST:
             return LockState.LOST
-        return LockState.HELD if lease is LeaseState.HELD else LockState.AT_RISK
+        return LockState.HELD if lease_state is LeaseState.HELD else LockState.AT_RISK
 
     @property
     def why_lost(self) -> str:
-        """Why the lock is lost; "" while it is not."""
+        """Why the lock is lost; empty if it is not lost."""
         return self._lost_reason or self.lease.why_lost
 
     def error(self) -> LockLost:
-        """The error that says that the lock is not held, and why."""
-        shown = self.key.decode("utf-8", "backslashreplace")
-        error = self._lost_error(f"{shown} is not held: {self.why_lost or 'not acquired'}", code="LOCK_LOST")
+        """Return an exception that explains why the lock is not held."""
+        key_text = self.key.decode("utf-8", "backslashreplace")
+        error = self._lost_error(f"{key_text} is not held: {self.why_lost or 'not acquired'}", code="LOCK_LOST")
         error.key = self.key
         return error
 
     def check(self) -> None:
-        """Raise LockLost unless the lock is certainly held. Reads the clock; never waits."""
+        """Raise LockLost unless the lock is certainly held. Does not block."""
         if self.state not in (LockState.HELD, LockState.AT_RISK):
             raise self.error()
 
     def check_lease(self) -> None:
-        """Raise LockLost if the lease or the key is known to be lost, also while the lock is still waited for."""
+        """Raise LockLost if the lease or the key is known to be lost. Unlike `check`, this is usable while WAITING."""
         if self._lost_reason or self.lease.state is LeaseState.LOST:
             raise self.error()
 
     def guard(self) -> Guard:
-        """For `guards=[...]` of a write, which then takes effect only while this lock is held."""
+        """Return a guard. A write that lists it in `guards` succeeds only while this lock is held."""
         self.check()
         return Guard(self._namespace + self.key, self.fence)
 
     # --- holding ----------------------------------------------------------------------------------------------------
 
     def hold(self) -> None:
-        """Hold the lock from now on. Raises LockLost if it is lost already."""
+        """Mark the lock as held and start monitoring it. Raise LockLost if it is already lost."""
         self.check_lease()
         self._acquired = True
         self._remove_lease_callback = self.lease.on_lost(lambda: self.lose(self.lease.why_lost))
-        # The watch on our key starts after a third of the ttl, so that a short hold does not pay for a watch.
-        later = asyncio.get_running_loop().call_later(self.lease.ttl_s / 3, self._start_key_watch)
-        self._stop_key_watch = later.cancel
+        # Delay the watch on the key by a third of the ttl, so that a briefly held lock avoids the cost of a watch.
+        watch_timer = asyncio.get_running_loop().call_later(self.lease.ttl_s / 3, self._start_key_watch)
+        self._stop_key_watch = watch_timer.cancel
 
     async def _watch_key(self) -> None:
         """Mark the lock lost when its key is deleted."""
@@ -157,31 +163,31 @@ class Acquisition(abc.ABC):
             except Closed:
                 return  # the lease is lost too, and its callback marks the lock lost
             except RaftkvError:
-                # No node answers, or the cluster refuses. The lease still protects the lock.
-                await asyncio.sleep(min(PAUSE_MAX_S, self.lease.ttl_s / 10))
+                # The watch failed, but the lease still protects the lock. Retry after a delay.
+                await asyncio.sleep(min(WATCH_RETRY_MAX_S, self.lease.ttl_s / 10))
                 continue
-            reason = await self.lease.why_key_is_gone()
+            reason = await self.lease.why_key_is_gone()  # asks the cluster whether the lease still exists
             self._lost_reason = "" if self.lease.lost.is_set() else reason
             self.lose(reason)
 
     def lose(self, reason: str) -> None:
-        """Mark the lock lost, and call the callbacks of `when_lost`."""
+        """Mark the lock lost, and call the callbacks that were passed to `when_lost`."""
         if self.lost.is_set():
             return
         if not self.lease.lost.is_set():
             self._lost_reason = self._lost_reason or reason
         self.lost.set()
         self._stop_key_watch()
-        self._when_lost.fire()
+        self._lost_callbacks.fire()
         if self._lost_reason:
-            self.lease.abandon()  # the lease may be alive, but has no use without the key
+            self.lease.abandon()  # revoke the lease in the background, because it is useless without the key
 
     def when_lost(self, callback: Callable[[], None]) -> None:
-        """Call `callback` in the event loop when the lock is lost; at once if it is lost already."""
+        """Call `callback` in the event loop when the lock is lost; immediately if it is lost already."""
         if self.lost.is_set():
             callbacks.call(callback)
         else:
-            self._when_lost.add(callback)
+            self._lost_callbacks.add(callback)
 
     async def leave(self, timeout: TimeoutArg = DEFAULT) -> None:
         """Release the lock by revoking its lease. That deletes our key, but never the key of a later holder."""
@@ -189,14 +195,15 @@ class Acquisition(abc.ABC):
         await self.lease.revoke(timeout=timeout)
 
     async def leave_after(self, error: BaseException | None) -> None:
-        """Release the lock after a block that raised `error`.
+        """Release the lock after the body of an `async with` has raised `error`.
 
-        If the release fails, this method raises nothing: the lease will run out.
+        A failed release is ignored, because the lease will expire anyway.
         """
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             self.abandon()  # this task must not wait any longer
             return
-        # Wait also after KeyboardInterrupt and SystemExit: the event loop may end next, with its background tasks.
+        # Wait for the release even after KeyboardInterrupt or SystemExit. The event loop may be about to stop, so a
+        # background release might never run.
         with contextlib.suppress(RaftkvError):
             await self.leave()
 
@@ -207,13 +214,13 @@ class Acquisition(abc.ABC):
         self.lease.abandon()
 
     def let_run_out(self) -> None:
-        """Stop holding the lock without releasing it. The cluster ends the lease when its time is over."""
+        """Stop holding the lock without releasing it, leaving its lease to expire."""
         self._stop_holding()
         self.lease.let_run_out()
 
     def _stop_holding(self) -> None:
         self._acquired = False
-        self._when_lost.clear()
+        self._lost_callbacks.clear()
         self._remove_lease_callback()
         self._stop_key_watch()
 
@@ -222,10 +229,10 @@ AcquisitionT = TypeVar("AcquisitionT", bound=Acquisition)
 
 
 class BaseLock(abc.ABC, Generic[AcquisitionT]):
-    """A lock, held within `async with` or between `acquire` and `release`. It can be acquired again, with a new fence.
+    """A lock, held within `async with` or between `acquire` and `release`. Each acquisition has a new fencing token.
 
-    When it is lost (its lease ran out in a pause or a partition, or its key was deleted) the body of the `async with`
-    is cancelled, and the block raises LockLost.
+    The lock is lost if its key is deleted or its lease expires, for example during a process pause or a network
+    partition. The body of the `async with` is then cancelled, and the block raises LockLost.
     """
 
     _lost_error: type[LockLost] = LockLost
@@ -235,41 +242,42 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         check_ttl(ttl_s)
         self._name = name
         self._ttl_s = ttl_s
-        self._owner = to_bytes(owner, "owner")
+        self._owner = to_bytes(owner, "owner")  # the value of the lock's key
         self._acquisition: AcquisitionT | None = None
-        self._body: asyncio.Task[object] | None = None  # the task inside `async with`
-        self._cancelled_body = False  # whether this lock has cancelled `_body`, because it was lost
-        self._loss_reported = False  # a call in the block has raised LockLost, so leaving the block need not raise it
+        self._body_task: asyncio.Task[object] | None = None  # the task inside `async with`
+        self._cancelled_body = False  # whether `_body_task` was cancelled because the lock was lost
+        # This flag keeps `__aexit__` from repeating a LockLost that a call such as `release` has raised.
+        self._loss_reported = False
 
     # --- for subclasses ---------------------------------------------------------------------------------------------
 
     @abc.abstractmethod
     def _new_acquisition(self) -> AcquisitionT:
-        """An acquisition that has not been entered."""
+        """Return a new acquisition, to be passed to `_enter`."""
 
     @abc.abstractmethod
     async def _enter(self, acquisition: AcquisitionT, timeout_s: float | None) -> None:
         """Wait until `acquisition` is held. Raises LockTimeout if that takes longer than `timeout_s`."""
 
     async def _leave(self, acquisition: AcquisitionT) -> None:
-        """Release `acquisition` after a block that raised no error."""
+        """Release `acquisition` after the body of an `async with` has finished without an error."""
         await acquisition.leave()
 
     # --- state ------------------------------------------------------------------------------------------------------
 
     @property
     def state(self) -> LockState:
-        """The state now. Reads the clock; never waits."""
+        """The current state. Does not block."""
         return self._acquisition.state if self._acquisition is not None else LockState.IDLE
 
     @property
     def held(self) -> bool:
-        """Whether the lock is certainly held now. Reads the clock; never waits."""
+        """Whether the lock is certainly held now. Does not block."""
         return self.state in (LockState.HELD, LockState.AT_RISK)
 
     @property
     def fence(self) -> int:
-        """The fencing token: larger for each later holder of this name.
+        """The fencing token. Each holder of the lock gets a larger token than the previous holder.
 
         Raises LockLost before the lock is acquired and after it is released.
         """
@@ -277,7 +285,9 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     @property
     def key(self) -> bytes:
-        """The key that stands for the lock. Locks and elections include the client's namespace in it; recipes do not.
+        """The key that represents the lock.
+
+        The key includes the client's namespace prefix, except in the subclasses in `raftkv.recipes`.
 
         Raises LockLost before the lock is acquired and after it is released.
         """
@@ -289,22 +299,22 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         return self._current().lost
 
     def remaining(self) -> float:
-        """Seconds for which the lock is certainly still held; 0.0 when it is lost. Reads the clock; never waits."""
+        """Seconds for which the lock is certainly still held; 0.0 when it is lost. Does not block."""
         return self._acquisition.lease.remaining() if self.held and self._acquisition is not None else 0.0
 
     def check(self) -> None:
-        """Raise LockLost unless the lock is certainly held. Reads the clock; never waits."""
+        """Raise LockLost unless the lock is certainly held. Does not block."""
         self._current().check()
 
     def guard(self) -> Guard:
-        """For `guards=[...]` of a write: the write takes effect only while this lock is held.
+        """Return a guard. A write that lists it in `guards` succeeds only while this lock is held.
 
-        Raises LockLost if the lock is lost already.
+        Raises LockLost if the lock is already lost.
         """
         return self._current().guard()
 
     def when_lost(self, callback: Callable[[], None]) -> None:
-        """Call `callback` in the event loop when this acquisition is lost; at once if it is lost already."""
+        """Call `callback` in the event loop when this acquisition is lost; immediately if it is lost already."""
         self._current().when_lost(callback)
 
     def _current(self) -> AcquisitionT:
@@ -318,13 +328,14 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def acquire(self) -> Self:
         """Wait for the lock and hold it until `release`."""
 
+    @bounded_by_enclosing_deadline  # obeys the caller's `with deadline(...)` block
     async def _acquire(self, timeout_s: float | None) -> None:
-        old = self._acquisition
-        if old is not None and old.state is not LockState.LOST:
-            raise ConfigError(self._noun, f"{self._name!r} is being held or waited for by this very object")
+        previous = self._acquisition
+        if previous is not None and previous.state is not LockState.LOST:
+            raise ConfigError(self._noun, f"{self._name!r} is already held or being acquired by this object")
         acquisition = self._new_acquisition()
-        if old is not None:
-            old.abandon()
+        if previous is not None:
+            previous.abandon()
         self._acquisition = acquisition
         self._loss_reported = False
         try:
@@ -338,10 +349,9 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         """Release the lock.
 
         Raises:
-            LockLost: the lock was lost before.
-            Unavailable, OutcomeUnknown: the cluster did not confirm the release. The client retries the release for a
-                short time in the background, also if this call is cancelled. If the retries fail too, the lease runs
-                out by itself.
+            LockLost: the lock had already been lost.
+            Unavailable, OutcomeUnknown: the cluster did not confirm the release. The client briefly retries it in the
+                background, even if this call is cancelled. If the retries fail too, the lease expires.
         """
         acquisition = self._current()
         self._acquisition = None
@@ -350,36 +360,42 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
             raise acquisition.error()
         await acquisition.leave(timeout)
 
-    def _give_up(self) -> None:
-        """Release the lock in the background, for a thread that was interrupted. A lost lock stays lost."""
+    def abandon(self) -> None:
+        """Release the lock in the background, without waiting. Do nothing if the lock is already released or lost."""
+        self._release_in_background()
+
+    def _release_in_background(self) -> None:
         acquisition = self._acquisition
         if acquisition is not None and acquisition.state is not LockState.LOST:
             self._acquisition = None
             acquisition.abandon()
 
     def _abandon(self, acquisition: AcquisitionT) -> None:
-        """Release a lost acquisition, or one whose `leave` failed, in the background. The caller raises the reason."""
+        """Release an acquisition in the background, after it was lost or `leave` failed.
+
+        The caller must raise the error.
+        """
         acquisition.abandon()
         if acquisition.state is LockState.LOST:
-            self._acquisition, self._loss_reported = acquisition, True  # it stays lost until it is acquired again
+            self._acquisition, self._loss_reported = acquisition, True  # `state` stays LOST until the next `acquire`
 
     async def __aenter__(self) -> Self:
         await self.acquire()
-        self._body = asyncio.current_task()
+        self._body_task = asyncio.current_task()
         self._cancelled_body = False
         acquisition = self._current()
 
         def cancel_body() -> None:
-            body = self._body
-            if body is None or self._acquisition is not acquisition:
-                return  # the block was left, or released the lock and acquired it again
-            if body is asyncio.current_task():
-                # The body noticed the loss itself, in a call that is about to raise LockLost. If that leaves the block,
-                # a cancellation requested now would hit the code after the block (before Python 3.13). So decide later.
+            body_task = self._body_task
+            if body_task is None or self._acquisition is not acquisition:
+                return  # the body has finished, or has released this acquisition
+            if body_task is asyncio.current_task():
+                # The body is about to raise LockLost and may leave the block. Before Python 3.13, cancelling now could
+                # cancel the code after the block. Check again in the next event-loop iteration.
                 asyncio.get_running_loop().call_soon(cancel_body)
                 return
             self._cancelled_body = True
-            body.cancel("the lock was lost")
+            body_task.cancel("the lock was lost")
 
         acquisition.when_lost(cancel_body)
         return self
@@ -387,14 +403,14 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        body, self._body = self._body, None
+        body_task, self._body_task = self._body_task, None
         acquisition = self._acquisition
         if acquisition is None:
             return  # released in the body
         if acquisition.state is LockState.LOST:
             acquisition.abandon()
             cancelled = isinstance(error, asyncio.CancelledError)
-            cancelled_by_others = body is None or not self._cancelled_body or body.uncancel() > 0
+            cancelled_by_others = body_task is None or not self._cancelled_body or body_task.uncancel() > 0
             if cancelled and cancelled_by_others:
                 return  # another cancellation takes precedence over the loss
             if self._loss_reported and not cancelled:

@@ -1,13 +1,16 @@
-"""One place in the queue for a name. Locks and elections are built on it.
+"""`Contender`, one participant in the wait queue of a named lock. Elections use the same mechanism.
 
-Each contender has a lease and a key bound to it, `<name>/<lease id in hex>`. The oldest key holds the name; every other
-contender waits until the key before its own is deleted. The format is that of etcd's recipes, so that `etcdctl lock`,
-`etcdctl elect` and the Lock and Election services take part in the same queue.
+Each contender has a lease and a key attached to it, `<name>/<lease id in hex>`. The contender with the oldest key holds
+the lock, and every other contender waits until its predecessor's key is deleted. The key's create revision is the
+fencing token (`fence`). The key format is etcd's, so `etcdctl lock`, `etcdctl elect` and the Lock and Election services
+share the same queue.
 
-Taking a free name costs one round trip: the lease is requested together with the transaction that puts the key and
-reads the oldest one. If the name is taken, the client calls `raftkv.v1.Lock`, which a node answers when it is our turn.
-etcd has only a `Lock` call that deletes the key if the call breaks. So with etcd, the client watches the key before its
-own instead.
+Acquiring a free lock takes one round trip, because two requests are sent together. The first grants the lease. The
+second is a transaction that puts the contender's key and reads the oldest key.
+
+If the lock is held, the client calls the `raftkv.v1.Lock` RPC, which returns when the contender is first in the queue.
+On etcd, the client watches the predecessor's key instead, because etcd's `Lock` RPC deletes the contender's key if the
+call is interrupted.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ import grpc.aio
 
 from raftkv._pb import kv_pb2, lock_pb2, watch_pb2
 from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
@@ -30,7 +33,7 @@ from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.coordination.base_lock import KEY_GONE, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease
-from raftkv.client.coordination.repeatable import TimeLimit, call_repeatable
+from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WATCH_ID, Watch
 from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.client.errors import (
@@ -44,19 +47,20 @@ from raftkv.client.errors import (
 )
 from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
-from raftkv.client.options import DEFAULT
+from raftkv.client.options import DEFAULT  # `DEFAULT`: use the client's own timeout
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
 T = TypeVar("T")
 RangeRequest = kv_pb2.RangeRequest
-BACKOFF: Final = Retry()
-CONFIRMED_LATELY_S: Final = 1.0  # how old the cluster's last word may be that another contender has the name
+BACKOFF: Final = Retry()  # supplies the delays between attempts of the `Lock` RPC
+# This many seconds before its wait times out, a contender checks that the cluster still responds.
+CONFIRM_BEFORE_TIMEOUT_S: Final = 1.0
 
 
 def oldest_key(prefix: bytes) -> kv_pb2.RangeRequest:
-    """The request that reads who holds a name: the oldest key below `prefix`, which is `<name>/`."""
+    """Return a request for the lock holder's key, which is the oldest key under `prefix` (`<name>/`)."""
     return RangeRequest(
         key=prefix,
         range_end=prefix_end(prefix),
@@ -66,8 +70,8 @@ def oldest_key(prefix: bytes) -> kv_pb2.RangeRequest:
     )
 
 
-class _Refused(Exception):
-    """A node refused to wait for our turn, or stopped waiting."""
+class _LockRpcFailed(Exception):
+    """The `Lock` RPC, which waits on the server, was rejected or interrupted."""
 
     def __init__(self, fault: Fault) -> None:
         super().__init__(fault.text)
@@ -75,7 +79,7 @@ class _Refused(Exception):
 
 
 class Contender(Acquisition):
-    """One acquisition of a name: first a place in its queue, then the name itself."""
+    """One acquisition of a lock, from joining its queue until releasing it."""
 
     def __init__(
         self,
@@ -90,110 +94,113 @@ class Contender(Acquisition):
     ) -> None:
         """
         Args:
-            value: what our key holds: the owner of a lock, or the value of a candidate.
-            lock_delay_s: extra seconds for which the name stays taken after its holder falls silent. The lease lives
-                this much longer on the server than the holder counts on.
-            lost_error: the class of the error that says that the name is not held.
-            lease_id: the lease of the contender whose place `take_over` takes; 0 for a new place.
+            context: the client's settings, and its `pool` of connections to the nodes.
+            value: the value to store in our key. A lock stores its owner, and an election stores the candidate's value.
+            lock_delay_s: extra seconds that the lock stays unavailable after its holder stops renewing. The delay
+                extends the lease's TTL on the server, but not the holder's own deadline.
+            lost_error: the exception class to raise when the lock is not held.
+            lease_id: an existing lease, for use with `take_over`. 0 creates a new lease.
         """
         self._context = context
         self._lock_delay_s = lock_delay_s
         self.prefix: Final = context.namespace.prefix + to_bytes(name, "name") + b"/"
-        lease = Lease(context, ttl_s, True, DEFAULT, lock_delay_s, id=lease_id)
+        lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
+        # `lease.chosen` is the lease id, which the client picks before the grant.
         super().__init__(lease, value, key=self.prefix + b"%x" % lease.chosen, lost_error=lost_error)
 
-    # --- entering ---------------------------------------------------------------------------------------------------
+    # --- acquiring --------------------------------------------------------------------------------------------------
 
     async def enter(self, timeout_s: float | None) -> None:
-        """Wait for the name and hold it.
+        """Wait for the lock and acquire it.
 
         Args:
-            timeout_s: None waits for ever; 0 takes the name only if it is free, and does not join the queue.
+            timeout_s: None waits forever. 0 acquires the lock only if it is free, without joining the queue.
         Raises:
-            LockTimeout: others held the name until the time was over.
-            LockLost: the lease ran out while waiting.
-            Unavailable: the cluster did not answer within `timeout_s` and the client's own time limit.
+            LockTimeout: the lock did not become free in time.
+            LockLost: the lease expired while waiting.
+            Unavailable: the cluster did not respond in time. Both `timeout_s` and the client's timeout apply.
         """
         name = self.prefix[:-1].decode("utf-8", "backslashreplace")
-        limits = self._context.timeout
-        if timeout_s and (limits.total is None or timeout_s < limits.total):
-            limits = replace(limits, total=timeout_s)
-        limit = TimeLimit(limits)
-        until = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
+        timeouts = self._context.timeout
+        if timeout_s and (timeouts.total is None or timeout_s < timeouts.total):
+            timeouts = replace(timeouts, total=timeout_s)
+        budget = TimeoutBudget(timeouts)
+        deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         try:
-            is_first = await self._while_lease_lives(self._join_queue(limit, if_free=timeout_s == 0))
-        except OutcomeUnknown as error:  # the caller revokes our lease, so nothing of ours is left
+            is_first = await self._unless_lease_lost(self._join_queue(budget, if_free=timeout_s == 0))
+        except OutcomeUnknown as error:  # if our key was put, the caller deletes it by revoking the lease
             text = f"{name} was not acquired: the cluster did not answer"
-            if limit.passed:
-                text += f" within {limit.total_s:g} s"
+            if budget.is_expired:
+                text += f" within {budget.total_s:g} s"
             raise DeadlineExceeded(text, code=error.code, endpoint=error.endpoint, attempts=error.attempts) from error
         if not is_first:
             if timeout_s == 0:
                 raise LockTimeout(f"{name} is not free", code="LOCK_TIMEOUT")
-            await self._wait_at_most(until, self._while_lease_lives(self._wait_for_turn()), name, timeout_s)
+            await self._wait_with_deadline(deadline, self._unless_lease_lost(self._wait_until_first()), name, timeout_s)
         self.hold()
 
     async def take_over(self, fence: int) -> None:
-        """Hold the name in place of the process that acquired it with this fencing token.
+        """Take over the lock from the process that acquired it with this fencing token.
 
         Raises:
-            LockLost: the name is no longer held with this token.
-            Unavailable: the cluster did not answer.
+            LockLost: the lock is no longer held with this token.
+            Unavailable: the cluster did not respond.
         """
         self.fence = fence
         try:
-            await self.lease._grant(TimeLimit(self._context.timeout))
+            await self.lease._grant(TimeoutBudget(self._context.timeout))  # adopts the existing lease
         except LeaseNotFound:
-            self._lost_reason = "its lease ran out or was revoked"
+            self._lost_reason = "its lease expired or was revoked"
             raise self.error() from None
         await self.check_key()
         self.hold()
 
-    async def _wait_at_most(
-        self, until: float | None, waiting: Coroutine[Any, Any, None], name: str, timeout_s: float | None
+    async def _wait_with_deadline(
+        self, deadline: float | None, wait_for_lock: Coroutine[Any, Any, None], name: str, timeout_s: float | None
     ) -> None:
-        """Await `waiting`, which waits until the name is free.
+        """Await `wait_for_lock` until `deadline`.
 
         Args:
-            until: the end of `timeout_s`, in the loop's time; None is without limit.
-            name: the name, for messages.
+            deadline: the `loop.time()` at which `timeout_s` expires, or None for no timeout.
+            name: the lock's name, for error messages.
         Raises:
-            LockTimeout: the time is over, and another contender has the name.
-            DeadlineExceeded: the time is over, and the cluster did not confirm lately that another contender has it.
+            LockTimeout: the wait timed out because another contender holds the lock.
+            DeadlineExceeded: the wait timed out, and the cluster has not responded recently.
         """
-        if until is None:
-            await waiting
+        if deadline is None:
+            await wait_for_lock
             return
-        # While a node waits for our turn, it says nothing. So ask the cluster again shortly before the end.
-        confirming = asyncio.ensure_future(self._confirm_place(until - CONFIRMED_LATELY_S))
+        # A node sends nothing while we wait, so a busy lock looks the same as a dead cluster. To distinguish them, read
+        # from the cluster shortly before the deadline.
+        confirm_task = asyncio.ensure_future(self._check_key_at(deadline - CONFIRM_BEFORE_TIMEOUT_S))
         try:
-            async with asyncio.timeout_at(until):
-                await waiting
+            async with asyncio.timeout_at(deadline):
+                await wait_for_lock
         except TimeoutError as error:
             if isinstance(error, RaftkvError):
                 raise
-            failure = confirming.exception() if confirming.done() and not confirming.cancelled() else None
-            if confirming.done() and failure is None:
+            failure = confirm_task.exception() if confirm_task.done() and not confirm_task.cancelled() else None
+            if confirm_task.done() and failure is None:
                 raise LockTimeout(f"{name} was not free within {timeout_s:g} s", code="LOCK_TIMEOUT") from None
             if isinstance(failure, LockLost):
                 raise failure from None
-            text = f"{name} was not acquired within {timeout_s:g} s, and the cluster does not answer"
+            text = f"{name} was not acquired within {timeout_s:g} s, and the cluster is not responding"
             addresses = ", ".join(self._context.pool.addresses)
             raise DeadlineExceeded(f"{text}: {addresses}", code="NO_ANSWER") from failure
         finally:
-            confirming.cancel()
-            await asyncio.gather(confirming, return_exceptions=True)
+            confirm_task.cancel()
+            await asyncio.gather(confirm_task, return_exceptions=True)
 
-    async def _confirm_place(self, at: float) -> None:
-        """At this moment of the loop's time, read our key, linearizably. Returns at once if the moment has passed."""
-        delay_s = at - asyncio.get_running_loop().time()
+    async def _check_key_at(self, check_at: float) -> None:
+        """Verify our key at the loop time `check_at`. Do nothing if `check_at` is in the past."""
+        delay_s = check_at - asyncio.get_running_loop().time()
         if delay_s > 0:
             await asyncio.sleep(delay_s)
             await self.check_key()
 
-    async def _while_lease_lives(self, entering: Coroutine[Any, Any, T]) -> T:
-        """Await `entering`. Raises LockLost as soon as our lease is lost, even if no node can be reached."""
-        task = asyncio.ensure_future(entering)
+    async def _unless_lease_lost(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Await `coroutine`. Raises LockLost as soon as our lease is lost, even if no node can be reached."""
+        task = asyncio.ensure_future(coroutine)
 
         def cancel() -> None:
             task.cancel()
@@ -209,35 +216,36 @@ class Contender(Acquisition):
             raise self.error()
         return task.result()
 
-    async def _wait_for_turn(self) -> None:
+    async def _wait_until_first(self) -> None:
         while not (await self._wait_on_server() or await self._wait_by_watch()):
             pass
 
-    async def _join_queue(self, limit: TimeLimit, *, if_free: bool = False) -> bool:
-        """Request the lease and put our key, both at once. Returns whether our key is the oldest.
+    async def _join_queue(self, budget: TimeoutBudget, *, if_free: bool = False) -> bool:
+        """Request the lease and put our key, concurrently. Returns whether our key is the oldest.
 
         Args:
-            limit: for all requests together.
+            budget: the timeout shared by all requests.
             if_free: put the key only if the queue is empty.
         """
-        granting = asyncio.ensure_future(self.lease._grant(limit))
+        grant_task = asyncio.ensure_future(self.lease._grant(budget))
         try:
             await asyncio.sleep(0)  # let the grant go first: requests on one stream stay in order
             try:
-                is_first = await self._put_key(limit, if_free)
-            except LeaseNotFound:  # the key went another way and arrived first, or the grant failed
-                await granting
-                is_first = await self._put_key(limit, if_free)
-            await granting
+                is_first = await self._put_key(budget, if_free)
+            except LeaseNotFound:  # the put overtook the grant, or the grant failed
+                await grant_task
+                is_first = await self._put_key(budget, if_free)
+            await grant_task
         finally:
-            if not granting.done() or granting.cancelled() or granting.exception() is not None:
-                granting.cancel()
-                await asyncio.gather(granting, return_exceptions=True)
+            if not grant_task.done() or grant_task.cancelled() or grant_task.exception() is not None:
+                grant_task.cancel()
+                await asyncio.gather(grant_task, return_exceptions=True)
         return is_first
 
-    async def _put_key(self, limit: TimeLimit, if_free: bool) -> bool:
-        """Put our key. Returns whether it is the oldest, which the same transaction reads."""
-        absent = kv_pb2.Compare(  # with `if_free`, no key of the queue exists; otherwise, ours does not exist
+    async def _put_key(self, budget: TimeoutBudget, if_free: bool) -> bool:
+        """Put our key and read the oldest key in one transaction. Return whether our key is the oldest."""
+        # With `if_free`, require an empty queue. Otherwise, only require that our key does not exist yet.
+        absence_check = kv_pb2.Compare(
             key=self.prefix if if_free else self.key,
             range_end=prefix_end(self.prefix) if if_free else b"",
             target=kv_pb2.Compare.CREATE,
@@ -247,22 +255,25 @@ class Contender(Acquisition):
         put = kv_pb2.PutRequest(key=self.key, value=self.value, lease=self.lease.chosen)
         read_oldest = kv_pb2.RequestOp(request_range=oldest_key(self.prefix))
         request = kv_pb2.TxnRequest(
-            compare=[absent],
+            compare=[absence_check],
             success=[kv_pb2.RequestOp(request_put=put), read_oldest],
             failure=[kv_pb2.RequestOp(request_range=RangeRequest(key=self.key)), read_oldest],
         )
-        response = await call_repeatable(self._context, TXN, request, Purpose.WRITE, limit)  # only we write our key
+        # `call_repeatable` retries after an unknown outcome. That is safe, because no other client writes our key.
+        response = await call_repeatable(self._context, TXN, request, Purpose.WRITE, budget)
         if response.succeeded:
             self.fence = response.header.revision
-        elif own := response.responses[0].response_range.kvs:
-            self.fence = own[0].create_revision  # put by an attempt whose answer was lost
+        elif our_kvs := response.responses[0].response_range.kvs:
+            self.fence = our_kvs[0].create_revision  # an earlier attempt put the key, but its response was lost
         return self._is_first(response.responses[1].response_range)
 
     def _is_first(self, oldest: kv_pb2.RangeResponse) -> bool:
         return bool(oldest.kvs) and oldest.kvs[0].key == self.key and oldest.kvs[0].create_revision == self.fence
 
-    async def _check_turn(self) -> tuple[bool, int]:
-        """Read the queue, linearizably. Raises LockLost if our key is gone; while it is there, our lease lives.
+    async def _check_if_first(self) -> tuple[bool, int]:
+        """Check with a linearizable read whether we are first in the queue.
+
+        Raise LockLost if our key is gone. If the key exists, our lease must still be alive.
 
         Returns:
             Whether our key is the oldest, and the revision that was read.
@@ -270,65 +281,74 @@ class Contender(Acquisition):
         read_oldest = kv_pb2.RequestOp(request_range=oldest_key(self.prefix))
         request = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_range=RangeRequest(key=self.key)), read_oldest])
         response = await self._context.call(TXN, request, Purpose.READ, DEFAULT)
-        own = response.responses[0].response_range.kvs
-        if not own or own[0].create_revision != self.fence:
+        our_kvs = response.responses[0].response_range.kvs
+        if not our_kvs or our_kvs[0].create_revision != self.fence:
             self._lost_reason = KEY_GONE
             raise self.error()
         return self._is_first(response.responses[1].response_range), response.header.revision
 
     async def _wait_on_server(self) -> bool:
-        """Let a node wait for our turn and confirm it by a linearizable read. Returns False if no node can do that.
+        """Wait for the lock with the `Lock` RPC, which confirms ownership with a linearizable read.
 
-        Raises LockLost if our key is gone.
+        Return True when the lock is acquired, or False if the RPC cannot be used. Raise LockLost if our key is gone.
         """
         pool = self._context.pool
         request = lock_pb2.LockRequest(name=self.prefix[:-1], lease=self.lease.id, fence=self.fence)
-        refusals = 0
+        failure_count = 0
         while pool.is_raftkv_cluster:
             pool.ensure_open()
-            metadata = await pool.login.ensure()
+            metadata = await pool.login.ensure()  # the auth token
             endpoint = pool.router.pick(Purpose.READ) or await pool.pick_for_stream()
             try:
-                if await self._wait_at(endpoint, request, metadata):
+                if await self._call_lock_rpc(endpoint, request, metadata):
                     return True
-            except _Refused as refusal:
-                fault = refusal.fault
+            except _LockRpcFailed as failure:
+                fault = failure.fault
                 if fault.code == "LEASE_EXPIRED":
                     self._lost_reason = KEY_GONE
                     raise self.error() from None
                 will_log_in = fault.kind is FaultKind.TOKEN and pool.login.on_refused(metadata)
+                # Give up on the RPC after a permanent or unclassified error.
                 if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
                     return False
-                if not fault.kind.needs_other_endpoint or refusals:
-                    await asyncio.sleep(max(backoff_s(BACKOFF, refusals, pool.random.random()), fault.retry_after_s))
-                refusals += 1
+                # Skip the first backoff if another node may succeed.
+                if not fault.kind.needs_other_endpoint or failure_count:
+                    await asyncio.sleep(
+                        max(backoff_s(BACKOFF, failure_count, pool.random.random()), fault.retry_after_s)
+                    )
+                failure_count += 1
         return False
 
-    async def _wait_at(self, endpoint: Endpoint, request: lock_pb2.LockRequest, metadata: TokenMetadata) -> bool:
-        """Let this node wait for our turn. Returns False if the call was abandoned because the node fell silent."""
+    async def _call_lock_rpc(self, endpoint: Endpoint, request: lock_pb2.LockRequest, metadata: TokenMetadata) -> bool:
+        """Make the `Lock` RPC on one node.
+
+        Return False if the call was abandoned because the node stopped responding.
+        """
         pool = self._context.pool
-        epoch = endpoint.breaker.connection_epoch
+        epoch = endpoint.breaker.connection_epoch  # the circuit breaker ignores calls from older connections
         call = endpoint.open_call(LOCK, request, metadata)
         try:
             response = await call
         except grpc.aio.AioRpcError as error:
             fault = fault_from_rpc_error(error)
-            learn_from_fault(pool, endpoint, epoch, fault)
-            raise _Refused(fault) from None
+            update_routing_after_fault(pool, endpoint, epoch, fault)
+            raise _LockRpcFailed(fault) from None
         except asyncio.CancelledError:
-            if being_cancelled():  # `call.cancelled()` is no help: it is False if the connection broke just then
+            # Either this task was cancelled, or the pool cancelled only the RPC. Only the task's state tells these
+            # cases apart. `call.cancelled()` can stay False if the connection broke at the same time.
+            if being_cancelled():
                 raise
             return False
         finally:
             endpoint.close_stream(call)
-            endpoint.breaker.release_trial(epoch)
+            endpoint.breaker.release_trial(epoch)  # a half-open breaker may now admit another trial call
         endpoint.answered(epoch)
-        pool.observe(endpoint, response.header)
+        pool.observe(endpoint, response.header)  # records the revision, term and leader
         return True
 
     async def _wait_by_watch(self) -> bool:
         """Wait until the key before ours is deleted. Returns whether our key is the oldest after that."""
-        before_ours = RangeRequest(
+        predecessor_request = RangeRequest(
             key=self.prefix,
             range_end=prefix_end(self.prefix),
             sort_order=RangeRequest.DESCEND,
@@ -337,18 +357,20 @@ class Contender(Acquisition):
             max_create_revision=self.fence - 1,
             keys_only=True,
         )
-        response = await self._context.call(RANGE, before_ours, Purpose.READ, DEFAULT)
+        response = await self._context.call(RANGE, predecessor_request, Purpose.READ, DEFAULT)
         if response.kvs:
             await self._wait_until_deleted(response.kvs[0].key, response.header.revision + 1)
-        is_first, _ = await self._check_turn()
+        is_first, _ = await self._check_if_first()
         return is_first
 
     async def _wait_until_deleted(self, key: bytes, revision: int) -> bool:
+        """Wait until `key` is deleted at `revision` or later. Return False if the watch ends first."""
         pool = self._context.pool
         request = watch_pb2.WatchCreateRequest(
             key=key, start_revision=revision, filters=[watch_pb2.WatchCreateRequest.NOPUT], watch_id=WATCH_ID
         )
-        watch = Watch(pool, WatchStream(pool, Namespace(b""), request), None, False)
+        # `limit_s=None` waits forever for a node to create the watch.
+        watch = Watch(pool, WatchStream(pool, Namespace(b""), request), limit_s=None, progress=False)
         try:
             await anext(watch)
         except (StopAsyncIteration, Compacted):
@@ -360,8 +382,8 @@ class Contender(Acquisition):
     # --- holding and leaving ----------------------------------------------------------------------------------------
 
     async def check_key(self) -> int:
-        """As `Acquisition.check_key`."""
-        _, revision = await self._check_turn()
+        """Verify that we still own our key. Return the revision of the read, or raise LockLost."""
+        _, revision = await self._check_if_first()
         return revision
 
     def _start_key_watch(self) -> None:
@@ -370,7 +392,11 @@ class Contender(Acquisition):
             self._stop_key_watch = pool.spawn(self._watch_key(), f"lock {self.lease.id:x}")
 
     def abandon(self) -> None:
-        """As `Acquisition.abandon`, but a lease that ran out is not revoked: that would end the lock delay early."""
+        """Release the lock in the background.
+
+        If the lock has a lock delay, a lost lease is left to expire. Revoking the lease would cut the delay short.
+        """
+        # `_lost_reason` is empty when the loss came from the lease.
         if self._lock_delay_s and self.state is LockState.LOST and not self._lost_reason:
             self.lease.let_run_out()
         else:

@@ -1,11 +1,11 @@
-"""Elections among clients: one of them leads under a name, with a value that all can see.
+"""Leader election among clients. Each named election has at most one leader, which publishes a value.
 
     election = client.election("scheduler", ttl=10)
     async with election.campaign("host-1") as leadership:
-        ...                                     # cancelled when leadership is lost; the block raises NotLeading
+        ...  # if leadership is lost, this block is cancelled and raises NotLeading
 
-The candidates queue up as for a lock. Each candidate proclaims the value of its own key. `etcdctl elect` takes part in
-the same queue.
+Candidates wait in a queue of keys, like the waiters for a lock. The candidate with the oldest key is the leader, and
+that key holds the published value. `etcdctl elect` uses the same queue.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.errors import Compacted, ConfigError, NotLeading
-from raftkv.client.keys import Text, to_bytes
+from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import RANGE, TXN
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
 
 if TYPE_CHECKING:
@@ -34,20 +34,20 @@ if TYPE_CHECKING:
 class ElectionCalls:
     """The election methods of `AsyncClient`."""
 
-    _context: ClientContext
+    _context: ClientContext  # the client's settings and connections
 
     def election(self, name: Text, ttl: float = 10.0) -> Election:
-        """An election on a name.
+        """Return the election with the given name.
 
         Args:
             name: the keys' prefix; `etcdctl elect NAME` takes part in the same election.
-            ttl: seconds after which a leader that fell silent has lost its leadership.
+            ttl: if the leader stops renewing its lease, its leadership ends after this many seconds.
         """
         return Election(self._context, name, ttl)
 
 
 class Election:
-    """An election; made by `client.election`."""
+    """An election, created by `client.election`."""
 
     def __init__(self, context: ClientContext, name: Text, ttl_s: float) -> None:
         check_ttl(ttl_s)
@@ -58,88 +58,100 @@ class Election:
         self._ttl_s = ttl_s
 
     def campaign(self, value: Text = b"", *, timeout: TimeoutArg = None) -> Leadership:
-        """Stand for leader: `async with election.campaign("me") as leadership:`, or `await leadership.acquire()`.
+        """Create a candidacy. Use `async with election.campaign("me") as leadership:` or `await leadership.acquire()`.
 
         Args:
-            value: what others see of the leader.
-            timeout: seconds to wait for leadership; None waits for ever.
+            value: the value to publish as leader.
+            timeout: seconds to wait for leadership; None waits forever.
         """
         return Leadership(self._context, self._name, self._ttl_s, value, timeout)
 
     async def leader(self, *, timeout: TimeoutArg = DEFAULT) -> KeyValue | None:
-        """The current leader's key and value; None if there is no leader. Same as `Leader` of etcd's v3election."""
-        found, _ = await self._read_leader(timeout)
-        return found
+        """Return the current leader's key and value, or None if there is no leader.
+
+        Same as the `Leader` RPC of etcd's election service.
+        """
+        leader_kv, _ = await self._read_leader(timeout)
+        return leader_kv
 
     async def _read_leader(self, timeout: TimeoutArg) -> tuple[KeyValue | None, int]:
+        """Return the result of `leader`, and the revision at which it was read."""
         context = self._context
         response = await context.call(RANGE, oldest_key(self._prefix()), Purpose.READ, timeout)
-        found = context.namespace.item(response.kvs[0]) if response.kvs else None
-        return found, response.header.revision
+        # `namespace.item` converts a protobuf key-value pair and strips the client's namespace prefix.
+        leader_kv = context.namespace.item(response.kvs[0]) if response.kvs else None
+        return leader_kv, response.header.revision
 
     def _prefix(self) -> bytes:
         return self._context.namespace.prefix + to_bytes(self._name, "name") + b"/"
 
     async def observe(self) -> AsyncIterator[KeyValue]:
-        """The current leader and every later one, also when a leader changes its value. Same as etcd's `Observe`.
+        """Yield the leader's key and value now, and whenever the leader or its value changes. Same as etcd's `Observe`.
 
-        A leader or value that was soon replaced may be skipped, but never the latest one.
+        A short-lived leader or value may be skipped, but the latest is always reported.
 
         Raises:
             Unavailable: after a change, the leader could not be read within the client's `timeout`.
         """
-        watcher = WatchCalls()  # has `watch`, and needs only a context
+        watcher = WatchCalls()  # this mixin needs only a context, not a whole client
         watcher._context = self._context
         name = to_bytes(self._name, "name") + b"/"
-        last_seen: tuple[bytes, int] | None = None
+        last_seen: tuple[bytes, int] | None = None  # the (key, mod_revision) that was yielded last
         while True:
-            found, revision = await self._read_leader(DEFAULT)
-            if found is not None and (found.key, found.mod_revision) != last_seen:
-                last_seen = (found.key, found.mod_revision)
-                yield found
+            leader_kv, revision = await self._read_leader(DEFAULT)
+            if leader_kv is not None and (leader_kv.key, leader_kv.mod_revision) != last_seen:
+                last_seen = (leader_kv.key, leader_kv.mod_revision)
+                yield leader_kv
             try:
                 async with watcher.watch(name, prefix=True, start_revision=revision + 1) as watch:
                     async for batch in watch.batches():
                         if not batch.events:
                             continue
-                        found, _ = await self._read_leader(DEFAULT)
-                        if found is not None and (found.key, found.mod_revision) != last_seen:
-                            last_seen = (found.key, found.mod_revision)
-                            yield found
+                        leader_kv, _ = await self._read_leader(DEFAULT)
+                        if leader_kv is not None and (leader_kv.key, leader_kv.mod_revision) != last_seen:
+                            last_seen = (leader_kv.key, leader_kv.mod_revision)
+                            yield leader_kv
             except Compacted:
                 continue
 
 
 class Leadership(Lock):
-    """One candidacy; made by `election.campaign`. A lock that raises NotLeading when it is lost, and has a value."""
+    """A candidacy, created by `election.campaign`.
+
+    A candidacy is a lock that raises NotLeading instead of LockLost. The holder leads and publishes a value.
+    """
+
+    # The inherited `_acquisition` is a `Contender`: this candidate's queue entry, with its key and lease.
 
     _lost_error = NotLeading
-    _noun = "leadership"
+    _noun = "leadership"  # used in error messages
 
     async def proclaim(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Change the value that others see.
+        """Change the published value.
 
         Raises:
             NotLeading: this candidate no longer leads.
-            OutcomeUnknown, Unavailable: as in `put`; repeating this call is harmless.
+            OutcomeUnknown, Unavailable: as in `put`; it is safe to retry.
 
         Same as etcd's `Proclaim`.
         """
         contender = self._leading_contender()
         put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
+        # The comparison holds only while the key that won the election still exists.
         request = kv_pb2.TxnRequest(compare=[contender.guard().compare()], success=[kv_pb2.RequestOp(request_put=put)])
         response = await self._context.call(TXN, request, Purpose.WRITE, timeout)
         if not response.succeeded:
             contender.lose(KEY_GONE)
-            raise NotLeading(f"this candidate does not lead {self._name!r} any more", code="LOCK_LOST")
+            raise NotLeading(f"this candidate is no longer the leader of {self._name!r}", code="LOCK_LOST")
 
     async def resign(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """Give up leadership. If it was lost before, nothing happens. Same as etcd's `Resign`."""
+        """Give up leadership. Do nothing if it is already lost. Same as etcd's `Resign`."""
         if self._acquisition is not None:
             with contextlib.suppress(NotLeading):
                 await self.release(timeout=timeout)
 
     def _leading_contender(self) -> Contender:
+        """Return this candidate's queue entry. Raise NotLeading unless the candidate leads."""
         if not self.held or self._acquisition is None:
-            raise NotLeading(f"this candidate does not lead {self._name!r}", code="LOCK_LOST")
+            raise NotLeading(f"this candidate is not the leader of {self._name!r}", code="LOCK_LOST")
         return self._acquisition

@@ -1,13 +1,17 @@
 """Keeps all leases of one client alive, over one stream.
 
 Each lease is renewed every third of its ttl. If a node does not confirm a renewal within a sixth of the ttl, the client
-opens a stream to another node and sends all unconfirmed renewals again. It no longer reads the old stream, so a late
-answer there cannot be taken for an answer to a new renewal.
+immediately opens a stream to another node and resends all unconfirmed renewals. The new stream goes to the leader if
+possible. A follower would have to ask the leader, and a replication backlog could delay the leader's reply.
 
-If the user may not renew one of the leases, the node ends the whole stream and does not say which lease it means. The
-unconfirmed leases are then *suspect*, and renewals are sent one by one, so that the other leases stay alive.
+The client keeps reading the old stream for a while, because that stream may still respond first. A late response
+confirms only the original renewal, not the resent renewal.
 
-Invariant: at most one renewal of a lease is under way on a stream, so an answer belongs to the last renewal sent.
+If the user lacks permission to renew a lease, the node fails the whole stream without identifying the lease. The client
+marks all leases with an unconfirmed renewal as *suspect*, and starts sending renewals one at a time. At the next
+failure, the only renewal in flight belongs to the denied lease. The other leases stay alive.
+
+Invariant: each lease has at most one renewal in flight on a stream, so a response always matches the last renewal sent.
 """
 
 from __future__ import annotations
@@ -25,7 +29,7 @@ import grpc.aio
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
 from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
@@ -36,72 +40,79 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
     from raftkv.client.coordination.lease import Lease
 
-RENEW_SHARE: Final = 1 / 3  # of the ttl, between two renewals
-CONFIRM_SHARE: Final = 1 / 6  # of the ttl, for the answer
-CHECK_S: Final = 0.5  # longest sleep before the clock is read again, so that a loss is noticed soon after a suspend
+RENEW_INTERVAL_FRACTION: Final = 1 / 3  # the renewal interval, as a fraction of the ttl
+RENEW_TIMEOUT_FRACTION: Final = 1 / 6  # the timeout of a renewal, as a fraction of the ttl
+LATE_RESPONSE_FRACTION: Final = 1 / 2  # how long a stream is still read after that timeout, as a fraction of the ttl
+SLEEP_MAX_S: Final = 0.5  # bounds every sleep, so that a lost lease is noticed soon after a system suspend
 CLIENT_CLOSED: Final = "the client was closed"
 REVOKED: Final = "its lease was revoked"
-PAUSE_S: Final = 0.1  # between the end of a stream and the next one
-LOGIN_PAUSE_S: Final = 1.0  # after the cluster has refused the password
+PAUSE_S: Final = 0.1  # the delay before reopening the stream
+LOGIN_RETRY_DELAY_S: Final = 1.0  # the retry delay after the cluster has rejected the password
 
 _Stream = grpc.aio.StreamStreamCall[lease_pb2.LeaseKeepAliveRequest, lease_pb2.LeaseKeepAliveResponse]
 
 
-class _Silent(Exception):
+class _RenewalTimeout(Exception):
     """A renewal was not confirmed in time."""
 
 
 @dataclass(slots=True, eq=False)
 class _TrackedLease:
-    """A lease, and when it was and will be renewed. All times are those of `clock.now()`."""
+    """A lease and its renewal schedule. All times come from `clock.now()`."""
 
     lease: Lease
-    due: float  # when to renew it next
-    sent: float = 0.0  # when the renewal that is under way was sent; 0: none is
-    first_deadline: float = 0.0  # the deadline while the lease is undecided; see `deadline`
-    is_suspect: bool = False  # its last renewal may be the one that a node denied
+    renew_at: float  # when the next renewal is due
+    sent_at: float = 0.0  # when the renewal in flight was sent; 0 if there is none
+    first_deadline: float = 0.0  # a fallback deadline for the first renewal; see `deadline`
+    is_suspect: bool = False  # whether this lease may have caused a permission error
 
     @property
     def deadline(self) -> float:
-        """When the lease is lost unless a renewal is confirmed.
+        """The time by which a renewal must be confirmed, or else the lease is lost.
 
-        A lease is undecided if the answer to its grant took longer than the ttl. Then only the first renewal shows
-        whether the lease is alive.
+        A lease is *undecided* after a takeover, or after a grant that took longer than the ttl. Such a lease may be
+        alive although `lease.deadline` has passed, so its first renewal gets until `first_deadline`.
         """
         return self.first_deadline if self.lease.undecided else self.lease.deadline
 
 
+_OverdueRenewals = dict[int, tuple[_TrackedLease, float]]
+"""The renewals in flight on a stream that has timed out: lease id -> (the lease, when its renewal was sent)."""
+
+
 class LeaseKeepAlive:
-    """Renews the leases of one client and its clones, and marks a lease lost when it runs out."""
+    """Renews the leases of one client and its `with_options` clones, and marks a lease lost when it expires."""
 
     def __init__(self, pool: Pool) -> None:
-        self._pool = pool
+        self._pool = pool  # the client's endpoints, routing state and background tasks
         self._kept_alive: dict[int, _TrackedLease] = {}  # by lease id
         self._not_kept_alive: dict[int, _TrackedLease] = {}  # never renewed, only marked lost at their deadlines
-        self._changed = asyncio.Event()  # wakes the writer
-        self._next_check = math.inf  # when the writer wakes if nothing changes
-        self._running = False
-        self._pause_s = PAUSE_S  # before the next stream
-        self._one_by_one = False  # whether a lease is suspect
-        self.failure = ""  # why no node confirms renewals now; "" if one does, or if that is not known
+        self._changed = asyncio.Event()  # wakes `_send_renewals`
+        self._next_check = math.inf  # when `_send_renewals` wakes next if nothing changes
+        self._running = False  # whether the background tasks have been started
+        self._reopen_delay_s = PAUSE_S
+        self._has_timed_out = False  # whether the latest stream was replaced because a renewal timed out
+        self._one_by_one = False  # whether to send one renewal at a time, because a lease is suspect
+        self.failure = ""  # why renewals are currently failing; empty if there is no known problem
         self._granting: set[Lease] = set()  # leases that were requested and not granted yet
-        self.closing = False  # whether the client is being closed; it requests no more leases then
-        pool.on_close.append(self._give_back_all)
+        self.closing = False  # once the client is closing, no new leases may be requested
+        pool.on_close.append(self._revoke_all)
 
     def add(self, lease: Lease) -> None:
         """Keep `lease` alive from now on."""
-        due = lease.confirmed + lease.ttl_s * RENEW_SHARE
-        self._kept_alive[lease.id] = _TrackedLease(lease, due, first_deadline=clock.now() + lease.ttl_s)
-        if due < self._next_check:
+        # `lease.confirmed` is the send time of the grant, or of the latest confirmed renewal.
+        renew_at = lease.confirmed + lease.ttl_s * RENEW_INTERVAL_FRACTION
+        self._kept_alive[lease.id] = _TrackedLease(lease, renew_at, first_deadline=clock.now() + lease.ttl_s)
+        if renew_at < self._next_check:
             self._changed.set()
-        self._run()
+        self._ensure_running()
 
     def track(self, lease: Lease) -> None:
-        """Mark `lease` lost when it runs out, without keeping it alive."""
+        """Mark `lease` lost when it expires, without keeping it alive."""
         self._not_kept_alive[lease.id] = _TrackedLease(lease, math.inf)
-        self._run()
+        self._ensure_running()
 
-    def _run(self) -> None:
+    def _ensure_running(self) -> None:
         if not self._running:
             self._running = True
             self._pool.spawn(self._keep_alive(), "leases")
@@ -109,7 +120,7 @@ class LeaseKeepAlive:
 
     @contextlib.contextmanager
     def granting(self, lease: Lease) -> Iterator[None]:
-        """For the block that requests `lease`. Raises Closed if the client is being closed."""
+        """Track `lease` during its grant, so that closing the client revokes it. Raise Closed if already closing."""
         if self.closing:
             raise Closed("this client is closed")
         self._granting.add(lease)
@@ -118,8 +129,8 @@ class LeaseKeepAlive:
         finally:
             self._granting.discard(lease)
 
-    def _give_back_all(self) -> None:
-        """Revoke the leases that the client still keeps alive, in the background, because it is being closed."""
+    def _revoke_all(self) -> None:
+        """Revoke all kept-alive and requested leases in the background. This runs when the client closes."""
         self.closing = True
         for lease in (*self._granting, *(tracked.lease for tracked in self._kept_alive.values())):
             lease.give_back(CLIENT_CLOSED)
@@ -134,167 +145,214 @@ class LeaseKeepAlive:
         try:
             while True:
                 now = clock.now()
-                for tracked in self._all():
+                for tracked in self._all_leases():
                     if now >= tracked.deadline:
                         reason = tracked.lease.why_lost
                         self.remove(tracked.lease)
                         tracked.lease.end(reason or f"no renewal was confirmed within {tracked.lease.ttl_s:g} s")
-                next_s = min((tracked.deadline for tracked in self._all()), default=now + CHECK_S) - now
-                await asyncio.sleep(min(max(next_s, 0.0), CHECK_S))
+                sleep_s = min((tracked.deadline for tracked in self._all_leases()), default=now + SLEEP_MAX_S) - now
+                await asyncio.sleep(min(max(sleep_s, 0.0), SLEEP_MAX_S))
         finally:
-            for tracked in self._all():
+            for tracked in self._all_leases():
                 tracked.lease.end(CLIENT_CLOSED)
             self._kept_alive.clear()
             self._not_kept_alive.clear()
 
-    def _all(self) -> list[_TrackedLease]:
+    def _all_leases(self) -> list[_TrackedLease]:
         return [*self._kept_alive.values(), *self._not_kept_alive.values()]
 
     async def _keep_alive(self) -> None:
-        refused_by: tuple[Endpoint, ...] = ()
+        failed_endpoints: tuple[Endpoint, ...] = ()
         while True:
             while not self._kept_alive:
                 self._next_check = math.inf
                 self._changed.clear()
                 await self._changed.wait()
             try:
-                metadata = await self._pool.login.ensure()
-                endpoint = await self._pool.pick_for_stream(refused_by)
+                metadata = await self._pool.login.ensure()  # logs in if necessary
+                endpoint = await self._pool.pick_for_stream(failed_endpoints, prefer_leader=self._has_timed_out)
             except AuthError as error:
                 self.failure = error.message
-                await asyncio.sleep(LOGIN_PAUSE_S)
+                await asyncio.sleep(LOGIN_RETRY_DELAY_S)
                 continue
             except RaftkvError:
                 await asyncio.sleep(PAUSE_S)
                 continue
-            self._pause_s = PAUSE_S
-            refused_by = () if await self._renew_at(endpoint, metadata) else (endpoint,)
-            await asyncio.sleep(self._pause_s)
+            self._reopen_delay_s, self._has_timed_out = PAUSE_S, False
+            may_reuse_node: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            self._pool.spawn(self._renew_via(endpoint, metadata, may_reuse_node), "lease stream")
+            failed_endpoints = () if await asyncio.shield(may_reuse_node) else (endpoint,)
+            await asyncio.sleep(self._reopen_delay_s)
 
-    async def _renew_at(self, endpoint: Endpoint, metadata: TokenMetadata) -> bool:
-        """Renew leases over a stream to this node until the stream ends or no lease is left.
+    async def _renew_via(
+        self, endpoint: Endpoint, metadata: TokenMetadata, may_reuse_node: asyncio.Future[bool]
+    ) -> None:
+        """Renew leases over a stream to `endpoint` until the stream ends or no lease is left.
 
-        Returns False if the call failed with a gRPC error, so that another node should be tried.
+        Args:
+            may_reuse_node: this method resolves the future when the next stream should take over. This stream may still
+                be reading late responses then. The result is False after a gRPC error.
         """
+        overdue_renewals: _OverdueRenewals = {}
         error: BaseException | None = None
-        epoch = endpoint.breaker.connection_epoch  # see `breaker.py`
+        # The epoch lets the circuit breaker ignore this stream after a reconnect.
+        epoch = endpoint.breaker.connection_epoch
+        # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
         call: _Stream = endpoint.open_stream(LEASE_KEEP_ALIVE, (("hasleader", "true"), *metadata))
         for tracked in self._kept_alive.values():
-            tracked.sent = 0.0
+            tracked.sent_at = 0.0
         try:
             async with asyncio.TaskGroup() as group:
-                reader = group.create_task(self._read(endpoint, call, epoch))
-                await self._write(call)
+                reader = group.create_task(self._read_confirmations(endpoint, call, epoch, overdue_renewals))
+                try:
+                    await self._send_renewals(call)
+                except _RenewalTimeout:
+                    self.failure = f"{endpoint.address} did not answer"
+                    self._pool.on_no_answer(endpoint, epoch, silent=True)  # silent: a timeout, not a broken connection
+                    self._reopen_delay_s, self._has_timed_out = 0.0, True
+                    may_reuse_node.set_result(True)
+                    for lease_id, tracked in self._kept_alive.items():
+                        if tracked.sent_at:
+                            overdue_renewals[lease_id] = (tracked, tracked.sent_at)
+                    if overdue_renewals:
+                        shortest_ttl_s = min(tracked.lease.ttl_s for tracked, _ in overdue_renewals.values())
+                        await asyncio.wait([reader], timeout=shortest_ttl_s * LATE_RESPONSE_FRACTION)
                 reader.cancel()
-        except* _Silent:
-            self.failure = f"{endpoint.address} did not answer"
-            self._pool.on_no_answer(endpoint, epoch, silent=True)  # silent: the connection did not break
         except* grpc.aio.AioRpcError as errors:
             error = errors.exceptions[0]
-            assert isinstance(error, grpc.aio.AioRpcError)
-            fault = fault_from_rpc_error(error)
-            self.failure = f"{endpoint.address}: {fault.text or fault.code}"
-            learn_from_fault(self._pool, endpoint, epoch, fault)
-            self._on_fault(fault, metadata)
         except* (EOFError, asyncio.InvalidStateError):
             # The node ended the stream, or the pool abandoned it. A write then raises InvalidStateError.
-            self.failure = f"the connection to {endpoint.address} ended"
+            if not may_reuse_node.done():
+                self.failure = f"the connection to {endpoint.address} was closed"
         finally:
             endpoint.close_stream(call)
-            endpoint.breaker.release_trial(epoch)  # if the stream was a trial of a half-open breaker, allow another
+            endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
         if being_cancelled():
             raise asyncio.CancelledError  # the task group may have swallowed the cancellation
-        return error is None
+        if may_reuse_node.done():
+            return  # a newer stream has taken over, and an error of this stream must not affect its renewals
+        if isinstance(error, grpc.aio.AioRpcError):
+            fault = fault_from_rpc_error(error)
+            self.failure = f"{endpoint.address}: {fault.text or fault.code}"
+            update_routing_after_fault(self._pool, endpoint, epoch, fault)
+            self._on_fault(fault, metadata)
+        may_reuse_node.set_result(error is None)
 
     def _on_fault(self, fault: Fault, metadata: TokenMetadata) -> None:
-        """Prepare the next stream, after one that began with `metadata` has ended with an error."""
-        self._pause_s = max(PAUSE_S, fault.retry_after_s)
+        """Handle the failure of a stream that was opened with the auth `metadata`."""
+        self._reopen_delay_s = max(PAUSE_S, fault.retry_after_s)
         if fault.kind is FaultKind.TOKEN:
             self._pool.login.on_refused(metadata)
-            self._pool.login.start_if_due()
+            self._pool.login.start_if_required()
         elif fault.kind is FaultKind.DENIED:
-            unconfirmed = [tracked for tracked in self._kept_alive.values() if tracked.sent]
+            unconfirmed = [tracked for tracked in self._kept_alive.values() if tracked.sent_at]
             for tracked in unconfirmed:
                 tracked.is_suspect = True
-            if len(unconfirmed) == 1:  # try it again later, and behind the others: the permission may come back
+            # A lone renewal identifies the denied lease. Retry that lease later, in case the permission is restored.
+            # Move the lease to the end of the dict, so that the other leases are renewed first.
+            if len(unconfirmed) == 1:
                 (denied,) = unconfirmed
-                denied.due = clock.now() + denied.lease.ttl_s * CONFIRM_SHARE
+                denied.renew_at = clock.now() + denied.lease.ttl_s * RENEW_TIMEOUT_FRACTION
                 self._kept_alive[denied.lease.id] = self._kept_alive.pop(denied.lease.id)
-                self._pause_s = 0.0
+                self._reopen_delay_s = 0.0
 
-    async def _write(self, call: _Stream) -> None:
+    async def _send_renewals(self, call: _Stream) -> None:
         while self._kept_alive:
             now = clock.now()
-            next_at = now + CHECK_S
+            wake_at = now + SLEEP_MAX_S
             self._changed.clear()
             leases = list(self._kept_alive.values())
             self._one_by_one = any(tracked.is_suspect for tracked in leases)
-            must_wait = self._one_by_one and any(tracked.sent for tracked in leases)
+            must_wait = self._one_by_one and any(tracked.sent_at for tracked in leases)
             for tracked in leases:
                 ttl_s = tracked.lease.ttl_s
-                if tracked.sent:
-                    if now >= tracked.sent + ttl_s * CONFIRM_SHARE:
-                        raise _Silent
-                    next_at = min(next_at, tracked.sent + ttl_s * CONFIRM_SHARE)
-                elif now >= tracked.due:
+                if tracked.sent_at:
+                    if now >= tracked.sent_at + ttl_s * RENEW_TIMEOUT_FRACTION:
+                        raise _RenewalTimeout
+                    wake_at = min(wake_at, tracked.sent_at + ttl_s * RENEW_TIMEOUT_FRACTION)
+                elif now >= tracked.renew_at:
                     if must_wait:
                         continue
                     must_wait = self._one_by_one
-                    tracked.sent = now
-                    next_at = min(next_at, now + ttl_s * CONFIRM_SHARE)
-                    await _renew(call, tracked.lease.id, ttl_s * CONFIRM_SHARE)
+                    tracked.sent_at = now
+                    wake_at = min(wake_at, now + ttl_s * RENEW_TIMEOUT_FRACTION)
+                    await _renew(call, tracked.lease.id, ttl_s * RENEW_TIMEOUT_FRACTION)
                 else:
-                    next_at = min(next_at, tracked.due)
-            self._next_check = next_at
+                    wake_at = min(wake_at, tracked.renew_at)
+            self._next_check = wake_at
             try:
-                async with asyncio.timeout(max(0.0, next_at - clock.now())):
+                async with asyncio.timeout(max(0.0, wake_at - clock.now())):
                     await self._changed.wait()
             except TimeoutError:
                 pass
 
-    async def _read(self, endpoint: Endpoint, call: _Stream, epoch: int) -> None:
+    async def _read_confirmations(
+        self, endpoint: Endpoint, call: _Stream, epoch: int, overdue_renewals: _OverdueRenewals
+    ) -> None:
+        """Handle the stream's responses.
+
+        After a timeout, the caller fills `overdue_renewals`. From then on, handle only the responses to those renewals,
+        and return once all have arrived.
+        """
         while True:
             try:
                 response = await call.read()
             except asyncio.CancelledError:
                 if being_cancelled():
                     raise
-                raise EOFError from None  # the pool abandoned the stream: the node fell silent or stops serving
+                raise EOFError from None  # the pool cancelled the stream because the node is unhealthy
             if not isinstance(response, lease_pb2.LeaseKeepAliveResponse):
                 raise EOFError
             endpoint.answered(epoch)
-            self._pool.observe(endpoint, response.header)
+            self._pool.observe(endpoint, response.header)  # records the revision, term and leader
+            ttl_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
+            if overdue_renewals:
+                if response.ID in overdue_renewals:
+                    self._on_late_response(*overdue_renewals.pop(response.ID), ttl_s)
+                if not overdue_renewals:
+                    return
+                continue
             if self._one_by_one:
                 self._changed.set()
             tracked = self._kept_alive.get(response.ID)
-            if tracked is None or not tracked.sent:
+            if tracked is None or not tracked.sent_at:
                 continue
-            sent, tracked.sent = tracked.sent, 0.0
-            if response.TTL <= 0 and response.ttl_ms <= 0:
+            sent_at, tracked.sent_at = tracked.sent_at, 0.0
+            if ttl_s <= 0:
                 self.remove(tracked.lease)
                 tracked.lease.end(REVOKED)
                 continue
             tracked.is_suspect = False
             if not self._one_by_one:
                 self.failure = ""
-            tracked.lease.renewed(sent, response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL))
-            tracked.due = sent + tracked.lease.ttl_s * RENEW_SHARE
+            tracked.lease.renewed(sent_at, ttl_s)
+            tracked.renew_at = sent_at + tracked.lease.ttl_s * RENEW_INTERVAL_FRACTION
+
+    def _on_late_response(self, tracked: _TrackedLease, sent_at: float, ttl_s: float) -> None:
+        """Handle the response to a renewal that was sent at `sent_at`, on a stream that has since timed out."""
+        if self._kept_alive.get(tracked.lease.id) is not tracked:
+            return
+        if ttl_s > 0:
+            tracked.lease.renewed(sent_at, ttl_s)
+        else:
+            self.remove(tracked.lease)
+            tracked.lease.end(REVOKED)
 
 
-async def _renew(call: _Stream, lease: int, timeout_s: float) -> None:
+async def _renew(call: _Stream, lease_id: int, timeout_s: float) -> None:
     """Send one keepalive.
 
-    The write needs a time limit: in grpc.aio, a write waits for ever if the call ends before its metadata was sent.
+    The write needs a timeout: in grpc.aio, a write waits forever if the call ends before its metadata was sent.
 
     Raises:
-        _Silent: the keepalive was not sent in time.
+        _RenewalTimeout: the keepalive was not sent in time.
         EOFError: the call was abandoned.
     """
     try:
         async with asyncio.timeout(timeout_s):
-            await call.write(lease_pb2.LeaseKeepAliveRequest(ID=lease))
+            await call.write(lease_pb2.LeaseKeepAliveRequest(ID=lease_id))
     except TimeoutError:
-        raise _Silent from None
+        raise _RenewalTimeout from None
     except asyncio.CancelledError:
         if being_cancelled():
             raise

@@ -1,11 +1,19 @@
-"""Leases: the keys bound to a lease are deleted when it is no longer kept alive.
+"""Leases: the keys attached to a lease are deleted when it is no longer kept alive.
 
-    HELD --no renewal confirmed for ttl/2--> AT_RISK --deadline passed, or the server says it is gone--> LOST
-      ^------------- renewal confirmed ---------|                                  (final for this handle)
+The client computes a deadline until which the lease is certainly alive. It counts the ttl from the time it *sent* the
+latest confirmed renewal. The grant counts as the first renewal.
 
-The deadline counts from the moment the last confirmed renewal (at first, the grant) was *sent*, on a clock that does
-not stop in a suspend. The state is computed from that clock whenever the state is read. So the state is right even if
-this process was stopped or its event loop was blocked.
+A `Lease` object is in one of three states:
+
+    HELD       the normal state
+    AT_RISK    no renewal has been confirmed for ttl/2; a confirmed renewal makes the lease HELD again
+    LOST       the deadline has passed, or the server has reported that the lease is gone; this state is final
+
+The client's clock keeps running during a system suspend. The state is computed from that clock on every access, so it
+is correct even after the process was stopped or its event loop was blocked.
+
+An *enclosing deadline* limits the calls in a `with deadline(...)` block. It is unrelated to a lease's deadline.
+`timeout=DEFAULT` means the client's own timeout.
 """
 
 from __future__ import annotations
@@ -24,7 +32,8 @@ from raftkv._pb import lease_pb2
 from raftkv.client import callbacks, clock
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.coordination.keepalive import REVOKED, LeaseKeepAlive
-from raftkv.client.coordination.repeatable import ATTEMPTS_MAX, TimeLimit, call_repeatable
+from raftkv.client.coordination.repeatable import ATTEMPTS_MAX, TimeoutBudget, call_repeatable, track_unknown_outcomes
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
 from raftkv.client.errors import (
     Closed,
     ConditionFailed,
@@ -43,16 +52,17 @@ if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
 TTL_MAX_S: Final = 9_000_000_000  # etcd's limit
-REVOKE_TIMEOUT_S: Final = 2.0  # in the background, and at the end of an `async with`
-REASON_TIMEOUT_S: Final = 0.25  # for finding out why a lock is lost, which its holder should learn soon
+REVOKE_TIMEOUT_S: Final = 2.0  # the timeout for revoking in the background or when leaving an `async with`
+# The timeout of the query in `why_key_is_gone`. It is short, because the query delays the report of a lost lock.
+REASON_TIMEOUT_S: Final = 0.25
 
 
 class LeaseState(enum.Enum):
-    """How a lease stands, as far as its holder can know."""
+    """The state of a lease, from its holder's point of view."""
 
     HELD = "held"
     AT_RISK = "at risk"
-    """No renewal was confirmed for half of the ttl; still certainly alive."""
+    """No renewal has been confirmed for half of the ttl, but the lease is still guaranteed to be alive."""
     LOST = "lost"
 
 
@@ -62,7 +72,7 @@ class LeaseGrant:
 
     id: int
     ttl_s: float
-    """The time to live that was granted. The server raises a ttl that is below its minimum."""
+    """The granted time to live, which is never below the server's minimum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,9 +82,9 @@ class LeaseInfo:
     id: int
     remaining_s: float
     granted_s: float
-    """The whole time to live, as the cluster granted it."""
+    """The full time to live that the cluster granted."""
     keys: tuple[bytes, ...] = ()
-    """The keys bound to the lease, each with the prefix of its namespace; empty unless `keys=True` asked for them."""
+    """The keys attached to the lease, including any namespace prefix. Empty unless requested with `keys=True`."""
 
 
 class LeaseCalls:
@@ -83,33 +93,35 @@ class LeaseCalls:
     _context: ClientContext
 
     def lease(self, ttl: float, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> Lease:
-        """A lease that the client keeps alive: `async with client.lease(10) as lease:` or `await client.lease(10)`.
+        """Create an automatically renewed lease.
+
+        Use `async with client.lease(10) as lease:` or `await client.lease(10)`.
 
         Args:
-            ttl: seconds; the cluster raises a ttl that is below its minimum (in etcd 2 s).
+            ttl: the time to live in seconds. The cluster rounds it up to its minimum (2 s in etcd).
             keep_alive: renew the lease every third of its ttl, until it is revoked or the client is closed. If False,
                 the lease is lost after its ttl, and the client reports that like any other loss.
-            timeout: seconds for the grant.
+            timeout: seconds to wait for the grant.
         """
         check_ttl(ttl)
         return Lease(self._context, ttl, keep_alive, timeout)
 
     def keep_alive(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> Lease:
-        """Keep alive a lease that was granted before, perhaps to another process, and revoke it at the end.
+        """Take over an existing lease, possibly from another process. This client then renews and revokes it.
 
-        Use it as `lease`: `async with client.keep_alive(id) as lease:` or `await client.keep_alive(id)`. The process
-        that had the lease gives it up by `lease.let_run_out()`.
+        Use `async with client.keep_alive(id) as lease:` or `await client.keep_alive(id)`. The previous holder should
+        call `lease.let_run_out()` to stop renewing the lease without revoking it.
 
         Args:
-            timeout: seconds for the first renewal.
+            timeout: seconds to wait for the first renewal.
         Raises:
-            LeaseNotFound: on entering, if there is no such lease.
+            LeaseNotFound: there is no such lease. Raised by the `async with` or `await`.
 
         Same as etcd v3 `LeaseKeepAlive`.
         """
         if not id:
             raise ConfigError("id", "must not be 0")
-        return Lease(self._context, 0.0, True, timeout, id=id)
+        return Lease(self._context, ttl_s=0.0, keep_alive=True, timeout=timeout, id=id)
 
     async def grant_lease(self, ttl: float, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
         """Grant a lease without keeping it alive.
@@ -120,19 +132,20 @@ class LeaseCalls:
         Raises:
             ConditionFailed: `id` is taken (code LEASE_EXISTS).
             Unavailable: no lease was granted.
-            OutcomeUnknown: no answer came in time. If the lease was granted, it runs out by itself.
+            OutcomeUnknown: no response came in time. The lease may have been granted, and then expires after `ttl`.
 
         Same as etcd v3 `LeaseGrant`.
         """
         check_ttl(ttl)
-        return await grant(self._context, ttl, TimeLimit(timeout_from(timeout, self._context.timeout)), id)
+        # A `TimeoutBudget` is one timeout that several consecutive calls share.
+        return await grant(self._context, ttl, TimeoutBudget(timeout_from(timeout, self._context.timeout)), id)
 
     async def revoke_lease(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """End a lease and delete its keys, in one revision.
+        """Revoke a lease and delete its keys, in one revision.
 
         Raises:
             LeaseNotFound: there is no such lease.
-            Unavailable, OutcomeUnknown: as in `put`; repeating this call is harmless.
+            Unavailable, OutcomeUnknown: as in `put`; it is safe to retry.
 
         Same as etcd v3 `LeaseRevoke`.
         """
@@ -143,7 +156,7 @@ class LeaseCalls:
         await self._context.call(LEASE_REVOKE, request, Purpose.WRITE, timeout)
 
     async def lease_info(self, id: int, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
-        """The remaining time of a lease, and its keys.
+        """Return the remaining time of a lease, and its keys.
 
         Raises:
             LeaseNotFound: there is no such lease.
@@ -157,11 +170,12 @@ class LeaseCalls:
         response = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, timeout)
         if response.TTL < 0:
             raise LeaseNotFound(f"lease {id:x} does not exist", code="LEASE_NOT_FOUND")
+        # `ttl_ms` is raftkv's more precise form of `TTL`. etcd does not set it.
         remaining_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
         return LeaseInfo(id, remaining_s, float(response.grantedTTL), tuple(response.keys))
 
     async def leases(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[int, ...]:
-        """The ids of all leases. Same as etcd v3 `LeaseLeases`."""
+        """Return the ids of all leases. Same as etcd v3 `LeaseLeases`."""
         response = await self._context.call(LEASE_LEASES, lease_pb2.LeaseLeasesRequest(), Purpose.READ, timeout)
         return tuple(lease.ID for lease in response.leases)
 
@@ -185,111 +199,113 @@ class Lease:
     ) -> None:
         """
         Args:
-            linger_s: the cluster keeps the lease for at least this many seconds after `deadline`.
-            id: of an existing lease, which `grant` takes over; 0 requests a new one.
+            linger_s: extra seconds that are added to the TTL on the server, but not to the client's `deadline`. The
+                lease's keys therefore outlive `deadline` by at least this long.
+            id: the id of an existing lease for `grant` to take over, or 0 to request a new lease.
         """
-        self._exists = id != 0
+        self._is_adopted = id != 0
         self._context = context
         self._timeout = timeout
         self._keep_alive = keep_alive
         self._requested_ttl_s = ttl_s
         self._linger_s = linger_s
-        self._lost_reason = ""  # "" does not prove that the lease is alive: the deadline may have passed
-        self._when_lost: Final = callbacks.Callbacks()
-        self._requested = False  # whether the cluster may have the lease, and this object has to revoke it
-        self._revoking = False  # whether a revocation in the background was started
+        self._lost_reason = ""  # may still be empty after the deadline has passed
+        self._lost_callbacks: Final = callbacks.Callbacks()
+        self._needs_revoke = False  # True once the lease may exist in the cluster and this object has to revoke it
+        self._revoking = False  # whether a background revocation has started
         self._first_renewal: asyncio.Future[None] | None = None  # not None while `grant` waits for the first renewal
-        self.chosen: Final = (
-            id or secrets.randbits(62) + 1
-        )  # becomes `id`; known before the grant, so that a key can name it
-        self.id = 0  # 0: not granted yet
+        # The id that the lease will have. The client chooses it in advance, so that a put can refer to the lease while
+        # the grant is still in flight.
+        self.chosen: Final = id or secrets.randbits(62) + 1
+        self.id = 0  # 0 if not granted yet
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
-        self.confirmed = 0.0  # when the last confirmed renewal was sent, by `clock.now()`
+        self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
         self.lost: Final = asyncio.Event()
 
+    @bounded_by_enclosing_deadline
     async def grant(self) -> Self:
         """Request the lease; `async with` and `await` do the same. Raises the same errors as `grant_lease`."""
-        return await self._grant(TimeLimit(timeout_from(self._timeout, self._context.timeout)))
+        return await self._grant(TimeoutBudget(timeout_from(self._timeout, self._context.timeout)))
 
-    async def _grant(self, limit: TimeLimit) -> Self:
+    async def _grant(self, budget: TimeoutBudget) -> Self:
         if self.id:
-            raise ConfigError("lease", "it has been granted already")
+            raise ConfigError("lease", "has already been granted")
         context = self._context
         context.pool.ensure_open()
         keepalive = keepalive_of(context)
-        if self._exists:
-            await self._take_over(limit, keepalive)
+        if self._is_adopted:
+            await self._take_over(budget, keepalive)
             return self
-        self._requested = True
-        sent = clock.now()
+        self._needs_revoke = True
+        sent_at = clock.now()
         try:
-            with keepalive.granting(self):
-                granted = await grant(context, self._requested_ttl_s + self._linger_s, limit, self.chosen)
+            with keepalive.granting(self):  # closing the client revokes a pending grant too
+                lease_grant = await grant(context, self._requested_ttl_s + self._linger_s, budget, self.chosen)
         except (asyncio.CancelledError, OutcomeUnknown):
             self._revoke_in_background()
             raise
-        self.id, self.ttl_s = granted.id, granted.ttl_s - self._linger_s
-        self.confirmed = sent
-        if self.lost.is_set():  # revoked while it was requested
+        self.id, self.ttl_s = lease_grant.id, lease_grant.ttl_s - self._linger_s
+        self.confirmed = sent_at
+        if self.lost.is_set():  # revoked while the grant was in flight
             raise LeaseLost(f"lease {self.id:x} is lost: {self.why_lost}", code="LEASE_LOST")
         if not self._keep_alive:
-            keepalive.track(self)  # does not renew the lease, only marks it lost in time
+            keepalive.track(self)  # marks the lease lost at its deadline, without renewing it
             return self
         if clock.now() < self.deadline:
             keepalive.add(self)
             return self
-        # The answer took longer than the ttl (with etcd, it takes 7 s when a leader dies), so the lease may be over or
-        # may have just begun. Nothing depends on the lease yet, so wait until its first renewal shows which is true.
-        await self._renew_first(limit, keepalive)
+        # The grant took longer than the ttl. (With etcd, a grant takes 7 s if the leader dies.) The lease may
+        # already have expired. Nothing depends on it yet, so wait for the first renewal to find out.
+        await self._await_first_renewal(budget, keepalive)
         return self
 
-    async def _take_over(self, limit: TimeLimit, keepalive: LeaseKeepAlive) -> None:
-        """Keep an existing lease alive from now on. Raises LeaseNotFound if it has ended."""
+    async def _take_over(self, budget: TimeoutBudget, keepalive: LeaseKeepAlive) -> None:
+        """Start renewing an existing lease. Raise LeaseNotFound if it no longer exists."""
         request = lease_pb2.LeaseTimeToLiveRequest(ID=self.chosen)
         with keepalive.granting(self):
-            info = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, limit.left())
+            info = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, budget.remaining())
         if info.TTL < 0:
             raise LeaseNotFound(f"lease {self.chosen:x} does not exist", code="LEASE_NOT_FOUND")
-        if not self.lost.is_set():  # otherwise, it was given up during the call
+        if not self.lost.is_set():  # `lost` is set if the lease was abandoned during the call above
             self.id, self.ttl_s = self.chosen, max(1.0, info.grantedTTL - self._linger_s)
-            self.confirmed = clock.now() - self.ttl_s  # so the first renewal is due at once
-            await self._renew_first(limit, keepalive)
+            self.confirmed = clock.now() - self.ttl_s  # backdated, so that the first renewal is due immediately
+            await self._await_first_renewal(budget, keepalive)
         if self.lost.is_set():
             raise LeaseNotFound(f"lease {self.chosen:x} is lost: {self.why_lost}", code="LEASE_NOT_FOUND")
-        self._requested = True
+        self._needs_revoke = True
 
-    async def _renew_first(self, limit: TimeLimit, keepalive: LeaseKeepAlive) -> None:
+    async def _await_first_renewal(self, budget: TimeoutBudget, keepalive: LeaseKeepAlive) -> None:
         """Keep the lease alive, and wait until its first renewal shows whether it exists."""
         self._first_renewal = asyncio.get_running_loop().create_future()
         keepalive.add(self)
         try:
-            async with asyncio.timeout(limit.left().total):
+            async with asyncio.timeout(budget.remaining().total):
                 await self._first_renewal
         except TimeoutError:
-            self._give_up_unrenewed()
-            text = f"no renewal of the lease was confirmed within {limit.total_s:g} s"
+            self._drop_after_failed_first_renewal()
+            text = f"no renewal of the lease was confirmed within {budget.total_s:g} s"
             raise DeadlineExceeded(text, code="DEADLINE_EXCEEDED") from None
         except asyncio.CancelledError:
-            self._give_up_unrenewed()
+            self._drop_after_failed_first_renewal()
             raise
         finally:
             self._first_renewal = None
 
-    def _give_up_unrenewed(self) -> None:
-        """Give up the lease because its first renewal was not confirmed. An existing one can still be taken over."""
-        if self._exists:
+    def _drop_after_failed_first_renewal(self) -> None:
+        """Stop renewing the lease. An adopted lease is not revoked, so that the takeover can be retried."""
+        if self._is_adopted:
             self.let_run_out()
         else:
             self.abandon()
 
     @property
     def deadline(self) -> float:
-        """Until when the lease is certainly alive, by `raftkv.client.clock.now()`."""
+        """The `raftkv.client.clock.now()` time until which the lease is guaranteed to be alive."""
         return clock.lease_deadline(self.confirmed, self.ttl_s)
 
     @property
     def state(self) -> LeaseState:
-        """The state now; LOST also before the lease is granted. Reads the clock; never waits."""
+        """The current state, computed locally without blocking. It is LOST until the lease is granted."""
         now = clock.now()
         if self._lost_reason or not self.id or now >= self.deadline:
             return LeaseState.LOST
@@ -297,45 +313,48 @@ class Lease:
 
     @property
     def why_lost(self) -> str:
-        """Why the lease is lost; "" while it is not."""
+        """Why the lease is lost; empty if it is not lost."""
         if self._lost_reason or self.state is not LeaseState.LOST:
             return self._lost_reason
         failure = keepalive_of(self._context).failure if self.id and self._keep_alive else ""
         return f"no renewal was confirmed within {self.ttl_s:g} s" + (f": {failure}" if failure else "")
 
     def remaining(self) -> float:
-        """Seconds for which the lease is certainly still alive; 0.0 when it is lost. Reads the clock; never waits."""
+        """Seconds for which the lease is certainly still alive; 0.0 when it is lost. Does not block."""
         return 0.0 if self.state is LeaseState.LOST else max(0.0, self.deadline - clock.now())
 
     def check(self) -> None:
-        """Raise LeaseLost unless the lease is certainly alive. Reads the clock; never waits."""
+        """Raise LeaseLost unless the lease is certainly alive. Does not block."""
         if self.state is LeaseState.LOST:
             raise LeaseLost(f"lease {self.id:x} is lost: {self.why_lost}", code="LEASE_LOST")
 
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` in the event loop when the lease is lost; at once if it is lost already.
+        """Call `callback` in the event loop when the lease is lost; immediately if it is lost already.
 
         Returns:
             A function that removes the callback.
         """
         if not self.lost.is_set():
-            return self._when_lost.add(callback)
+            return self._lost_callbacks.add(callback)
         callbacks.call(callback)
         return lambda: None
 
     @property
     def undecided(self) -> bool:
-        """Whether the lease was granted so late that only its first renewal shows whether it is alive."""
+        """Whether the client is waiting for the first renewal to learn if the lease is alive.
+
+        This happens after a grant that took longer than the ttl, and when taking over an existing lease.
+        """
         return self._first_renewal is not None
 
     def renewed(self, sent: float, ttl_s: float) -> None:
-        """The renewal sent at `sent` was confirmed. A lost lease stays lost, even if the cluster still has it."""
+        """Record that the renewal sent at time `sent` was confirmed. A lease that is already lost stays lost."""
         if self.state is not LeaseState.LOST or (self.undecided and not self._lost_reason):
             self.confirmed = max(self.confirmed, sent)
             self.ttl_s = ttl_s - self._linger_s
-            self._end_first_renewal()
+            self._wake_first_renewal_waiter()
 
-    def _end_first_renewal(self) -> None:
+    def _wake_first_renewal_waiter(self) -> None:
         if self._first_renewal is not None and not self._first_renewal.done():
             self._first_renewal.set_result(None)
 
@@ -345,19 +364,19 @@ class Lease:
             return
         self._lost_reason = self._lost_reason or reason
         self.lost.set()
-        self._end_first_renewal()
-        self._when_lost.fire()
+        self._wake_first_renewal_waiter()
+        self._lost_callbacks.fire()
 
     async def revoke(self, *, timeout: TimeoutArg = DEFAULT) -> None:
-        """End the lease, and delete its keys. If the lease is gone already, nothing happens.
+        """Revoke the lease and delete its keys. Do nothing if the lease is already gone.
 
         If this call fails or is cancelled, the client retries the revocation for 2 s in the background.
 
         Raises:
             Unavailable, OutcomeUnknown: the cluster did not confirm the revocation. If the retries fail too, the lease
-                runs out by itself.
+                expires.
         """
-        if not self._requested:
+        if not self._needs_revoke:
             self.abandon()
             return
         keepalive_of(self._context).remove(self)
@@ -365,29 +384,31 @@ class Lease:
         try:
             await self._revoke(timeout)
         except BaseException:
-            self._revoke_in_background()  # so that no waiter for a lock has to wait until the lease runs out
+            self._revoke_in_background()  # otherwise, waiters for a lock would be blocked until the lease expires
             raise
 
     async def _revoke(self, timeout: TimeoutArg) -> None:
-        limit = TimeLimit(timeout_from(timeout, self._context.timeout))
+        budget = TimeoutBudget(timeout_from(timeout, self._context.timeout))
         request = lease_pb2.LeaseRevokeRequest(ID=self.chosen)
-        with contextlib.suppress(LeaseNotFound):
-            await call_repeatable(self._context, LEASE_REVOKE, request, Purpose.WRITE, limit)
+        # This is cleanup, so it must run even if an enclosing deadline has passed.
+        with no_deadline(), contextlib.suppress(LeaseNotFound):
+            # `call_repeatable` also retries after an unknown outcome.
+            await call_repeatable(self._context, LEASE_REVOKE, request, Purpose.WRITE, budget)
 
     def abandon(self) -> None:
-        """Stop renewing the lease and revoke it in the background; `close` waits a short time for the revocation."""
-        if (self._requested or self._exists) and not self._context.pool.closed:
+        """Stop renewals and revoke the lease in the background. A closing client briefly awaits the revocation."""
+        if (self._needs_revoke or self._is_adopted) and not self._context.pool.closed:
             self.give_back("it was revoked")
 
     def give_back(self, reason: str) -> None:
-        """As `abandon`. `reason` says why the lease is lost."""
+        """Mark the lease lost with the given `reason`, stop renewing it, and revoke it in the background."""
         keepalive_of(self._context).remove(self)
         self.end(reason)
-        if self._requested:
+        if self._needs_revoke:
             self._revoke_in_background()
 
     async def why_key_is_gone(self) -> str:
-        """Why a key that was bound to this lease no longer exists. Waits only a short time for the cluster's answer."""
+        """Return why a key attached to this lease no longer exists, based on a quick query to the cluster."""
         request = lease_pb2.LeaseTimeToLiveRequest(ID=self.id)
         try:
             info = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, REASON_TIMEOUT_S)
@@ -396,10 +417,10 @@ class Lease:
         return "its key was deleted" if info.TTL >= 0 else REVOKED
 
     def let_run_out(self) -> None:
-        """Stop renewing the lease, without revoking it: the cluster ends it when its time is over."""
+        """Stop renewing the lease without revoking it, so that it expires."""
         if self.id:
             keepalive_of(self._context).remove(self)
-            self.end(self.why_lost or "it was given up")
+            self.end(self.why_lost or "it was left to expire")
 
     def _revoke_in_background(self) -> None:
         pool = self._context.pool
@@ -412,7 +433,7 @@ class Lease:
         try:
             await self._context.call(LEASE_REVOKE, request, Purpose.WRITE, REVOKE_TIMEOUT_S)
         except RaftkvError:
-            return  # the lease runs out by itself
+            return  # the lease is no longer renewed, so it will expire anyway
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.grant().__await__()
@@ -439,7 +460,10 @@ class Lease:
 
 
 def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
-    """The keepalive that a client shares with its clones, created on first use."""
+    """Return the object that renews the client's leases, created on first use.
+
+    It is kept in the connection `pool`, which a client shares with its clones from `with_options`.
+    """
     keepalive = context.pool.singletons.get("keepalive")
     if keepalive is None:
         keepalive = context.pool.singletons["keepalive"] = LeaseKeepAlive(context.pool)
@@ -448,43 +472,42 @@ def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
 
 
 def check_ttl(ttl: float, field: str = "ttl") -> None:
-    """Raise ConfigError unless `ttl` is a possible time to live."""
+    """Raise ConfigError unless `ttl` is a valid time to live."""
     check_seconds(field, ttl)
     if ttl > TTL_MAX_S:
         raise ConfigError(field, f"{ttl:g} s is more than {TTL_MAX_S} s")
 
 
-async def grant(context: ClientContext, ttl_s: float, limit: TimeLimit, id: int = 0) -> LeaseGrant:
+async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0) -> LeaseGrant:
     """Grant a lease.
 
-    If the answer to a request is lost, this function repeats the request. The client chooses the lease's id, so a
-    repetition cannot grant a second lease.
+    A request with an unknown outcome is retried. The client chooses the lease id, so a retry cannot create a second
+    lease.
 
     Args:
         id: 0 chooses a random id.
     """
-    chosen = id or secrets.randbits(62) + 1
+    lease_id = id or secrets.randbits(62) + 1
     try:
-        request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl_s), ID=chosen, ttl_ms=math.ceil(ttl_s * 1000))
+        request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl_s), ID=lease_id, ttl_ms=math.ceil(ttl_s * 1000))
     except ValueError as error:
         raise encoding_error(error) from None
-    unknown: OutcomeUnknown | None = None  # of the previous attempts
-    for _ in range(ATTEMPTS_MAX):
-        try:
-            response = await context.call(LEASE_GRANT, request, Purpose.WRITE, limit.left())
-        except OutcomeUnknown as error:
-            unknown = error
-            if limit.passed:
-                break
-        except ConditionFailed as error:
-            if error.code != "LEASE_EXISTS" or unknown is None:
-                raise
-            # An earlier attempt created the lease, and the answer with its ttl was lost. So ask for the ttl.
-            info_request = lease_pb2.LeaseTimeToLiveRequest(ID=chosen)
-            info = await context.call(LEASE_TIME_TO_LIVE, info_request, Purpose.READ, limit.left())
-            if info.TTL >= 0:  # otherwise it has run out, and can be granted again
-                return LeaseGrant(chosen, float(info.grantedTTL))
-        else:
-            return LeaseGrant(response.ID, response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL))
-    assert unknown is not None, "without an unknown outcome, the first attempt decides"
-    raise unknown
+    with track_unknown_outcomes() as unknown_outcomes:
+        for _ in range(ATTEMPTS_MAX):
+            try:
+                response = await context.call(LEASE_GRANT, request, Purpose.WRITE, budget.remaining())
+            except OutcomeUnknown as error:
+                unknown_outcomes.append(error)
+                if budget.is_expired:
+                    break
+            except ConditionFailed as error:
+                if error.code != "LEASE_EXISTS" or not unknown_outcomes:
+                    raise
+                # An earlier attempt created the lease, but its response was lost. Ask for the granted ttl.
+                info_request = lease_pb2.LeaseTimeToLiveRequest(ID=lease_id)
+                info = await context.call(LEASE_TIME_TO_LIVE, info_request, Purpose.READ, budget.remaining())
+                if info.TTL >= 0:  # a negative TTL means that the lease has expired, so the loop grants it again
+                    return LeaseGrant(lease_id, float(info.grantedTTL))
+            else:
+                return LeaseGrant(response.ID, response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL))
+    raise unknown_outcomes[-1]  # the loop can only end after an attempt raised OutcomeUnknown

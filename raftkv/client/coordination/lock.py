@@ -1,12 +1,16 @@
-"""Locks that notice their own loss, and guards that make the cluster refuse writes after the loss.
+"""Distributed locks that detect when they are lost, and that can protect writes with fencing tokens.
 
     async with client.lock("reports", ttl=10) as lock:
         await client.put("report", text, guards=[lock.guard()])
 
-A lock is a key bound to a lease. When the lock is lost (the lease ran out in a pause or a partition, or the key was
-deleted), the body of the `async with` is cancelled, and the block raises LockLost. Code that is paused right after it
-checked the lock may still act too late. So a write that must not happen without the lock carries `guard()`. A write to
-another system carries the `fence`, a number that is larger for each later holder: that system refuses a smaller one.
+A lock is a key attached to a lease. The lock is lost if the key is deleted or the lease expires, for example during a
+process pause or a network partition. The body of the `async with` is then cancelled, and the block raises LockLost.
+
+A paused process may resume and write before it notices the loss. To prevent this, pass `lock.guard()` with the write.
+The cluster then rejects the write unless the lock is still held.
+
+For writes to an external system, send `lock.fence`, the fencing token. It increases with each new holder, so the
+external system can reject writes from earlier holders.
 """
 
 from __future__ import annotations
@@ -16,9 +20,9 @@ from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from raftkv.client.coordination.base_lock import BaseLock
-from raftkv.client.coordination.contender import Contender
+from raftkv.client.coordination.contender import Contender  # one acquisition: a lease, and a key in the wait queue
 from raftkv.client.errors import ConfigError
-from raftkv.client.keys import Namespace, Text, to_bytes
+from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, Default, TimeoutArg, timeout_from
 
 if TYPE_CHECKING:
@@ -31,7 +35,7 @@ LOCK_DELAY_MAX_S: Final = 60
 class LockCalls:
     """The lock methods of `AsyncClient`."""
 
-    _context: ClientContext
+    _context: ClientContext  # the client's settings and connection pool
 
     def lock(
         self,
@@ -42,38 +46,37 @@ class LockCalls:
         timeout: TimeoutArg = None,
         lock_delay: float = 0.0,
     ) -> Lock:
-        """A lock: `async with client.lock("name") as lock: ...`.
+        """Create a lock, for use as `async with client.lock("name") as lock: ...`.
 
         Args:
             name: the key's prefix; `etcdctl lock NAME` takes the same lock.
-            ttl: seconds after which a holder that fell silent has lost the lock.
-            owner: stored as the key's value, for people to see.
-            timeout: seconds to wait for the lock at the start of the `async with`. None waits for ever. 0 takes a free
-                lock, and raises LockTimeout at once if the lock is not free.
-            lock_delay: extra seconds, at most 60, for which the name stays taken after its holder has lost it by
-                silence. Requests that the holder had sent before can arrive in that time. After a release, there is no
-                delay.
+            ttl: seconds after which a holder that stops renewing its lease loses the lock.
+            owner: stored as the key's value, for information only.
+            timeout: seconds to wait for the lock at the start of the `async with`. None waits forever. 0 takes a free
+                lock, and raises LockTimeout immediately if the lock is not free.
+            lock_delay: extra seconds (at most 60) that the lock stays unavailable after its holder stops renewing. This
+                gives the old holder's in-flight requests time to finish. There is no delay after a normal release.
         Raises:
             ConfigError: `ttl`, `lock_delay` or `name` is not valid.
         """
         return Lock(self._context, name, ttl, owner, timeout, lock_delay)
 
     def adopt_lock(self, token: str) -> Lock:
-        """A lock that another process has acquired and handed over: `async with client.adopt_lock(token) as lock: ...`.
+        """Take over a lock that another process has handed over: `async with client.adopt_lock(token) as lock: ...`.
 
-        It has the same fencing token there. It can be acquired once.
+        The lock keeps its fencing token. The returned object can be acquired only once.
 
         Args:
-            token: what `Lock.hand_over` returned.
+            token: the handover string that `Lock.hand_over` returned.
         Raises:
-            ConfigError: `token` is not such a token.
-            LockLost: on entering, if the lock was lost meanwhile.
+            ConfigError: `token` is malformed.
+            LockLost: at the start of the `async with`, if the lock was lost since the handover.
         """
         return AdoptedLock(self._context, token)
 
 
 class Lock(BaseLock[Contender]):
-    """A lock; made by `client.lock`. Can be acquired again after it was released or lost, with a new fence."""
+    """A lock, created by `client.lock`. After a release or loss, it can be acquired again, with a new fencing token."""
 
     def __init__(
         self,
@@ -96,20 +99,20 @@ class Lock(BaseLock[Contender]):
         """Wait for the lock and hold it until `release`.
 
         Args:
-            timeout: seconds; None waits for ever; 0 takes the lock only if it is free; the default is that of
-                `client.lock`.
+            timeout: seconds to wait. None waits forever, and 0 acquires the lock only if it is free. Defaults to the
+                `timeout` passed to `client.lock`.
         Raises:
-            LockTimeout: others held the lock until the time was over; the place in the queue is given up.
-            LockLost: the lease ran out while waiting.
-            Unavailable: the cluster did not answer within `timeout` and the client's own time limit.
+            LockTimeout: the lock did not become free in time. The caller is removed from the wait queue.
+            LockLost: the lease expired while waiting.
+            Unavailable: the cluster did not respond in time. Both `timeout` and the client's timeout apply.
         """
         await self._acquire(self._timeout_s(self._timeout if timeout is DEFAULT else timeout))
         return self
 
     def hand_over(self) -> str:
-        """Stop holding the lock here, without releasing it, and return a token for `adopt_lock` in another process.
+        """Return a token that lets another process take over the lock with `adopt_lock`.
 
-        The lock is not renewed until that process has adopted it. So `ttl` must be longer than the token's way there.
+        This process stops renewing the lock, but does not release it. The other process must adopt it within `ttl`.
 
         Raises:
             LockLost: the lock is not held.
@@ -124,7 +127,7 @@ class Lock(BaseLock[Contender]):
     def _timeout_s(self, timeout: TimeoutArg) -> float | None:
         if isinstance(timeout, (int, float)) and not isinstance(timeout, bool) and timeout == 0:
             return 0.0
-        return timeout_from(timeout, self._context.timeout).total
+        return timeout_from(timeout, self._context.timeout).total  # seconds, including all retries
 
     def _new_acquisition(self) -> Contender:
         context = self._context
@@ -139,11 +142,12 @@ class Lock(BaseLock[Contender]):
         )
 
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
+        """Wait until the lock is held."""
         await acquisition.enter(timeout_s)
 
 
 class AdoptedLock(Lock):
-    """A lock that another process has acquired; made by `client.adopt_lock`."""
+    """A lock that another process has acquired, created by `client.adopt_lock`."""
 
     def __init__(self, context: ClientContext, token: str) -> None:
         try:
@@ -152,8 +156,8 @@ class AdoptedLock(Lock):
             self._fence, self._lease_id = int(fence), int(lease_id, 16)
             lock_delay_s = float(lock_delay)
         except (ValueError, AttributeError):
-            raise ConfigError("token", f"{token!r} does not come from `Lock.hand_over`") from None
-        # The token's key includes the namespace of the client that acquired the lock.
+            raise ConfigError("token", f"{token!r} was not returned by `Lock.hand_over`") from None
+        # The token's key already includes the namespace of the client that acquired the lock, so add no prefix.
         context = replace(context, namespace=Namespace(b""))
         super().__init__(context, name, ttl_s=1.0, owner=b"", timeout=None, lock_delay_s=lock_delay_s)
 
@@ -162,7 +166,7 @@ class AdoptedLock(Lock):
         return Contender(
             self._context,
             self._name,
-            self._ttl_s,  # not used, because the lease exists
+            self._ttl_s,  # the existing lease keeps its own TTL
             self._owner,
             lock_delay_s=self._lock_delay_s,
             lease_id=self._lease_id,
@@ -173,6 +177,6 @@ class AdoptedLock(Lock):
 
 
 def _check_lock_delay(seconds: object) -> None:
-    number = isinstance(seconds, (int, float)) and not isinstance(seconds, bool)
-    if not number or not 0 <= seconds <= LOCK_DELAY_MAX_S:  # type: ignore[operator]
+    is_number = isinstance(seconds, (int, float)) and not isinstance(seconds, bool)
+    if not is_number or not 0 <= seconds <= LOCK_DELAY_MAX_S:  # type: ignore[operator]
         raise ConfigError("lock_delay", f"{seconds!r} is not a number of seconds from 0 to {LOCK_DELAY_MAX_S}")

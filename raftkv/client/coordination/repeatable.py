@@ -1,59 +1,91 @@
-"""Calls that do no harm when they are repeated: those of leases and locks, whose ids and keys the client chooses."""
+"""Retries for idempotent lease and lock calls.
+
+The client chooses the lease ids and lock keys itself, so a retry cannot create a second lease or key.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from raftkv.client.calls.faults import closed_in_flight
 from raftkv.client.connections.routing import Purpose
-from raftkv.client.errors import OutcomeUnknown
+from raftkv.client.errors import Closed, OutcomeUnknown, Unavailable
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
-ATTEMPTS_MAX: Final = 20  # with `timeout=None` only this ends the repetitions
+ATTEMPTS_MAX: Final = 20  # bounds the retries even with `timeout=None`
 REMAINING_MIN_S: Final = 0.001  # a call's timeout cannot be 0
 
 
-class TimeLimit:
-    """One time limit for several calls, which begins now."""
+class TimeoutBudget:
+    """A timeout that several consecutive calls share. It starts when this object is created."""
 
     def __init__(self, timeout: Timeout) -> None:
         self._timeout = timeout
-        self._until = None if timeout.total is None else asyncio.get_running_loop().time() + timeout.total
+        self._deadline = None if timeout.total is None else asyncio.get_running_loop().time() + timeout.total
 
     @property
     def total_s(self) -> float | None:
-        """The whole time; None is without limit."""
+        """The total timeout, or None if there is no timeout."""
         return self._timeout.total
 
     @property
-    def passed(self) -> bool:
+    def is_expired(self) -> bool:
         """Whether no time is left."""
-        return self._until is not None and asyncio.get_running_loop().time() >= self._until
+        return self._deadline is not None and asyncio.get_running_loop().time() >= self._deadline
 
-    def left(self) -> Timeout:
-        """The limits of a call that begins now."""
-        if self._until is None:
+    def remaining(self) -> Timeout:
+        """Return the timeout for a call that starts now."""
+        if self._deadline is None:
             return self._timeout
-        return replace(self._timeout, total=max(REMAINING_MIN_S, self._until - asyncio.get_running_loop().time()))
+        return replace(self._timeout, total=max(REMAINING_MIN_S, self._deadline - asyncio.get_running_loop().time()))
+
+
+@contextlib.contextmanager
+def track_unknown_outcomes() -> Iterator[list[OutcomeUnknown]]:
+    """Wrap a retry loop. The loop must append each OutcomeUnknown that it catches to the yielded list.
+
+    OutcomeUnknown means that an attempt may have been executed. Once the list has an entry, two errors are replaced:
+
+    - `Unavailable` would wrongly promise that the call was not executed. The last OutcomeUnknown is raised instead.
+    - `Closed` is raised again with `perhaps_done=True`.
+    """
+    unknown_outcomes: list[OutcomeUnknown] = []
+    try:
+        yield unknown_outcomes
+    except Unavailable as error:
+        if unknown_outcomes:
+            raise unknown_outcomes[-1] from error
+        raise
+    except Closed as error:
+        if unknown_outcomes:
+            raise closed_in_flight(perhaps_done=True, endpoint=error.endpoint, attempts=error.attempts) from error
+        raise
 
 
 async def call_repeatable(
-    context: ClientContext, method: Method[RequestT, ResponseT], request: RequestT, purpose: Purpose, limit: TimeLimit
+    context: ClientContext,
+    method: Method[RequestT, ResponseT],
+    request: RequestT,
+    purpose: Purpose,
+    budget: TimeoutBudget,
 ) -> ResponseT:
-    """Make a call, and repeat it while its outcome is unknown and time is left.
+    """Make an idempotent call, and retry it after OutcomeUnknown. Other errors are not retried.
 
-    Raises OutcomeUnknown if the last attempt did, and other errors as every call.
+    Raise the last OutcomeUnknown if the time or the attempts run out, or if a retry fails with Unavailable.
     """
-    attempt = 1
-    while True:
-        try:
-            return await context.call(method, request, purpose, limit.left())
-        except OutcomeUnknown:
-            if attempt == ATTEMPTS_MAX or limit.passed:
-                raise
-            attempt += 1
+    with track_unknown_outcomes() as unknown_outcomes:
+        while True:
+            try:
+                return await context.call(method, request, purpose, budget.remaining())
+            except OutcomeUnknown as error:
+                unknown_outcomes.append(error)
+                if len(unknown_outcomes) == ATTEMPTS_MAX or budget.is_expired:
+                    raise

@@ -1,11 +1,11 @@
-"""Watches that continue by themselves: through leader changes, dead or frozen nodes and broken connections.
+"""Watches that resume automatically after leader changes, dead or frozen nodes, and broken connections.
 
-    WatchStream --batches--> WatchQueue --batches--> Watch --events--> the caller
+A `WatchStream` receives batches of events from a node. A `WatchQueue` buffers the batches until the caller reads them
+from the `Watch`.
 
-A watch knows the revision up to which it has all events. After a failure, it asks another node for the events after
-that revision, so no event is lost, repeated or reordered. If these events were compacted meanwhile, the watch ends with
-Compacted. If the caller does not read, only the queue of its own watch fills up; `watch_stream.py` says what happens to
-a watch with a full queue.
+A watch tracks the revision up to which it has received all events. After a failure, it resumes from that revision on
+another node, so no event is lost, duplicated or reordered. If the needed events have been compacted, the watch raises
+Compacted. A slow reader only fills its own queue and does not affect other watches (see `watch_stream.py`).
 """
 
 from __future__ import annotations
@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Final, Literal, Self, TypeAlias
 
 from raftkv._pb import watch_pb2
 from raftkv.client.coordination.watch_stream import CLOSED_TEXT, WatchQueue, WatchStream, find_watch_group
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidRequest
-from raftkv.client.keys import Text, encoding_error
-from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from
+from raftkv.client.keys import Text, encoding_error  # `Text` is str or bytes
+from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import Event, WatchBatch
 
 if TYPE_CHECKING:
@@ -31,13 +32,13 @@ __all__ = ["FILTERS", "WATCH_ID", "Filter", "Watch", "WatchCalls", "WatchStream"
 
 Filter: TypeAlias = Literal["noput", "nodelete"]
 FILTERS: Final = {"noput": watch_pb2.WatchCreateRequest.NOPUT, "nodelete": watch_pb2.WatchCreateRequest.NODELETE}
-WATCH_ID: Final = 1  # the same for all watches, because each gRPC stream carries only one
+WATCH_ID: Final = 1  # all watches can use the same id, because each gRPC stream carries only one watch
 
 
 class WatchCalls:
     """The watch methods of `AsyncClient`."""
 
-    _context: ClientContext
+    _context: ClientContext  # the client's settings and connections
 
     def watch(
         self,
@@ -53,61 +54,67 @@ class WatchCalls:
     ) -> Watch:
         """Watch keys as they change: `async with client.watch("config/", prefix=True) as w: async for event in w: ...`.
 
-        The watch reports every change from the start of the `async with` on. Watches of a client that ask for the same
-        events share one gRPC stream, as long as their callers read what arrives.
+        The watch reports every change after the `async with` is entered. If several watches of one client request the
+        same events, they share one gRPC stream as long as their readers keep up.
 
         Args:
-            key, end, prefix: as in `range`.
+            key, end, prefix: the keys to watch, as in `AsyncClient.range`.
             start_revision: the first revision to report, past or future; 0 reports changes from now on.
             prev: events also carry the previous value of the key.
             progress: `.batches()` also yields batches without events, when the server reports its revision.
             filters: "noput" leaves out puts; "nodelete" leaves out deletes.
-            timeout: seconds until a node must have begun the watch. After that, the watch continues until it is closed.
+            timeout: seconds to wait for a node to create the watch. Once created, the watch runs until it is closed.
         Raises:
-            Compacted: on iteration, if the next events were compacted away; `.compact_revision` is the oldest revision
-                left.
-            InvalidRequest: the server refuses the watch for good.
-            Unavailable: on entering, if no node began the watch in time.
+            Compacted: on iteration, if the next events have been compacted. `.compact_revision` is the oldest available
+                revision.
+            InvalidRequest: the server permanently rejected the watch.
+            Unavailable: on entering, if no node created the watch in time.
             Closed: the client was closed before the watch began. If it is closed later, the iteration ends.
 
         Same as etcd v3 `Watch`.
         """
-        unknown = set(filters) - set(FILTERS)
-        if unknown:
-            raise InvalidRequest(f"filters: {sorted(unknown)} are not of {sorted(FILTERS)}", code="INVALID_FILTER")
+        unknown_filters = set(filters) - set(FILTERS)
+        if unknown_filters:
+            raise InvalidRequest(
+                f"filters: {sorted(unknown_filters)} are not among {sorted(FILTERS)}", code="INVALID_FILTER"
+            )
         context = self._context
-        first, range_end = context.namespace.span(key, end, prefix)
+        start_key, range_end = context.namespace.span(key, end, prefix)
         try:
             request = watch_pb2.WatchCreateRequest(
-                key=first,
+                key=start_key,
                 range_end=range_end,
                 start_revision=start_revision,
-                progress_notify=True,  # otherwise, a watch that matches nothing would resume from an old revision
+                # Always request progress reports, because they advance the revision from which the watch resumes.
+                # Without them, a watch on keys that never change would resume from an old revision.
+                progress_notify=True,
                 filters=[FILTERS[name] for name in filters],
                 prev_kv=prev,
                 watch_id=WATCH_ID,
             )
         except ValueError as error:
             raise encoding_error(error) from None
-        limit_s = timeout_from(timeout, context.timeout).total
+        timeout_s = timeout_from(timeout, context.timeout).total  # the limit for all attempts together
         pool, namespace = context.pool, context.namespace
+        # A watch group holds the watches of this client that request the same events.
         stream = WatchStream(pool, namespace, request, find_watch_group(pool, namespace, request))
-        return Watch(pool, stream, limit_s, progress)
+        return Watch(pool, stream, timeout_s, progress)
 
 
 class Watch:
-    """A watch; made by `client.watch`. Use it in an `async with`, and iterate over it (events) or over `batches()`."""
+    """The result of `client.watch`. Enter it with `async with`, then iterate over it for events, or use `batches()`."""
 
     def __init__(self, pool: Pool, feed: WatchStream, limit_s: float | None, progress: bool) -> None:
         """
         Args:
+            pool: the client's connections to the nodes.
             feed: a new stream, which the watch starts.
-            limit_s: seconds until a node must have begun the watch; None waits for ever.
+            limit_s: seconds to wait for a node to create the watch. None waits forever.
             progress: whether `batches` also yields batches without events.
         """
         self._pool = pool
         self._queue = WatchQueue(feed)
-        self._limit_s = limit_s
+        self._create_timeout_s = limit_s
         self._progress = progress
         self._events: list[Event] = []  # events that were taken from the queue but not read yet, in reverse order
         self._started = False
@@ -115,7 +122,7 @@ class Watch:
 
     @property
     def revision(self) -> int:
-        """All events up to this revision were read from this watch; 0 before it began."""
+        """The revision up to which all events have been read from this watch, or 0 before the watch starts."""
         return self._revision
 
     @property
@@ -136,22 +143,24 @@ class Watch:
 
             weakref.finalize(self, on_collected)
 
+    @bounded_by_enclosing_deadline
     async def __aenter__(self) -> Self:
         self._start()
         queue = self._queue
         try:
-            async with asyncio.timeout(self._limit_s):
-                await queue.ready.wait()
+            async with asyncio.timeout(self._create_timeout_s):
+                await queue.ready.wait()  # until a node has created the watch, or the watch has ended
         except TimeoutError:
             await self.aclose()
-            text = f"no node began the watch in time: {', '.join(self._pool.addresses)}"
+            text = f"no node created the watch in time: {', '.join(self._pool.addresses)}"
             raise DeadlineExceeded(text, code="UNREACHABLE") from None
         except BaseException:
             await self.aclose()
             raise
         if queue.failure is not None and not isinstance(queue.failure, Compacted):
             raise queue.failure
-        # Not `queue.next_revision`: it also counts events that have arrived in the queue but were not read yet.
+        # No event has been read yet, so start just before the watch's first revision. `queue.next_revision` would be
+        # wrong here, because it has already advanced past any queued events.
         self._revision = max(0, queue.first_revision - 1)
         return self
 
@@ -161,11 +170,11 @@ class Watch:
         await self.aclose()
 
     def stop(self) -> None:
-        """End the watch, without waiting. Events that were not read are dropped, and the iteration ends."""
+        """Close the watch without blocking. Unread events are dropped, and the iteration ends."""
         self._queue.end(Closed(CLOSED_TEXT))
 
     async def aclose(self) -> None:
-        """As `stop`."""
+        """Close the watch, like `stop`."""
         self.stop()
 
     def __aiter__(self) -> Self:
@@ -174,21 +183,24 @@ class Watch:
     async def __anext__(self) -> Event:
         while not self._events:
             batch = await self._next_batch()
-            # Several tasks may read one watch, and another one may have added a batch meanwhile.
+            # Several tasks may read one watch, so `_events` may no longer be empty.
             self._events[:0] = reversed(batch.events)
         event = self._events.pop()
-        # While events of this batch are unread, one of them may belong to the same revision.
+        # Unread events may share `event.revision`. If any remain, only the previous revision counts as fully read.
         self._revision = max(self._revision, event.revision - bool(self._events))
         return event
 
     def _put_back(self, event: Event | None) -> None:
-        """Have the next reader read this event again: the thread that asked for it did not get it."""
+        """Push an event back for the next read.
+
+        The blocking client calls this if a thread requested the event but was interrupted before receiving it.
+        """
         if event is not None:
             self._events.append(event)
             self._revision = min(self._revision, event.revision - 1)
 
     async def batches(self) -> AsyncIterator[WatchBatch]:
-        """The events in the batches in which they arrived. Each batch holds one or more whole revisions."""
+        """Yield the events in the batches in which they arrived. Each batch holds one or more whole revisions."""
         while True:
             try:
                 batch = await self._next_batch()
@@ -198,11 +210,12 @@ class Watch:
                 self._revision = batch.revision
                 yield batch
 
+    @bounded_by_enclosing_deadline
     async def _next_batch(self) -> WatchBatch:
         self._start()
         try:
             return await self._queue.get()
         except Closed as closed:
-            if closed.message == CLOSED_TEXT:
+            if closed.message == CLOSED_TEXT:  # this message marks a normal close
                 raise StopAsyncIteration from None
             raise

@@ -1,24 +1,26 @@
-"""The streams behind watches. A stream continues at another node after a failure, and equal watches share a stream.
+"""The gRPC streams that deliver events to watches, including failover and the sharing of streams between watches.
 
-    WatchStream (one task, one gRPC stream at a time) --batches--> WatchQueue of a watch --events--> its reader
-                                                      \\---> WatchQueue of another watch on the same keys
+Each watch has a `WatchQueue`, from which the application reads. A `WatchStream` runs a task that receives batches of
+events from one gRPC stream and puts them into one or more queues. When the gRPC stream fails, the task opens a new one,
+on another node if possible.
 
-When its gRPC stream fails, a `WatchStream` opens a new one, at another node if possible.
+Two watches of a client are *equal* if they request the same events, regardless of their start revision. Each watch
+starts with its own stream. Among equal watches, the first stream to catch up with the cluster's revision becomes the
+*shared stream*. The other watches move to it once they have caught up too. A thousand equal watches therefore cost the
+server no more than one does.
 
-Two watches of a client are *equal* if they ask for the same events, whatever revision they start from. Each watch
-begins with a stream of its own. The first of these streams that has caught up with the cluster's revision becomes the
-shared stream. The other equal watches move to the shared stream as soon as they have caught up too. So the nodes serve
-a thousand equal watches as one.
+A stream with a single watch stops reading while the watch's queue is full, so gRPC flow control pauses the node. A
+shared stream never blocks. Instead, it detaches a watch whose queue is full. That watch drains its queue, resumes on
+its own stream, and rejoins the shared stream once it has caught up.
 
-A stream with one watch waits for its reader, so flow control pauses the node. A shared stream waits for no reader: a
-watch whose queue is full is detached, reads what its queue holds, continues on a stream of its own, and rejoins once it
-has caught up.
+    own stream --caught up--> shared stream --queue full--> no stream --queue drained--> own stream
 
-    own stream --caught up--> shared stream --queue full--> no stream --queue read to the end--> own stream
+Invariants:
+- A queue has received exactly the events before its `next_revision`.
+- A stream will deliver all events from its own `next_revision` on.
+- For each queue of a stream, `stream.next_revision <= queue.next_revision`.
 
-Invariants: A queue has received everything before its `next_revision`, and nothing from there on. A stream has yet to
-deliver everything from its own `next_revision` on, which is never larger than the `next_revision` of any of its queues.
-So a queue that moves to another stream drops the events that it has already, and misses none.
+A queue that moves to another stream therefore misses no events, and only has to drop duplicates.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ import grpc.aio
 
 from raftkv._pb import common_pb2, watch_pb2
 from raftkv.client.calls.faults import Fault, FaultKind, error_of, fault_from_cancel_reason, fault_from_rpc_error
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
@@ -46,9 +48,9 @@ from raftkv.client.results import Event, KeyValue, WatchBatch
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
-QUEUE_BATCHES: Final = 16  # a watch's queue is full when it holds this many unread batches
-CLOSED_TEXT: Final = "the watch was closed"  # a `Closed` error with this message ends the iteration and is not raised
-BACKOFF: Final = Retry()
+QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
+CLOSED_TEXT: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
+BACKOFF: Final = Retry()  # the default retry policy, which sets the pause before a gRPC stream is reopened
 
 _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
@@ -63,8 +65,12 @@ class WatchGroup:
 
 
 def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchCreateRequest) -> WatchGroup:
-    """The group of the client's watches that ask for the same events as `request`; created for the first of them."""
+    """Return the group of the client's watches that request the same events as `request`, creating it if necessary.
+
+    `namespace` holds the prefix that the client adds to all its keys.
+    """
     groups: weakref.WeakValueDictionary[object, WatchGroup]
+    # `singletons` holds the objects that a client shares with its clones (see `AsyncClient.with_options`).
     groups = pool.singletons.setdefault("watches", weakref.WeakValueDictionary())
     group_key = (namespace.prefix, request.key, request.range_end, request.prev_kv, frozenset(request.filters))
     group = groups.get(group_key)
@@ -74,16 +80,15 @@ def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchC
 
 
 class WatchQueue:
-    """The batches that arrived for one watch and were not read yet.
+    """The unread batches of one watch.
 
-    It has no reference to its `Watch`, so that a watch that is dropped without being closed can be garbage collected.
+    The queue holds no reference to its `Watch`, so an abandoned watch can be garbage collected.
 
     Attributes:
-        stream: the stream that delivers to this queue now; None before `begin`, after the end, and while the queue is
-            detached.
-        first_revision: the first revision to report. For a watch "from now on", 0 until a node has begun the watch.
+        stream: the stream that delivers to this queue now; None before `begin`, after `end`, and while detached.
+        first_revision: the first revision to report. Without a start revision, it is 0 until the watch is created.
         next_revision: everything before this revision has arrived.
-        ready: set when a node has begun the watch, or when the watch has ended.
+        ready: set when a node has created the watch, or when the watch has failed or been closed.
         failure: why the watch has ended; None before that.
     """
 
@@ -100,24 +105,29 @@ class WatchQueue:
         self.ready = asyncio.Event()
         self.failure: RaftkvError | None = None
         self._own_stream = stream  # the last stream that was made for this queue
-        self._batches: asyncio.Queue[WatchBatch | RaftkvError] = asyncio.Queue(QUEUE_BATCHES)
+        self._batches: asyncio.Queue[WatchBatch | RaftkvError] = asyncio.Queue(QUEUE_BATCHES_MAX)
 
     def begin(self) -> None:
-        """Start the stream. Raises Closed."""
+        """Start the stream. Raise Closed if the client is closed."""
         self._own_stream.start()
         self._own_stream.add(self)
 
     async def get(self) -> WatchBatch:
-        """Wait for the next batch. Raises what ended the watch: Closed at once, other failures after the last batch."""
+        """Wait for the next batch, or raise `failure`.
+
+        Closed is raised immediately. Other failures are raised after the queued batches have been read.
+        """
         failure, batches = self.failure, self._batches
         if failure is not None and (batches.empty() or isinstance(failure, Closed)):
             raise failure
         if self.stream is None and batches.empty():
             self._resume()
-        got = await batches.get()
-        if isinstance(got, RaftkvError):
-            raise got
-        return got
+        item = await batches.get()
+        if self.failure is not None and batches.empty():  # wake the next waiting reader, if any
+            batches.put_nowait(self.failure)
+        if isinstance(item, RaftkvError):
+            raise item
+        return item
 
     def end(self, failure: RaftkvError) -> None:
         """End the watch because of `failure`. Only the first failure counts."""
@@ -133,40 +143,41 @@ class WatchQueue:
 
     @property
     def full(self) -> bool:
-        """Whether there is no room for another batch."""
+        """Whether the queue is full."""
         return self._batches.full()
 
     @property
     def keeps_up(self) -> bool:
-        """Whether only few batches are unread."""
-        return self._batches.qsize() < QUEUE_BATCHES // 2
+        """Whether the reader is keeping up, meaning that the queue is less than half full."""
+        return self._batches.qsize() < QUEUE_BATCHES_MAX // 2
 
     def on_created(self, revision: int) -> None:
-        """A node has begun the watch and will send everything from `revision` on."""
+        """Record that a node has created the watch and will send all events from `revision` on."""
         self.first_revision = self.first_revision or revision
         self.next_revision = max(self.next_revision, revision)
         self.ready.set()
 
     async def put(self, batch: WatchBatch) -> None:
-        """Add a batch, except for the events that arrived before. Waits for room."""
+        """Add a batch, dropping events that were already received. Block while the queue is full."""
         if batch.revision >= self.next_revision:
-            await self._batches.put(self._only_new(batch))
+            await self._batches.put(self._drop_seen_events(batch))
 
     def put_nowait(self, batch: WatchBatch) -> None:
-        """As `put`, for a queue that is not full."""
+        """Add a batch like `put`. The queue must not be full."""
         if batch.revision >= self.next_revision:
-            self._batches.put_nowait(self._only_new(batch))
+            self._batches.put_nowait(self._drop_seen_events(batch))
 
     def on_stream_ended(self, failure: RaftkvError) -> None:
-        """The stream has failed, so end this watch too, unless another stream can continue it.
+        """Handle the failure of this queue's stream, which normally fails the watch too.
 
-        Another stream can do so if the failed one needed history that was compacted, and this queue does not need it.
+        A watch can survive a Compacted error if its queue is ahead of the stream. For example, the stream needs
+        revision 5, history starts at 8, and this queue needs 10. The watch then resumes on another stream.
         """
         stream = self.stream
         assert stream is not None
         stream.remove(self)
-        compacted = failure.compact_revision if isinstance(failure, Compacted) else 0
-        if stream.next_revision < compacted <= self.next_revision:
+        compact_revision = failure.compact_revision if isinstance(failure, Compacted) else 0
+        if stream.next_revision < compact_revision <= self.next_revision:
             try:
                 self._resume()
             except RaftkvError as error:
@@ -174,30 +185,31 @@ class WatchQueue:
         else:
             self.end(failure)
 
-    def _only_new(self, batch: WatchBatch) -> WatchBatch:
-        first, self.next_revision = self.next_revision, batch.revision + 1
-        if not batch.events or batch.events[0].revision >= first:
+    def _drop_seen_events(self, batch: WatchBatch) -> WatchBatch:
+        first_new_revision, self.next_revision = self.next_revision, batch.revision + 1
+        if not batch.events or batch.events[0].revision >= first_new_revision:
             return batch
-        return WatchBatch(tuple(event for event in batch.events if event.revision >= first), batch.revision)
+        return WatchBatch(
+            tuple(event for event in batch.events if event.revision >= first_new_revision), batch.revision
+        )
 
     def _resume(self) -> None:
-        """Continue from `next_revision`: on the shared stream if it has not passed that revision, else on a new one."""
+        """Resume from `next_revision`, on the shared stream if possible, and otherwise on a new stream."""
         group = self._own_stream.group
-        shared = group.shared_stream if group is not None else None
-        if shared is not None and shared.serves_from(self.next_revision):
-            shared.add(self)
+        shared_stream = group.shared_stream if group is not None else None
+        if shared_stream is not None and shared_stream.serves_from(self.next_revision):
+            shared_stream.add(self)
         else:
             self._own_stream = self._own_stream.copy_from(self.next_revision)
             self.begin()
 
 
 class WatchStream:
-    """One watch at a node, for one or several equal watches of the client.
+    """One server-side watch, which feeds one or more equal watches of the client.
 
     Attributes:
         group: the watches that may share this stream; None if it is never shared.
-        next_revision: everything before this revision was delivered, or is not wanted. For a watch "from now on", 0
-            until a node has begun the watch.
+        next_revision: the next revision to deliver. Without a start revision, it is 0 until the watch is created.
         address: the address of the node that serves the stream now; "" while there is none.
         failure: why the stream ended.
     """
@@ -216,37 +228,40 @@ class WatchStream:
         self._pool = pool
         self._namespace = namespace
         self._request = request
-        self._queues: dict[WatchQueue, None] = {}
-        self._cancel: Callable[[], None] = lambda: None  # ends `_run`, once `start` has begun it
-        self._fragments: list[common_pb2.Event] = []  # of a response that is not complete yet
-        self._attempts = 0  # gRPC streams that ended since a node last began the watch
-        self._metadata: TokenMetadata = ()  # with which the present gRPC stream began
-        self._retry_after_s = 0.0  # the pause before the next gRPC stream, if the node has asked for one
-        # The store's revision when the node began the watch. The stream has caught up when it has passed this revision.
-        # None: not known, because the stream had to wait for a full queue and may have fallen behind.
-        self._live_after: int | None = 0
+        self._queues: dict[WatchQueue, None] = {}  # used as an ordered set
+        self._cancel: Callable[[], None] = lambda: None  # cancels the `_run` task; set by `start`
+        self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
+        self._attempts = 0  # the number of gRPC streams that have ended since a node last created the watch
+        self._metadata: TokenMetadata = ()  # the auth metadata of the current gRPC stream
+        self._retry_after_s = 0.0  # the retry delay that the node requested, if any
+        # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
+        # The value becomes None when the stream blocks on a full queue, because the cluster may advance meanwhile.
+        self._catch_up_revision: int | None = 0
 
     def copy_from(self, next_revision: int) -> WatchStream:
-        """A new stream for the same events, from a revision on."""
+        """Return a new stream for the same events that starts at `next_revision`."""
         request = watch_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
         request.start_revision = next_revision
         return type(self)(self._pool, self._namespace, request, self.group)
 
     def start(self) -> None:
-        """Run until the last queue is removed, or a failure is final. Raises Closed."""
+        """Start the background task, which runs until the last queue is removed or a permanent error occurs.
+
+        Raise Closed if the client is closed.
+        """
         self._pool.ensure_open()
         self._cancel = self._pool.spawn(self._run(), f"watch {self.next_revision}")
 
     # --- delivering -------------------------------------------------------------------------------------------------
 
     def add(self, queue: WatchQueue) -> None:
-        """Deliver to `queue` too."""
+        """Start delivering to `queue`."""
         queue.stream = self
         self._queues[queue] = None
 
     def remove(self, queue: WatchQueue) -> None:
-        """Deliver to `queue` no longer. If it was the last queue, the stream ends."""
+        """Stop delivering to `queue`. If it was the last queue, cancel the stream."""
         queue.stream = None
         del self._queues[queue]
         if not self._queues:
@@ -254,7 +269,7 @@ class WatchStream:
             self._cancel()
 
     def serves_from(self, revision: int) -> bool:
-        """Whether a node serves this stream, and everything from `revision` on is still to be delivered."""
+        """Return whether this stream is connected and has not delivered `revision` yet."""
         return self.address != "" and self.next_revision <= revision
 
     async def _deliver(self, batch: WatchBatch) -> None:
@@ -268,21 +283,23 @@ class WatchStream:
         for queue in tuple(self._queues):
             if queue.full:
                 self._stop_sharing()  # other watches must not have to wait for this reader
-                self._live_after = None
+                self._catch_up_revision = None
             await queue.put(batch)
-        self._share(offer=self._live_after is not None and self.next_revision > self._live_after)
+        self._share(
+            may_become_shared=self._catch_up_revision is not None and self.next_revision > self._catch_up_revision
+        )
 
-    def _share(self, *, offer: bool) -> None:
-        """Move the queues to the shared stream, unless that stream has already delivered events which they still need.
+    def _share(self, *, may_become_shared: bool) -> None:
+        """Move this stream's queues to the shared stream, unless the shared stream is ahead of this stream.
 
         Args:
-            offer: become the shared stream if there is none.
+            may_become_shared: become the shared stream if there is none.
         """
         group = self.group
         if group is None:
             return
         if group.shared_stream is None:
-            if offer and self._queues:
+            if may_become_shared and self._queues:
                 group.shared_stream = self
         elif group.shared_stream is not self and group.shared_stream.serves_from(self.next_revision):
             for queue in tuple(self._queues):
@@ -297,13 +314,13 @@ class WatchStream:
     # --- receiving --------------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        refused_by: tuple[Endpoint, ...] = ()
+        failed_endpoints: tuple[Endpoint, ...] = ()
         try:
             while self.failure is None:
                 try:
-                    self._metadata = await self._pool.login.ensure()
-                    endpoint = await self._pool.pick_for_stream(refused_by)
-                    refused_by = () if await self._watch_at(endpoint) else (endpoint,)
+                    self._metadata = await self._pool.login.ensure()  # logs in if necessary
+                    endpoint = await self._pool.pick_for_stream(failed_endpoints)
+                    failed_endpoints = () if await self._watch_at(endpoint) else (endpoint,)
                 except RaftkvError as error:
                     self.failure = error
                 if self.failure is None:
@@ -321,8 +338,9 @@ class WatchStream:
                 queue.on_stream_ended(Closed(CLOSED_TEXT) if self.failure is None else self.failure)
 
     async def _watch_at(self, endpoint: Endpoint) -> bool:
-        """Watch over a gRPC stream to this node until that stream ends. Returns False if it ended with an error."""
-        epoch = endpoint.breaker.connection_epoch
+        """Open a gRPC stream to `endpoint`, and read it until it ends. Return False if it ended with an error."""
+        epoch = endpoint.breaker.connection_epoch  # the breaker ignores results from earlier connections
+        # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
         call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"), *self._metadata))
         self._fragments.clear()
         self._request.start_revision = self.next_revision
@@ -333,65 +351,67 @@ class WatchStream:
                 if not isinstance(response, watch_pb2.WatchResponse):
                     break
                 endpoint.answered(epoch)
-                self._pool.observe(endpoint, response.header)
+                self._pool.observe(endpoint, response.header)  # records the revision, term and leader
                 if not await self._handle(response, endpoint.address):
                     break
         except grpc.aio.AioRpcError as error:
             fault = fault_from_rpc_error(error)
-            learn_from_fault(self._pool, endpoint, epoch, fault)
+            update_routing_after_fault(self._pool, endpoint, epoch, fault)
             self._on_fault(fault, endpoint.address)
             return False
         except asyncio.InvalidStateError:
             pass  # the call ended before the first write
         except asyncio.CancelledError:
-            if being_cancelled():
+            if being_cancelled():  # this task was cancelled, not just the gRPC call
                 raise
-            # The pool abandoned the stream, because the node fell silent or stopped serving.
+            # The pool abandoned the stream, because the node became unresponsive or stopped serving.
         finally:
             self.address = ""
             endpoint.close_stream(call)
-            endpoint.breaker.release_trial(epoch)
+            endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
         return True
 
     def _on_fault(self, fault: Fault, address: str) -> None:
-        """End the watch, unless another gRPC stream can continue it."""
+        """Fail the watch if the fault is permanent. Otherwise, `_run` retries with a new gRPC stream."""
         self._retry_after_s = fault.retry_after_s
         will_log_in = fault.kind is FaultKind.TOKEN and self._pool.login.on_refused(self._metadata)
         if fault.kind.is_final and not will_log_in:
             self.failure = error_of(fault, endpoint=address, attempts=1)
 
     async def _send_request(self, call: _Stream) -> None:
-        """Send the request before anything reads from `call`."""
-        writing = asyncio.ensure_future(call.write(watch_pb2.WatchRequest(create_request=self._request)))
+        """Send the request that creates the watch. This must happen before anything reads from `call`."""
+        write_task = asyncio.ensure_future(call.write(watch_pb2.WatchRequest(create_request=self._request)))
 
         def cancel(_: object) -> None:
-            writing.cancel()
+            write_task.cancel()
 
-        # In grpc.aio, a write waits for ever if the call ends before its metadata was sent.
+        # In grpc.aio, a write waits forever if the call ends before its metadata was sent.
         call.add_done_callback(cancel)
         try:
-            await writing
+            await write_task
         except asyncio.CancelledError:
             if being_cancelled() or call.cancelled():
                 raise
-            await call.read()  # raises what the call ended with
+            await call.read()  # raises the call's error
 
     async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
         """Handle a response of the node at `address`. Returns False if the node has cancelled the watch."""
         if response.canceled:
             if response.compact_revision:
                 text = f"history before revision {response.compact_revision} is gone"
-                compacted = Compacted(text, code="COMPACTED")
-                compacted.compact_revision = response.compact_revision
-                self.failure = compacted
+                error = Compacted(text, code="COMPACTED")
+                error.compact_revision = response.compact_revision
+                self.failure = error
             elif (fault := fault_from_cancel_reason(response.cancel_reason)).kind in (
                 FaultKind.TOKEN,
                 FaultKind.DENIED,
             ):
                 self._on_fault(fault, address)
             elif response.created:
-                kind = Compacted if "compacted" in response.cancel_reason else InvalidRequest
-                self.failure = kind(response.cancel_reason or "the server refused it", code="WATCH_REFUSED")
+                error_class = Compacted if "compacted" in response.cancel_reason else InvalidRequest
+                self.failure = error_class(
+                    response.cancel_reason or "the server rejected the watch", code="WATCH_REFUSED"
+                )
             return False
         if response.created:
             self._attempts = 0
@@ -404,28 +424,28 @@ class WatchStream:
                 return True
             events, self._fragments = self._fragments, []
             # This node may repeat events that the previous node has sent.
-            new = [event for event in events if event.kv.mod_revision >= self.next_revision]
-            if new:
-                self.next_revision = new[-1].kv.mod_revision + 1
-                await self._deliver(self.make_batch(new, self.next_revision - 1, response.header))
+            new_events = [event for event in events if event.kv.mod_revision >= self.next_revision]
+            if new_events:
+                self.next_revision = new_events[-1].kv.mod_revision + 1
+                await self._deliver(self.make_batch(new_events, self.next_revision - 1, response.header))
         elif response.header.revision >= self.next_revision:
             self.next_revision = response.header.revision + 1
             await self._deliver(self.make_batch([], response.header.revision, response.header))
         return True
 
     def _on_created(self, store_revision: int) -> None:
-        """A node has begun the watch; its store was at this revision."""
-        self._live_after = store_revision
+        """Handle a node's confirmation that it created the watch at `store_revision`."""
+        self._catch_up_revision = store_revision
         if not self.next_revision:
             self.next_revision = store_revision + 1
         for queue in self._queues:
             queue.on_created(self.next_revision)
-        self._share(offer=self.next_revision == store_revision + 1)
+        self._share(may_become_shared=self.next_revision == store_revision + 1)
 
     def make_batch(
         self, events: Sequence[common_pb2.Event], revision: int, header: common_pb2.ResponseHeader
     ) -> WatchBatch:
-        """The batch to deliver. Subclasses may add to it, for instance from the response's `header`."""
+        """Return the batch to deliver. Subclasses may add data from the response's `header`."""
         return WatchBatch(tuple(self._event(event) for event in events), revision)
 
     def _event(self, event: common_pb2.Event) -> Event:

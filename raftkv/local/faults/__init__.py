@@ -1,1 +1,1 @@
-"""Faults of network, disk, clock and memory for a local cluster. Start reading at `injector`."""
+"""Injects network, disk, clock and memory faults into local clusters. The entry point is the `injector` module."""

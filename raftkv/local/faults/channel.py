@@ -1,4 +1,7 @@
-"""The supervisor's end of the socket to the library in a node's process (`raftkv.injected`)."""
+"""A socket that carries fault injection settings from a local cluster's supervisor to a node.
+
+Each update is one JSON line. In the node, `raftkv.injected` applies the update and acknowledges it with one byte.
+"""
 
 from __future__ import annotations
 
@@ -9,41 +12,44 @@ from typing import Any
 
 
 class FaultChannel:
-    """Carries a node's settings to its process. A process that starts later gets them too."""
+    """Sends `settings` to one node's process, and sends them again whenever the node restarts."""
 
     def __init__(self) -> None:
         self.settings: dict[str, Any] = {}
         self._socket: socket.socket | None = None
-        self._sent: dict[str, Any] | None = None
-        self._unanswered = 0  # lines
+        self._sent_settings: dict[str, Any] | None = None
+        self._pending_acks = 0  # updates sent but not yet acknowledged
         self.has_answered = False
-        """Whether the process has the library, as of the last `deliver`. Older versions and etcd do not have it."""
+        """Whether the process has acknowledged any update, as of the last `deliver` call.
+
+        etcd and older raftkv versions never answer, because they lack fault injection.
+        """
 
     def open(self) -> socket.socket:
-        """The other end, for a new process. The first settings wait in it."""
+        """Create a socket pair and send the current settings. Return the socket for the new node process to inherit."""
         self.close()
-        self._socket, other = socket.socketpair()
+        self._socket, node_socket = socket.socketpair()
         self._socket.setblocking(False)
-        self._sent, self._unanswered, self.has_answered = None, 0, False
+        self._sent_settings, self._pending_acks, self.has_answered = None, 0, False
         self.deliver()
-        return other
+        return node_socket
 
     def deliver(self) -> bool:
-        """Send `settings` if they have changed. Returns whether the process has confirmed them."""
+        """Send `settings` if they changed, without blocking. Return whether the node has acknowledged them."""
         if self._socket is None:
             return False
         with contextlib.suppress(BlockingIOError, ConnectionError):
-            if self._sent != self.settings:
+            if self._sent_settings != self.settings:
                 self._socket.sendall(json.dumps(self.settings).encode() + b"\n")
-                self._sent = self.settings
-                self._unanswered += 1
-            if answers := self._socket.recv(4096):
-                self._unanswered -= len(answers)
+                self._sent_settings = self.settings
+                self._pending_acks += 1
+            if acks := self._socket.recv(4096):
+                self._pending_acks -= len(acks)
                 self.has_answered = True
-        return self._sent == self.settings and not self._unanswered
+        return self._sent_settings == self.settings and not self._pending_acks
 
     def close(self) -> None:
-        """Close the socket. May be called twice."""
+        """Close the socket. Safe to call more than once."""
         if self._socket is not None:
             self._socket.close()
             self._socket = None

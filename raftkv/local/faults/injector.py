@@ -1,9 +1,12 @@
-"""Keeps the list of a cluster's faults, and puts it in force: in the proxies, and in the library inside each node.
+"""Tracks the active faults of a local cluster and applies them.
 
-    n1 --> proxy (n1, n2) --> n2       Each node sends on the connections that it has dialled. So one proxy carries
-    n1 <-- proxy (n2, n1) <-- n2       the messages of one direction, and need not look into them.
+Disk, clock and memory faults are sent as settings to `raftkv.injected`, which runs inside each node process.
 
-The proxies come with the first fault of the network, and stay. Until then, the nodes are connected directly.
+Network faults use one TCP proxy per link, where a link is an ordered pair of nodes (sender, receiver). A node sends
+Raft messages only over connections that it opened. Each proxy therefore carries messages in one direction only, and can
+disrupt that direction without parsing the traffic.
+
+Nodes connect directly until the first network fault starts the proxies. The proxies then stay in place.
 """
 
 from __future__ import annotations
@@ -20,105 +23,114 @@ from raftkv.local.faults import power
 from raftkv.local.faults.kinds import Fault
 from raftkv.local.faults.proxy import Conditions
 from raftkv.local.faults.proxy_process import ProxyProcess
-from raftkv.local.layout import Layout
+from raftkv.local.layout import Layout  # the cluster's directory, host and nodes
 from raftkv.local.process import NodeProcess
 
 _POLL_S = 0.005
-_CONFIRM_TIMEOUT_S = 30.0  # a node that is starting confirms its settings late
-_RECONNECT_TIMEOUT_S = 1.0  # a node that is no member any longer never connects again
+_CONFIRM_TIMEOUT_S = 30.0  # generous, because a node that is still starting is slow to acknowledge its settings
+# How long to wait for nodes to reconnect through new proxies. The wait needs a limit, because a node that was removed
+# from the cluster never reconnects.
+_RECONNECT_TIMEOUT_S = 1.0
 
 
 def conditions_of(faults: Iterable[Fault]) -> Conditions:
-    """What these faults together do to a link. Of two faults of one kind, the later one counts."""
+    """Combine the faults on a link into its network conditions. For each kind, the most recent fault wins."""
+    # A fault's amount is a number of seconds for "delay", and a probability for "drop" and "reset".
     amounts = {fault.kind: fault.amount for fault in faults}
     is_cut = "partition" in amounts or "cut" in amounts
     return Conditions(is_cut, amounts.get("delay", 0.0), amounts.get("drop", 0.0), amounts.get("reset", 0.0))
 
 
 class Injector:
-    """The faults of one started cluster. `process` gives the present process of a node."""
+    """Manages the faults of a running cluster. `process` returns the current process for a node name."""
 
     def __init__(self, layout: Layout, process: Callable[[str], NodeProcess]) -> None:
         self.faults: tuple[Fault, ...] = ()
         self._layout = layout
-        self._process = process
+        self._get_process = process
         self._ids = itertools.count(1)
         self._lock = asyncio.Lock()
-        self._links = list(itertools.permutations(layout.names, 2))  # sender and receiver
+        self._links = list(itertools.permutations(layout.names, 2))  # (sender, receiver) pairs
         self._proxies: ProxyProcess | None = None
-        self._routes: dict[tuple[str, str], int] = {}  # the port of each link's proxy
-        self._unsynced: dict[str, power.UnsyncedWrites] = {}  # by node, before a power cut
+        self._proxy_ports: dict[tuple[str, str], int] = {}  # link -> port of its proxy
+        self._unsynced_writes: dict[str, power.UnsyncedWrites] = {}  # keyed by node name; only used during `cut_power`
 
     async def add(self, fault: Fault) -> Fault:
-        """Put a fault in force. Returns it with its id."""
+        """Activate a fault, and return a copy with its assigned id."""
         async with self._lock:
             self._forget_dead_proxies()
-            before = self.faults
+            previous_faults = self.faults
             try:
-                if self._proxies is None and fault.links:
+                if self._proxies is None and fault.links:  # only network faults have links
                     await self._insert_proxies()
                 fault = dataclasses.replace(fault, id=next(self._ids), since=time.time())
                 self.faults += (fault,)
                 await self._apply()
             except LocalClusterError:
-                self.faults = before
+                self.faults = previous_faults
                 self._send_settings()
                 raise
             return fault
 
-    async def remove(self, number: int | None) -> list[Fault]:
-        """End the fault with this id, or all faults. Returns those that have ended."""
+    async def remove(self, fault_id: int | None) -> list[Fault]:
+        """Remove the fault with this id, or all faults if the id is None. Return the removed faults."""
         async with self._lock:
-            ended = [fault for fault in self.faults if number in (None, fault.id)]
-            if number is not None and not ended:
-                active = ", ".join(str(fault.id) for fault in self.faults) or "none"
-                raise LocalClusterError(f"there is no fault {number!r} (active: {active})")
-            self.faults = tuple(fault for fault in self.faults if fault not in ended)
+            removed_faults = [fault for fault in self.faults if fault_id in (None, fault.id)]
+            if fault_id is not None and not removed_faults:
+                active_ids = ", ".join(str(fault.id) for fault in self.faults) or "none"
+                raise LocalClusterError(f"there is no fault {fault_id!r} (active: {active_ids})")
+            self.faults = tuple(fault for fault in self.faults if fault not in removed_faults)
             self._forget_dead_proxies()
             await self._apply()
-            return ended
+            return removed_faults
 
     async def cut_power(self, names: Sequence[str]) -> None:
-        """Record the syncs of these nodes for a while, kill them together, and undo their other writes."""
+        """Simulate a power cut on the named nodes.
+
+        The nodes first record their disk syncs for `power.WINDOW_S` seconds. They are then killed, and the writes that
+        they did not sync are discarded.
+        """
         async with self._lock:
-            self._unsynced = {name: power.UnsyncedWrites(self._layout.data(name)) for name in names}
+            self._unsynced_writes = {name: power.UnsyncedWrites(self._layout.data(name)) for name in names}
             try:
                 await self._apply()
                 await asyncio.sleep(power.WINDOW_S)
                 for name in names:
-                    self._process(name).kill()
-                for name in names:  # without an await, so that no restart comes between
-                    self._process(name).kill_now()
-                    self._unsynced[name].lose()
+                    self._get_process(name).kill()
+                for name in names:  # no await here, so a node cannot be restarted before its writes are discarded
+                    self._get_process(name).kill_now()  # unlike `kill`, this blocks until the process has exited
+                    self._unsynced_writes[name].discard()
             finally:
-                self._unsynced = {}
+                self._unsynced_writes = {}
                 self._send_settings()
 
     def settings(self, name: str) -> dict[str, Any]:
-        """What the library in a node is to do: see `raftkv.injected`."""
+        """Return the fault settings for a node, in the format that `raftkv.injected` expects."""
         settings: dict[str, Any] = {}
         for node in self._layout.nodes:
-            if port := self._routes.get((name, node.name)):
+            if port := self._proxy_ports.get((name, node.name)):
+                # A route tells the node to connect to the proxy's port instead of the peer's port.
                 settings.setdefault("routes", []).append((node.peer_port, port))
-        if name in self._unsynced:
-            settings["sync_journal"] = str(self._unsynced[name].journal)
+        if name in self._unsynced_writes:
+            # The file in which the node records its disk syncs before a power cut.
+            settings["sync_journal"] = str(self._unsynced_writes[name].journal)
         for fault in self.faults:
             match fault.kind if name in fault.nodes else None:
                 case "slow-disk":
-                    settings["sync_s"] = fault.amount
+                    settings["sync_s"] = fault.amount  # the delay of each disk sync
                 case "full-disk":
                     settings["disk_is_full"] = True
                 case "clock":
                     settings["clock_offset_s" if fault.is_offset else "clock_rate"] = fault.amount
                 case "memory":
-                    settings["ballast_bytes"] = int(fault.amount)
+                    settings["ballast_bytes"] = int(fault.amount)  # how much extra memory the node allocates
         return settings
 
     def close(self) -> None:
-        """End the proxies. Needs no event loop."""
+        """Stop the proxies. This works without a running event loop."""
         if self._proxies is not None:
             self._proxies.close()
-        self._proxies, self._routes = None, {}
+        self._proxies, self._proxy_ports = None, {}
 
     def _forget_dead_proxies(self) -> None:
         if self._proxies is not None and not self._proxies.alive:
@@ -126,18 +138,23 @@ class Injector:
             self.faults = tuple(fault for fault in self.faults if not fault.links)
 
     async def _insert_proxies(self) -> None:
-        """Move all connections to proxies. Each node moves one at a time, so that the others still hear the leader."""
+        """Start the proxies and reroute all peer connections through them.
+
+        Rerouting briefly drops a connection. Each round therefore reroutes only one outgoing link per node, so that the
+        leader loses at most one follower at a time. With three nodes, the first round reroutes n1->n2, n2->n3 and
+        n3->n1.
+        """
         layout, names = self._layout, self._layout.names
-        peers = {node.name: layout.peer(node) for node in layout.nodes}
+        peers = {node.name: layout.peer(node) for node in layout.nodes}  # node name -> peer address
         self._proxies = ProxyProcess()
         try:
             ports = await self._proxies.listen([peers[receiver] for _, receiver in self._links], layout.host)
-            for distance in range(1, len(names)):
-                moved = list(zip(names, names[distance:] + names[:distance], strict=True))
-                self._routes |= {link: ports[self._links.index(link)] for link in moved}
+            for ring_offset in range(1, len(names)):
+                rerouted_links = list(zip(names, names[ring_offset:] + names[:ring_offset], strict=True))
+                self._proxy_ports |= {link: ports[self._links.index(link)] for link in rerouted_links}
                 deadline = time.monotonic() + _RECONNECT_TIMEOUT_S
-                expected = {link for link in moved if all(map(self._runs, link))}
-                while expected - await self._apply() and time.monotonic() < deadline:  # noqa: ASYNC110 - no event
+                expected_links = {link for link in rerouted_links if all(map(self._is_running, link))}
+                while expected_links - await self._apply() and time.monotonic() < deadline:  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_S)
         except BaseException:
             self.close()
@@ -145,26 +162,34 @@ class Injector:
             raise
 
     async def _apply(self) -> set[tuple[str, str]]:
-        """Put `faults` in force. Returns the links whose proxies carry a connection."""
+        """Apply `faults` to the nodes and proxies. Return the links whose proxy has an open connection."""
         deadline = time.monotonic() + _CONFIRM_TIMEOUT_S
-        while late := self._send_settings():
+        while unconfirmed_nodes := self._send_settings():
             if time.monotonic() > deadline:
-                raise LocalClusterError(f"{late[0]} has not confirmed its faults within {_CONFIRM_TIMEOUT_S:g} s")
+                raise LocalClusterError(
+                    f"{unconfirmed_nodes[0]} did not acknowledge its fault settings within {_CONFIRM_TIMEOUT_S:g} s"
+                )
             await asyncio.sleep(_POLL_S)
         if self._proxies is None:
             return set()
         conditions = [conditions_of(fault for fault in self.faults if link in fault.links) for link in self._links]
+        # `ProxyProcess.set` applies the conditions, and returns the number of connections of each proxy.
         return set(itertools.compress(self._links, await self._proxies.set(conditions)))
 
     def _send_settings(self) -> list[str]:
-        """Returns the nodes whose confirmation is due. A paused or ended node gets its settings when it runs again."""
-        late = []
-        for name in self._layout.names:
-            channel = self._process(name).fault_channel
-            channel.settings = self.settings(name)
-            if not channel.deliver() and (channel.settings or channel.has_answered) and self._runs(name):
-                late.append(name)
-        return late
+        """Send each node its settings, and return the running nodes that have not acknowledged them yet.
 
-    def _runs(self, name: str) -> bool:
-        return self._process(name).alive and not self._process(name).is_stopped()
+        A paused or exited node receives its settings when it runs again.
+        """
+        unconfirmed_nodes = []
+        for name in self._layout.names:
+            channel = self._get_process(name).fault_channel
+            channel.settings = self.settings(name)
+            # A node that has never answered might not support fault injection, so wait for it only if it has settings.
+            if not channel.deliver() and (channel.settings or channel.has_answered) and self._is_running(name):
+                unconfirmed_nodes.append(name)
+        return unconfirmed_nodes
+
+    def _is_running(self, name: str) -> bool:
+        """Return whether the node's process is alive and not paused by SIGSTOP."""
+        return self._get_process(name).alive and not self._get_process(name).is_stopped()

@@ -1,4 +1,8 @@
-"""The kinds of faults, and how their targets and amounts are written. Calls, commands and scenarios share them."""
+"""Defines the kinds of injectable faults, and parses their targets and amounts.
+
+For example, in `delay n1 100ms` the kind is "delay", the target is "n1" and the amount is "100ms". The Python API, the
+CLI and scenario files all use this syntax.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +18,21 @@ from raftkv.durations import parse_seconds, seconds_text
 from raftkv.local.errors import LocalClusterError
 
 Resolve = Callable[[str], Awaitable[list[str]]]
-"""Gives the names of the nodes that a target such as "n1,leader" or "all" means."""
+"""A function that expands a target, such as "n1,leader" or "all", into node names."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Unit:
-    """How an amount is read and shown, and its limits."""
+    """The parser, formatter and valid range for one type of fault amount, such as a duration."""
 
     parse: Callable[[str], float | None]
     show: Callable[[float], str]
-    least: float
-    most: float
-    expected: str
+    least: float  # inclusive lower bound
+    most: float  # inclusive upper bound
+    expected: str  # describes the valid values, for help and error messages
 
     def read(self, field: str, amount: object) -> float:
-        """The amount as a number. Raises LocalClusterError, which names `field` and the limits."""
+        """Parse `amount` and check its range. On failure, raise a LocalClusterError prefixed with `field`."""
         with contextlib.suppress(ValueError):
             number = self.parse(str(amount).strip())
             if number is not None and self.least <= number <= self.most:
@@ -42,67 +46,81 @@ def _parse_offset(text: str) -> float | None:
 
 
 def _parse_bytes(text: str) -> float | None:
-    found = re.fullmatch(r"([\d.]+) ?(?:([KMG])I?B?)?", text.upper())
-    return float(found[1]) * (1 << 10 * " KMG".index(found[2] or " ")) if found else None
+    match = re.fullmatch(r"([\d.]+) ?(?:([KMG])I?B?)?", text.upper())
+    return float(match[1]) * (1 << 10 * " KMG".index(match[2] or " ")) if match else None
 
 
-TIME = Unit(parse_seconds, seconds_text, 0.001, 60, "a time from 1ms to 60s")
+TIME = Unit(parse_seconds, seconds_text, least=0.001, most=60, expected="a time from 1ms to 60s")
 PROBABILITY = Unit(
     lambda text: float(text[:-1]) / 100 if text.endswith("%") else float(text),
     lambda share: f"{share * 100:.3g} %",
-    0,
-    1,
-    "a probability from 0% to 100%, or from 0 to 1",
+    least=0,
+    most=1,
+    expected="a probability from 0% to 100%, or from 0 to 1",
 )
-_CLOCK = "a rate from 0.1x to 10x, or an offset from -8760h to +8760h"
-RATE = Unit(lambda text: float(text.removesuffix("x")), lambda rate: f"runs {rate:g} times as fast", 0.1, 10, _CLOCK)
+# A "clock" fault changes either the clock's speed (RATE) or its time of day (OFFSET).
+_CLOCK_AMOUNT_HELP = "a rate from 0.1x to 10x, or an offset from -8760h to +8760h"
+RATE = Unit(
+    lambda text: float(text.removesuffix("x")), lambda rate: f"runs {rate:g} times as fast", 0.1, 10, _CLOCK_AMOUNT_HELP
+)
 OFFSET = Unit(
     _parse_offset,
     lambda seconds: f"is {seconds_text(abs(seconds))} {'ahead' if seconds > 0 else 'behind'}",
-    -8760 * 3600,
-    8760 * 3600,
-    _CLOCK,
+    least=-8760 * 3600,  # one year
+    most=8760 * 3600,
+    expected=_CLOCK_AMOUNT_HELP,
 )
 SIZE = Unit(_parse_bytes, lambda size: f"{size / (1 << 20):.0f} MiB", 1 << 20, 4 << 30, "a size from 1M to 4G")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Kind:
+class InjectedFaultKind:
     """One kind of fault."""
 
     help: str
+    """The description shown by --help."""
     text: str
-    """What `Fault.text` says, with the fields `where` and `amount`."""
+    """The format string for `Fault.text`. `{where}` stands for the affected nodes and `{amount}` for the amount."""
     is_network: bool = False
     unit: Unit | None = None
     default: str = ""
-    """The amount if none is given."""
+    """The default amount."""
 
 
 KINDS = {
-    "partition": Kind("Split the nodes into groups that do not hear each other.", "nothing passes {where}", True),
-    "cut": Kind("Lose all messages from some nodes to others, one way.", "nothing passes {where}", True),
-    "delay": Kind("Let packets take longer.", "packets {where} take {amount}", True, TIME, "100ms"),
-    "drop": Kind(
-        "Lose a share of the packets; TCP sends them again.",
+    "partition": InjectedFaultKind(
+        "Split the nodes into groups that cannot reach each other.", "nothing passes {where}", is_network=True
+    ),
+    "cut": InjectedFaultKind(
+        "Block messages between nodes in one direction.", "nothing passes {where}", is_network=True
+    ),
+    "delay": InjectedFaultKind(
+        "Delay packets.", "packets {where} take {amount}", is_network=True, unit=TIME, default="100ms"
+    ),
+    "drop": InjectedFaultKind(
+        "Drop a fraction of packets, causing TCP retransmissions.",
         "{amount} of the packets {where} are lost",
-        True,
-        PROBABILITY,
-        "20%",
+        is_network=True,
+        unit=PROBABILITY,
+        default="20%",
     ),
-    "reset": Kind(
-        "Let a share of the packets break their connection.",
+    "reset": InjectedFaultKind(
+        "Reset connections, with a probability per packet.",
         "{amount} of the packets {where} break their connection",
-        True,
-        PROBABILITY,
-        "5%",
+        is_network=True,
+        unit=PROBABILITY,
+        default="5%",
     ),
-    "slow-disk": Kind("Let each sync take longer.", "each sync of {where} takes {amount}", False, TIME, "500ms"),
-    "full-disk": Kind("Let the disk report that it has no free space.", "the disk of {where} is full"),
-    "clock": Kind(
-        "Change a clock's rate (2x) or time of day (+1h).", "the clock of {where} {amount}", False, RATE, "2x"
+    "slow-disk": InjectedFaultKind(
+        "Delay each disk sync.", "each sync on {where} takes {amount}", unit=TIME, default="500ms"
     ),
-    "memory": Kind("Take up memory in a node's process.", "{amount} of ballast in {where}", False, SIZE, "256M"),
+    "full-disk": InjectedFaultKind("Make the disk report that it has no free space.", "the disk of {where} is full"),
+    "clock": InjectedFaultKind(
+        "Change a clock's rate (2x) or time of day (+1h).", "the clock of {where} {amount}", unit=RATE, default="2x"
+    ),
+    "memory": InjectedFaultKind(
+        "Take up memory in a node's process.", "{amount} of ballast in {where}", unit=SIZE, default="256M"
+    ),
 }
 
 
@@ -113,27 +131,27 @@ class Fault:
     id: int
     kind: str
     text: str
-    """What is wrong, for people."""
+    """A human-readable description of the fault."""
     nodes: tuple[str, ...]
-    """The nodes that the target names."""
+    """The names of the target nodes."""
     links: tuple[tuple[str, str], ...]
-    """For a fault of the network: sender and receiver of the messages that it hits."""
+    """The affected (sender, receiver) pairs. Empty unless this is a network fault."""
     amount: float
     """Seconds, a probability, a rate or bytes; 0 if the kind has no amount."""
     is_offset: bool
-    """For `clock`: whether `amount` is an offset in seconds, not a rate."""
+    """Whether a clock fault's `amount` is an offset in seconds rather than a rate."""
     since: float
-    """When it began, as `time.time()`."""
+    """When the fault was injected, as a `time.time()` timestamp."""
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields as plain values, for JSON."""
+        """Return the fields as a JSON-serializable dict."""
         return dataclasses.asdict(self)
 
 
 def read_amount(kind: str, amount: str | float | None) -> tuple[float, Unit | None]:
-    """The amount of a fault as a number, and its unit. Raises LocalClusterError if kind or amount is wrong."""
+    """Parse a fault's amount and return (value, unit). Raise LocalClusterError for an invalid kind or amount."""
     if kind not in KINDS:
-        raise LocalClusterError(f"{kind!r} is no kind of fault; there are {', '.join(KINDS)}")
+        raise LocalClusterError(f"unknown fault kind {kind!r}; choose from {', '.join(KINDS)}")
     unit = KINDS[kind].unit
     if unit is None:
         if amount is not None:
@@ -145,38 +163,56 @@ def read_amount(kind: str, amount: str | float | None) -> tuple[float, Unit | No
 
 
 async def make_fault(kind: str, target: str, amount: str | float | None, resolve: Resolve) -> Fault:
-    """The fault that a user's words mean, still without an id. Raises LocalClusterError if they are wrong."""
+    """Build a `Fault` from user input, with the placeholder id 0. Raise LocalClusterError for invalid input."""
     value, unit = read_amount(kind, amount)
     links: list[tuple[str, str]] = []
     if KINDS[kind].is_network:
-        nodes, links, where = await _read_links(kind, target, resolve)
+        nodes, links, target_description = await _parse_network_target(kind, target, resolve)
     else:
         nodes = await resolve(target)
-        where = ",".join(nodes)
-    text = KINDS[kind].text.format(where=where, amount=unit.show(value) if unit else "")
+        target_description = ",".join(nodes)
+    text = KINDS[kind].text.format(where=target_description, amount=unit.show(value) if unit else "")
     return Fault(0, kind, text, tuple(nodes), tuple(links), value, unit is OFFSET, time.time())
 
 
-async def _read_links(kind: str, target: str, resolve: Resolve) -> tuple[list[str], list[tuple[str, str]], str]:
-    """The nodes and links of `A`, `A/B/…` or `A:B`, and words for them."""
+async def _parse_network_target(
+    kind: str, target: str, resolve: Resolve
+) -> tuple[list[str], list[tuple[str, str]], str]:
+    """Parse the target of a network fault into (nodes, affected links, description).
+
+    The target has one of three forms, where A and B are groups of nodes such as "n1,n2":
+
+    - "A" selects traffic to and from A.
+    - "A/B/…" selects traffic between the groups.
+    - "A:B" selects only traffic from A to B.
+    """
     is_one_way = ":" in target
     if (is_one_way or kind == "cut") and (target.count(":") != 1 or "/" in target):
         raise LocalClusterError(f"{kind}: {target!r} is not FROM:TO, such as n1:n2 or leader:all")
     groups = [await resolve(part) for part in re.split("[:/]", target)]
     nodes = list(dict.fromkeys(itertools.chain(*groups)))
-    everyone = await resolve("all")
+    all_nodes = await resolve("all")
     if len(groups) == 1 and kind == "partition":
-        groups.append([name for name in everyone if name not in nodes])
-    words = [",".join(group) for group in groups]
+        groups.append([name for name in all_nodes if name not in nodes])
+    group_labels = [",".join(group) for group in groups]
     if is_one_way:
-        pairs, where = [(groups[0], groups[1])], f"from {words[0]} to {words[1]}"
+        group_pairs, description = [(groups[0], groups[1])], f"from {group_labels[0]} to {group_labels[1]}"
     elif len(groups) == 1:
-        pairs, where = [(nodes, everyone), (everyone, nodes)], f"to and from {words[0]}"
+        group_pairs, description = [(nodes, all_nodes), (all_nodes, nodes)], f"to and from {group_labels[0]}"
     else:
-        if twice := [name for name in nodes if sum(name in group for group in groups) > 1]:
-            raise LocalClusterError(f"{kind}: {twice[0]} is in two groups; a node that is in none hears all")
-        pairs, where = list(itertools.permutations(groups, 2)), f"between {' and '.join(words)}"
-    links = sorted({(one, other) for pair in pairs for one, other in itertools.product(*pair) if one != other})
+        if duplicate_nodes := [name for name in nodes if sum(name in group for group in groups) > 1]:
+            raise LocalClusterError(
+                f"{kind}: {duplicate_nodes[0]} is in two groups; to keep a node connected to all groups, omit it"
+            )
+        group_pairs, description = list(itertools.permutations(groups, 2)), f"between {' and '.join(group_labels)}"
+    links = sorted(
+        {
+            (sender, receiver)
+            for pair in group_pairs
+            for sender, receiver in itertools.product(*pair)
+            if sender != receiver
+        }
+    )
     if not links:
         raise LocalClusterError(f"{kind}: {target!r} leaves no other node on the other side")
-    return nodes, links, where
+    return nodes, links, description

@@ -1,4 +1,4 @@
-"""Takes from a killed node's files what a power cut would take: the writes that were not synced."""
+"""Simulates a power cut by discarding a killed node's unsynced writes."""
 
 from __future__ import annotations
 
@@ -8,22 +8,29 @@ from collections import defaultdict
 from pathlib import Path
 
 WINDOW_S = 1.0
-"""Writes of this last time are lost unless they were synced. Older ones count as written by the system."""
+"""Write tracking starts this long before the node is killed. Older writes are assumed to be on disk."""
 
 
 class UnsyncedWrites:
-    """What one node writes from now on without a sync. The node must record its syncs in `journal`."""
+    """Tracks a node's unsynced writes, starting when this object is created.
 
-    def __init__(self, data: Path) -> None:
-        self.journal = data.parent / "syncs.jsonl"
+    The node must append two kinds of JSON lines to the file `self.journal`:
+
+    - {"database": PATH} when it first writes to a LevelDB database.
+    - {"inode": N, "size": BYTES} whenever it syncs a file.
+    """
+
+    def __init__(self, data_directory: Path) -> None:
+        self.journal = data_directory.parent / "syncs.jsonl"
         self.journal.write_bytes(b"")
-        # A node overwrites the watermark in place, and never syncs it.
-        self._watermark = data / "log.watermark"
+        # The file log.watermark records the last durable write to the Raft log. The node overwrites this file in place
+        # without syncing it. Save the current content, so that `discard` can restore it.
+        self._watermark = data_directory / "log.watermark"
         self._old_watermark = self._watermark.read_bytes() if self._watermark.exists() else None
 
-    def lose(self) -> None:
-        """Undo these writes. The node must have ended."""
-        durable_bytes: dict[int, int] = defaultdict(int)  # by inode
+    def discard(self) -> None:
+        """Discard the unsynced writes. The node must have exited."""
+        durable_bytes: dict[int, int] = defaultdict(int)  # inode -> file size at the last sync
         databases = []
         for record in map(json.loads, self.journal.read_text().split("\n")[:-1]):  # the last line may be unfinished
             if "database" in record:
@@ -31,10 +38,10 @@ class UnsyncedWrites:
             else:
                 durable_bytes[record["inode"]] = max(durable_bytes[record["inode"]], record["size"])
         for database in databases:
-            # LevelDB syncs its other files by itself, before it relies on them.
-            if newest := max(database.glob("*.log"), key=lambda log: int(log.stem), default=None):
-                file = newest.stat()
-                os.truncate(newest, min(file.st_size, durable_bytes[file.st_ino]))
+            # Truncate only the newest write-ahead log. LevelDB syncs its other files before relying on them.
+            if newest_log := max(database.glob("*.log"), key=lambda log: int(log.stem), default=None):
+                log_stat = newest_log.stat()
+                os.truncate(newest_log, min(log_stat.st_size, durable_bytes[log_stat.st_ino]))
         if self._old_watermark is not None and self._watermark.exists():
             self._watermark.write_bytes(self._old_watermark)
         self.journal.unlink()

@@ -1,8 +1,10 @@
-"""A TCP proxy that behaves like a bad network. It copies bytes without reading them, so TLS passes.
+"""A TCP proxy that simulates an unreliable network. It does not interpret the traffic, so it also works with TLS.
 
-async with Proxy.before(cluster.endpoints) as proxies:
-    client = AsyncClient([proxy.address for proxy in proxies])
-    proxies[0].link.set(Conditions(is_cut=True))
+This example cuts a client off from the first node:
+
+    async with Proxy.before(cluster.endpoints) as proxies:
+        client = AsyncClient([proxy.address for proxy in proxies])
+        proxies[0].link.set(Conditions(is_cut=True))
 """
 
 from __future__ import annotations
@@ -18,27 +20,27 @@ from raftkv.local import ports
 from raftkv.local.layout import address
 
 RETRANSMIT_S = 0.2
-"""TCP sends a lost packet again after this time, and after twice the time if it is lost again."""
-_POLL_S = 0.02  # between two looks whether the target listens again
-_PACKET_BYTES = 1 << 16  # as on loopback
-_PACKETS_MAX = 1024  # under way in one direction of a connection; then the sender has to wait
+"""The simulated TCP retransmission timeout. It doubles each time the same packet is lost."""
+_POLL_S = 0.02  # interval for checking whether the target is listening again
+_PACKET_BYTES = 1 << 16  # the MTU of the loopback interface
+_PACKETS_MAX = 1024  # maximum packets in flight per connection and direction; beyond this, the sender blocks
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Conditions:
-    """What a network does to the packets of a connection, in both directions."""
+    """Simulated network conditions, which apply to both directions of a connection."""
 
     is_cut: bool = False
-    """Nothing passes, not even the end of a connection. What was sent arrives when the cut ends."""
+    """If true, all traffic, including EOF, is held back and delivered once the link is restored."""
     delay_s: float = 0.0
     drop: float = 0.0
-    """The probability that a packet is lost. Later packets wait until it has been sent again."""
+    """The probability that a packet is lost. Later packets wait until it has been retransmitted."""
     reset: float = 0.0
     """The probability that the connection breaks instead of delivering a packet."""
 
 
-class Link:
-    """The way that some connections take. Its conditions may change while they are open."""
+class ProxiedLink:
+    """A simulated network path shared by several connections. Its conditions can change at any time."""
 
     def __init__(self) -> None:
         self.conditions = Conditions()
@@ -47,32 +49,36 @@ class Link:
         self._changed = asyncio.Event()
 
     def set(self, conditions: Conditions) -> None:
-        """Change the conditions, also for the packets that are under way."""
+        """Change the conditions. The change also affects packets that are already in flight."""
         if conditions != self.conditions:
             self.conditions = conditions
-            changed, self._changed = self._changed, asyncio.Event()
-            changed.set()
+            previous_event, self._changed = self._changed, asyncio.Event()
+            previous_event.set()
 
     async def wait_open(self) -> None:
-        """Return when the link is not cut."""
+        """Wait until the link is not cut."""
         while self.conditions.is_cut:
             await self._changed.wait()
 
-    async def carry(self, sent_at: float) -> None:
-        """Return when a packet arrives that was sent at this time of the event loop. Raises ConnectionResetError."""
+    async def wait_for_arrival(self, sent_at: float) -> None:
+        """Wait until a packet sent at event-loop time `sent_at` should be delivered.
+
+        Raise ConnectionResetError if the packet triggers a simulated connection reset.
+        """
         now = asyncio.get_running_loop().time
         retransmit_s = RETRANSMIT_S
         while random.random() < self.conditions.drop:
-            if await self._changes_until(sent_at + retransmit_s):
+            if await self._wait_for_change(sent_at + retransmit_s):
                 continue
             sent_at, retransmit_s = sent_at + retransmit_s, 2 * retransmit_s
-        while (due := sent_at + self.conditions.delay_s) > now() and await self._changes_until(due):
+        while (arrival_time := sent_at + self.conditions.delay_s) > now() and await self._wait_for_change(arrival_time):
             pass
         await self.wait_open()
         if random.random() < self.conditions.reset:
             raise ConnectionResetError
 
-    async def _changes_until(self, deadline: float) -> bool:
+    async def _wait_for_change(self, deadline: float) -> bool:
+        """Wait until the conditions change or `deadline` passes. Return False on timeout."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(deadline):
                 return await self._changed.wait()
@@ -80,10 +86,13 @@ class Link:
 
 
 class Proxy:
-    """Forwards the connections to `host:port` to the address `target`.
+    """Listens on `host:port` and forwards each connection to the address `target`.
 
-    While the target refuses connections, the proxy does too: nodes and the SDK take that as proof that a process is
-    gone, and do not wait for a timeout. Through a cut, no such proof passes.
+    While the target refuses connections, the proxy refuses them too. This matters because nodes and clients treat
+    "connection refused" as immediate evidence that a process has died.
+
+    A real partition would hide that refusal from the client. So while the link is cut, the proxy accepts connections
+    but sends nothing.
     """
 
     def __init__(self, target: str, port: int, host: str = "127.0.0.1") -> None:
@@ -91,15 +100,15 @@ class Proxy:
         self._target = (target_host.strip("[]"), int(target_port))
         self._host, self.port = host, port
         self.address = address(host, port)
-        self.link = Link()
-        """The link of new connections."""
+        self.link = ProxiedLink()
+        """The link that new connections use."""
         self._server: asyncio.Server | None = None  # None while connections are refused
         self._tasks: set[asyncio.Task[None]] = set()
 
     @classmethod
     @contextlib.asynccontextmanager
     async def before(cls, targets: Sequence[str], host: str = "127.0.0.1") -> AsyncIterator[list[Self]]:
-        """Run one proxy for each target, on free ports."""
+        """Run a proxy in front of each target, on free ports, and yield the proxies."""
         async with contextlib.AsyncExitStack() as stack:
             reservation = ports.reserve_free(len(targets), host)
             stack.callback(reservation.release)
@@ -114,15 +123,15 @@ class Proxy:
 
     async def __aexit__(self, *_: object) -> None:
         self.refuse()
-        await asyncio.sleep(0)  # the loop hands over the connections that it has accepted already
+        await asyncio.sleep(0)  # let the event loop call `_accept` for connections that it has already accepted
         while self._tasks:
             for task in self._tasks:
                 task.cancel()
             await asyncio.wait(self._tasks)
-        self.refuse()
+        self.refuse()  # again, in case `_resume_listening` reopened the port in the meantime
 
-    async def link_of(self, port: int) -> Link:
-        """The link of a new connection from this port. A subclass may tell callers apart."""
+    async def link_of(self, port: int) -> ProxiedLink:
+        """Return the link for a new connection from source port `port`. Override this to use per-client links."""
         return self.link
 
     async def listen(self) -> None:
@@ -131,12 +140,13 @@ class Proxy:
         await self._server.start_serving()
 
     def refuse(self) -> None:
-        """Refuse new connections. Open ones go on."""
+        """Refuse new connections. Existing connections stay open."""
         if self._server is not None:
             self._server.close()
             self._server = None
 
-    async def _listen_again(self) -> None:
+    async def _resume_listening(self) -> None:
+        """Wait until the target accepts connections or the link is cut, then start listening again."""
         while not self.link.conditions.is_cut:
             await asyncio.sleep(_POLL_S)
             with contextlib.suppress(OSError):
@@ -145,8 +155,8 @@ class Proxy:
                 break
         await self.listen()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.create_task(coroutine)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
@@ -155,42 +165,43 @@ class Proxy:
         self._spawn(self._serve(reader, writer)).add_done_callback(lambda _: writer.transport.abort())
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        caller = writer.get_extra_info("peername")
-        if caller is None:
-            return  # it has gone already
-        link = await self.link_of(caller[1])
-        requests, answers = _Packets(link), _Packets(link)
+        client_address = writer.get_extra_info("peername")
+        if client_address is None:
+            return  # the client has already disconnected
+        link = await self.link_of(client_address[1])
+        requests, responses = _PacketQueue(link), _PacketQueue(link)
         try:
             async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
-                reading = tasks.create_task(requests.read(reader))
+                read_task = tasks.create_task(requests.read(reader))
                 if link.conditions.is_cut:
-                    opening = tasks.create_task(link.wait_open())
-                    await asyncio.wait([reading, opening], return_when=asyncio.FIRST_COMPLETED)
-                    if reading.done():
-                        raise ConnectionAbortedError  # the target never learns of an attempt that was given up
+                    link_restored = tasks.create_task(link.wait_open())
+                    await asyncio.wait([read_task, link_restored], return_when=asyncio.FIRST_COMPLETED)
+                    if read_task.done():
+                        raise ConnectionAbortedError  # the client gave up during the cut, so do not contact the target
                 target_reader, target_writer = await asyncio.open_connection(*self._target)
                 stack.callback(target_writer.transport.abort)
                 link.connections += 1
                 try:
-                    tasks.create_task(answers.read(target_reader))
-                    tasks.create_task(answers.deliver(writer))
+                    tasks.create_task(responses.read(target_reader))
+                    tasks.create_task(responses.deliver(writer))
                     await requests.deliver(target_writer)
                 finally:
                     link.connections -= 1
         except* ConnectionRefusedError:
             if self._server is not None:
                 self.refuse()
-                self._spawn(self._listen_again())
+                self._spawn(self._resume_listening())
         except* OSError:
-            pass  # one side, or the link, has ended the connection
+            pass  # either side closed the connection, or the link reset it
 
 
-class _Packets:
-    """The bytes that are under way in one direction of a connection."""
+class _PacketQueue:
+    """The packets in flight in one direction of a connection."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: ProxiedLink) -> None:
         self._link = link
-        self._queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_PACKETS_MAX)  # b"" is the end
+        # Items are (send time, data). Empty data marks EOF.
+        self._queue: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(_PACKETS_MAX)
 
     async def read(self, reader: asyncio.StreamReader) -> None:
         now = asyncio.get_running_loop().time
@@ -200,15 +211,16 @@ class _Packets:
         await self._queue.put((now(), b""))
 
     async def deliver(self, writer: asyncio.StreamWriter) -> None:
-        """Raises OSError when the connection has ended."""
+        """Forward queued packets to `writer`. Raise OSError once the connection is closed or reset."""
         while True:
             sent_at, data = await self._queue.get()
-            await self._link.carry(sent_at)
+            await self._link.wait_for_arrival(sent_at)
             if not data:
                 writer.close()
                 await writer.wait_closed()
                 raise ConnectionAbortedError
-            # If the receiver has gone, its last packets are still under way. Their end closes the connection.
+            # Ignore write errors. A disconnected receiver may still have packets in the opposite queue. That queue
+            # closes the connection after delivering them.
             if not writer.is_closing():
                 writer.write(data)
                 with contextlib.suppress(OSError):

@@ -1,7 +1,13 @@
-"""Runs proxies in a process of their own, so that a busy supervisor delays no heartbeat.
+"""Runs a child process that hosts the TCP proxies for network fault injection.
 
-The supervisor writes a line of JSON to the process, and reads one. First it sends host and targets, and gets the ports.
-Then it sends the conditions of all proxies, and gets their numbers of connections. The process ends with its input.
+Raft heartbeats pass through the proxies. The proxies get their own process so that other work in the parent cannot
+delay those heartbeats.
+
+Each proxy forwards connections to one *target* address. It simulates network `Conditions`, such as a cut link.
+
+Parent and child exchange JSON lines over a socket. The first request gives the targets and the host to listen on. The
+child starts one proxy per target and responds with the proxies' ports. Each later request lists the conditions of every
+proxy, and its response lists each proxy's connection count. The child exits when the socket is closed.
 """
 
 from __future__ import annotations
@@ -19,66 +25,68 @@ from typing import Any
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.proxy import Conditions, Proxy
 
-_ANSWER_TIMEOUT_S = 30.0
-# The process must run the supervisor's raftkv, whatever the working directory holds.
+_RESPONSE_TIMEOUT_S = 30.0
+# The child takes the parent's sys.path, so that it cannot import a different raftkv from the working directory.
 _SCRIPT = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import main; main()"
 
 
 class ProxyProcess:
-    """The supervisor's handle on the process. One call at a time."""
+    """The parent's handle to the proxy process. Its methods must not be called concurrently."""
 
     def __init__(self) -> None:
-        self._socket, other = socket.socketpair()
-        with other:
+        self._socket, child_socket = socket.socketpair()
+        with child_socket:
             self._popen = subprocess.Popen(
+                # `parents[3]` is the directory that contains the raftkv package.
                 [sys.executable, "-c", _SCRIPT, *sys.path, str(Path(__file__).parents[3])],
-                stdin=other.fileno(),
+                stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 start_new_session=True,
             )
         self._socket.setblocking(False)
-        self._received = b""
-        self._unanswered = 0  # more than one after a cancelled call
+        self._receive_buffer = b""
+        self._pending_responses = 0  # responses to cancelled requests count too
 
     @property
     def alive(self) -> bool:
-        """Whether the process runs."""
+        """Whether the process is running."""
         return self._popen.poll() is None
 
     async def listen(self, targets: Sequence[str], host: str) -> list[int]:
-        """Start a proxy for each target. Returns their ports."""
-        return await self._ask([targets, host])
+        """Start a proxy for each target. Return their ports."""
+        return await self._request([targets, host])
 
     async def set(self, conditions: Sequence[Conditions]) -> list[int]:
-        """Set the conditions of each proxy. Returns how many connections each one carries."""
-        return await self._ask([dataclasses.asdict(each) for each in conditions])
+        """Set the conditions of each proxy. Return how many connections each one carries."""
+        return await self._request([dataclasses.asdict(proxy_conditions) for proxy_conditions in conditions])
 
     def close(self) -> None:
-        """End the process, and with it all connections through it. Needs no event loop."""
+        """Kill the process, which closes all proxied connections. This works without a running event loop."""
         self._popen.kill()
         self._popen.wait()
         self._socket.close()
 
-    async def _ask(self, request: Any) -> list[int]:
+    async def _request(self, request: Any) -> list[int]:
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(_ANSWER_TIMEOUT_S):
-                self._unanswered += 1
+            async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
+                self._pending_responses += 1
                 await loop.sock_sendall(self._socket, json.dumps(request).encode() + b"\n")
-                while self._received.count(b"\n") < self._unanswered:
+                while self._receive_buffer.count(b"\n") < self._pending_responses:
                     if not (data := await loop.sock_recv(self._socket, 1 << 16)):
                         raise ConnectionResetError
-                    self._received += data
+                    self._receive_buffer += data
         except OSError as error:
             self.close()
-            raise LocalClusterError("the proxies' process does not answer; `heal` connects the nodes again") from error
-        answer: list[int] = json.loads(self._received.splitlines()[-1])
-        self._received, self._unanswered = b"", 0
-        return answer
+            raise LocalClusterError("the proxy process is not responding; `heal` reconnects the nodes") from error
+        response: list[int] = json.loads(self._receive_buffer.splitlines()[-1])
+        self._receive_buffer, self._pending_responses = b"", 0
+        return response
 
 
 async def _serve() -> None:
     reader, writer = await asyncio.open_unix_connection(sock=socket.fromfd(0, socket.AF_UNIX, socket.SOCK_STREAM))
+    # `Proxy.before` runs one proxy in front of each target.
     async with Proxy.before(*json.loads(await reader.readline())) as proxies:
         writer.write(json.dumps([proxy.port for proxy in proxies]).encode() + b"\n")
         async for line in reader:
@@ -88,7 +96,7 @@ async def _serve() -> None:
 
 
 def main() -> None:
-    """Be the process."""
+    """Run the proxies. This is the entry point of the child process."""
     import uvloop
 
     uvloop.run(_serve())

@@ -1,14 +1,20 @@
-"""The recipes for threads, made with a `raftkv.Client`.
+"""Blocking versions of the recipes (semaphores, queues and so on), for use with threads and a `raftkv.Client`.
 
     from raftkv.recipes.blocking import Semaphore
     with Semaphore(client, "database", 5).permit() as permit:
         ...
 
-Arguments, results and errors are the same as in `raftkv.recipes`, with one difference: a thread cannot be cancelled. So
-if a lock is lost, the body of its `with` block continues until it checks the lock (`check()`, `remaining()`, `lost`, a
-guarded write) or ends. The block raises LockLost at its end at the latest.
+Arguments, results and errors are the same as in `raftkv.recipes`, with one difference: a thread cannot be cancelled. If
+a lock is lost, the body of its `with` block keeps running. The body can detect the loss in four ways:
 
-Nearly every object here has a *twin*: the object of `raftkv.recipes` that does the work, in the client's thread.
+- `lock.check()` raises.
+- `lock.remaining()` returns 0 seconds.
+- The event `lock.lost` is set.
+- A write that is conditional on the lock (`guards=[lock.guard()]`) fails.
+
+Even without these checks, the block raises LockLost on exit.
+
+Most classes here wrap the asyncio class of the same name, and run it in the client's event-loop thread.
 """
 
 from __future__ import annotations
@@ -88,7 +94,7 @@ __all__ = [
     "Step",
     "StepAttempt",
     "StepRefused",
-    "T",  # a type variable; released programs may import it
+    "T",  # a type variable, exported for backward compatibility
     "TimeIsUp",
     "Timestamp",
     "VersionConflict",

@@ -1,4 +1,8 @@
-"""The caches for threads. A hit is answered in the caller's thread, without a lock."""
+"""Blocking wrappers for the caches. Cache hits are served in the calling thread, without locking.
+
+A cache loads values from its *source*. Writes reach the source immediately by default. The `write_behind` option
+buffers them for a number of seconds. The asynchronous classes document all arguments and errors.
+"""
 
 from __future__ import annotations
 
@@ -10,39 +14,39 @@ from contextlib import AbstractContextManager
 from typing import Final, Generic, Self, Unpack
 
 from raftkv.client import Client
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes import cache, key_cache
 from raftkv.recipes.base_cache import BaseCache, CacheOptions, CacheStats, key_text
-from raftkv.recipes.blocking.entering import entered
+from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.cache_entries import V
-from raftkv.recipes.mixups import call_plain, check_client, check_plain
+from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
 
 THREADS_MAX: Final = 64
 
 
 class BlockingBaseCache(Generic[V]):
-    """As `BaseCache`."""
+    """A blocking wrapper for `BaseCache`. `V` is the type of the cached values."""
 
-    def __init__(self, client: Client, twin: BaseCache[V]) -> None:
-        self._call = client._call
-        self._twin = twin
+    def __init__(self, client: Client, async_cache: BaseCache[V]) -> None:
+        self._loop_thread = client.loop_thread
+        self._wrapped = async_cache
 
     def get(self, key: Text) -> V | None:
-        """As `BaseCache.get`."""
-        entry = self._twin._hit(key)
-        return self._call(self._twin.get(key)) if entry is None else entry.value
+        """Return the key's value, or None if it does not exist. Callers share the object and must not mutate it."""
+        entry = self._wrapped._fresh_entry(key)
+        return self._loop_thread.run(self._wrapped.get(key)) if entry is None else entry.value
 
     def flush(self) -> None:
-        """As `BaseCache.flush`."""
-        self._call(self._twin.flush())
+        """Wait until all buffered writes have reached the source. If a write fails, raise its error."""
+        self._loop_thread.run(self._wrapped.flush())
 
     def stats(self) -> CacheStats:
-        """As `BaseCache.stats`."""
-        return self._twin.stats()
+        """Return the current statistics."""
+        return self._wrapped.stats()
 
     def close(self) -> None:
-        """As `BaseCache.close`."""
-        self._call(self._twin.close())
+        """Flush buffered writes and stop watching for changes."""
+        self._loop_thread.run(self._wrapped.close())
 
     def __enter__(self) -> Self:
         return self
@@ -52,30 +56,33 @@ class BlockingBaseCache(Generic[V]):
 
 
 class KeyCache(BlockingBaseCache[bytes]):
-    """As `raftkv.recipes.KeyCache`."""
+    """Caches the cluster's keys that begin with `prefix`. Works like `raftkv.recipes.KeyCache`."""
 
-    _twin: key_cache.KeyCache
+    _wrapped: key_cache.KeyCache
 
     def __init__(self, client: Client, prefix: Text, **options: Unpack[CacheOptions]) -> None:
         check_client(client, Client)
-        super().__init__(client, key_cache.KeyCache(client._twin, prefix, **options))
+        super().__init__(client, key_cache.KeyCache(client.async_client, prefix, **options))
 
     def put(self, key: Text, value: Text) -> None:
-        """As `KeyCache.put`."""
-        self._call(self._twin.put(key, value))
+        """Write a value to the cluster. Text is encoded as UTF-8."""
+        self._loop_thread.run(self._wrapped.put(key, value))
 
     def delete(self, key: Text) -> None:
-        """As `KeyCache.delete`."""
-        self._call(self._twin.delete(key))
+        """Delete a key from the cluster."""
+        self._loop_thread.run(self._wrapped.delete(key))
 
 
 class Cache(BlockingBaseCache[V]):
-    """As `raftkv.recipes.Cache`, with plain functions.
+    """Works like `raftkv.recipes.Cache`, with synchronous functions.
 
-    `load` runs in threads of the cache. So does `store` with `write_behind`; otherwise it runs in its caller's thread.
+    `load` reads from the source, and runs in the cache's thread pool. `store` writes to the source. It runs in that
+    pool if `write_behind` is set, and otherwise in the calling thread.
+
+    If a writer dies while changing a key, the key is invalidated after `writer_ttl` seconds.
     """
 
-    _twin: cache.Cache[V]
+    _wrapped: cache.Cache[V]
 
     def __init__(
         self,
@@ -88,52 +95,56 @@ class Cache(BlockingBaseCache[V]):
         **options: Unpack[CacheOptions],
     ) -> None:
         check_client(client, Client)
-        check_plain("load", load)
+        check_synchronous("load", load)
         if store is not None:
-            check_plain("store", store)
-        threads = self._threads = ThreadPoolExecutor(THREADS_MAX, "raftkv-cache")
+            check_synchronous("store", store)
+        executor = self._executor = ThreadPoolExecutor(THREADS_MAX, "raftkv-cache")
 
         async def load_in_thread(key: str) -> V | None:
-            return await asyncio.wrap_future(threads.submit(contextvars.copy_context().run, call_plain, load, key))
+            return await asyncio.wrap_future(
+                executor.submit(contextvars.copy_context().run, call_synchronous, load, key)
+            )
 
         async def store_in_thread(key: str, value: V | None) -> None:
-            assert store is not None, "the twin does not get this function then"
-            await asyncio.wrap_future(threads.submit(call_plain, store, key, value))
+            assert store is not None, "store_in_thread must not be used without a store function"
+            await asyncio.wrap_future(executor.submit(call_synchronous, store, key, value))
 
-        in_thread = None if store is None else store_in_thread
-        twin = cache.Cache(client._twin, name, load_in_thread, store=in_thread, writer_ttl=writer_ttl, **options)
-        super().__init__(client, twin)
+        async_store = None if store is None else store_in_thread
+        async_cache = cache.Cache(
+            client.async_client, name, load_in_thread, store=async_store, writer_ttl=writer_ttl, **options
+        )
+        super().__init__(client, async_cache)
         self._client = client
-        self._store_through = store if options.get("write_behind") is None else None
+        self._write_through_store = store if options.get("write_behind") is None else None
 
     def put(self, key: Text, value: V) -> None:
-        """As `Cache.put`."""
+        """Write a value to the source."""
         self._set(key, value)
 
     def delete(self, key: Text) -> None:
-        """As `Cache.delete`."""
+        """Delete a key from the source."""
         self._set(key, None)
 
     def _set(self, key: Text, value: V | None) -> None:
-        if self._store_through is None:
-            self._call(self._twin._set(key, value))
+        if self._write_through_store is None:
+            self._loop_thread.run(self._wrapped._set(key, value))
         else:
             with self.changing(key):
-                call_plain(self._store_through, key_text(key), value)
+                call_synchronous(self._write_through_store, key_text(key), value)
 
     def changing(self, key: Text) -> AbstractContextManager[None]:
-        """As `Cache.changing`."""
-        return entered(self._client, self._twin.changing(key))
+        """Return a context manager for code that changes `key` at the source. The key is invalidated afterwards."""
+        return blocking_context(self._client, self._wrapped.changing(key))
 
     def invalidate(self, key: Text) -> None:
-        """As `Cache.invalidate`."""
-        self._call(self._twin.invalidate(key))
+        """Notify all caches with this name that a key has changed at the source."""
+        self._loop_thread.run(self._wrapped.invalidate(key))
 
     def invalidate_all(self) -> None:
-        """As `Cache.invalidate_all`."""
-        self._call(self._twin.invalidate_all())
+        """Invalidate all keys in all caches with this name."""
+        self._loop_thread.run(self._wrapped.invalidate_all())
 
     def close(self) -> None:
-        """As `Cache.close`."""
+        """Flush buffered writes, stop watching for changes, and shut down the thread pool."""
         super().close()
-        self._threads.shutdown(wait=False)
+        self._executor.shutdown(wait=False)

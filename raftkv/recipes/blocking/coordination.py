@@ -1,4 +1,10 @@
-"""For threads: semaphores, locks, barriers, queues, counters, leader tasks, the registry and `follow`."""
+"""Blocking wrappers for semaphores, locks, barriers, queues, counters, leader tasks, the registry and `follow`.
+
+Most classes wrap an asyncio recipe (`twin`) and run its coroutines in the client's event-loop thread.
+
+A timeout of `DEFAULT` selects the configured timeout, and None waits forever. A `Guard` makes a write conditional on
+still holding a lock or leadership.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +17,7 @@ from typing import Final, Generic, Self, TypeVar
 
 from raftkv.client import DEFAULT, Client, Guard, KeyValue, LockLost, NotLeading, RaftkvError
 from raftkv.client.blocking.coordination import BlockingBaseLock, BlockingLeadership, in_loop
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Default, TimeoutArg
 from raftkv.client.txn import Op
 from raftkv.recipes import (
@@ -34,81 +40,81 @@ LOG: Final = logging.getLogger("raftkv")
 
 
 class BlockingHolding(BlockingBaseLock):
-    """A lock of a recipe: a permit, a read lock, a write lock, a claim, or a place in a double barrier."""
+    """A lock-like handle: a semaphore permit, a read or write lock, a queue claim, or a double-barrier party."""
 
     def __init__(self, client: Client, twin: RecipeLock) -> None:
-        super().__init__(twin, client._call)
+        super().__init__(twin, client.loop_thread)
         self._recipe_lock = twin
 
     def acquire(self, *, timeout: float | Default | None = DEFAULT) -> Self:
-        """As `RecipeLock.acquire`: wait for the lock, `timeout` seconds at most, and hold it until `release`."""
+        """Wait up to `timeout` seconds for the lock, and hold it until `release`. Wraps `RecipeLock.acquire`."""
         self._acquire(lambda: self._recipe_lock.acquire(timeout=timeout))
         return self
 
 
 class Semaphore:
-    """As `raftkv.recipes.Semaphore`."""
+    """See `raftkv.recipes.Semaphore`."""
 
     def __init__(self, client: Client, name: Text, permits: int, ttl: float = 10.0) -> None:
         self._client = client
-        self._twin = semaphore.Semaphore(client._twin, name, permits, ttl)
+        self._wrapped = semaphore.Semaphore(client.async_client, name, permits, ttl)
 
     def permit(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
-        """As `Semaphore.permit`."""
-        return BlockingHolding(self._client, self._twin.permit(owner=owner, timeout=timeout))
+        """See `raftkv.recipes.Semaphore.permit`."""
+        return BlockingHolding(self._client, self._wrapped.permit(owner=owner, timeout=timeout))
 
     @property
     def permits(self) -> int:
-        """As `Semaphore.permits`."""
-        return self._twin.permits
+        """See `raftkv.recipes.Semaphore.permits`."""
+        return self._wrapped.permits
 
     def holders(self) -> tuple[KeyValue, ...]:
-        """As `Semaphore.holders`."""
-        return self._client._call(self._twin.holders())
+        """See `raftkv.recipes.Semaphore.holders`."""
+        return self._client.loop_thread.run(self._wrapped.holders())
 
 
 class ReadWriteLock:
-    """As `raftkv.recipes.ReadWriteLock`."""
+    """See `raftkv.recipes.ReadWriteLock`."""
 
     def __init__(self, client: Client, name: Text, ttl: float = 10.0) -> None:
         self._client = client
-        self._twin = read_write_lock.ReadWriteLock(client._twin, name, ttl)
+        self._wrapped = read_write_lock.ReadWriteLock(client.async_client, name, ttl)
 
     def read(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
-        """As `ReadWriteLock.read`."""
-        return BlockingHolding(self._client, self._twin.read(owner=owner, timeout=timeout))
+        """See `raftkv.recipes.ReadWriteLock.read`."""
+        return BlockingHolding(self._client, self._wrapped.read(owner=owner, timeout=timeout))
 
     def write(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
-        """As `ReadWriteLock.write`."""
-        return BlockingHolding(self._client, self._twin.write(owner=owner, timeout=timeout))
+        """See `raftkv.recipes.ReadWriteLock.write`."""
+        return BlockingHolding(self._client, self._wrapped.write(owner=owner, timeout=timeout))
 
 
 class Barrier:
-    """As `raftkv.recipes.Barrier`."""
+    """See `raftkv.recipes.Barrier`."""
 
     def __init__(self, client: Client, name: Text) -> None:
-        self._call = client._call
-        self._twin = barrier.Barrier(client._twin, name)
+        self._loop_thread = client.loop_thread
+        self._wrapped = barrier.Barrier(client.async_client, name)
 
     def close(self, *, owner: Text = b"", lease: int = 0, timeout: TimeoutArg = DEFAULT) -> bool:
-        """As `Barrier.close`."""
-        return self._call(self._twin.close(owner=owner, lease=lease, timeout=timeout))
+        """See `raftkv.recipes.Barrier.close`."""
+        return self._loop_thread.run(self._wrapped.close(owner=owner, lease=lease, timeout=timeout))
 
     def open(self, *, timeout: TimeoutArg = DEFAULT) -> bool:
-        """As `Barrier.open`."""
-        return self._call(self._twin.open(timeout=timeout))
+        """See `raftkv.recipes.Barrier.open`."""
+        return self._loop_thread.run(self._wrapped.open(timeout=timeout))
 
     def is_closed(self, *, timeout: TimeoutArg = DEFAULT) -> bool:
-        """As `Barrier.is_closed`."""
-        return self._call(self._twin.is_closed(timeout=timeout))
+        """See `raftkv.recipes.Barrier.is_closed`."""
+        return self._loop_thread.run(self._wrapped.is_closed(timeout=timeout))
 
     def wait(self, *, timeout: float | None = None) -> None:
-        """As `Barrier.wait`."""
-        self._call(self._twin.wait(timeout=timeout))
+        """See `raftkv.recipes.Barrier.wait`."""
+        self._loop_thread.run(self._wrapped.wait(timeout=timeout))
 
 
 class DoubleBarrier(BlockingHolding):
-    """As `raftkv.recipes.DoubleBarrier`."""
+    """See `raftkv.recipes.DoubleBarrier`."""
 
     def __init__(
         self,
@@ -120,55 +126,56 @@ class DoubleBarrier(BlockingHolding):
         owner: Text = b"",
         timeout: float | None = None,
     ) -> None:
-        party = double_barrier.DoubleBarrier(client._twin, name, parties, ttl, owner=owner, timeout=timeout)
+        party = double_barrier.DoubleBarrier(client.async_client, name, parties, ttl, owner=owner, timeout=timeout)
         super().__init__(client, party)
         self._party = party
 
     def leave(self) -> None:
-        """As `DoubleBarrier.leave`."""
-        self._call(self._party.leave())
+        """See `raftkv.recipes.DoubleBarrier.leave`."""
+        self._loop_thread.run(self._party.leave())
 
 
 class Queue:
-    """As `raftkv.recipes.Queue`."""
+    """See `raftkv.recipes.Queue`."""
 
     def __init__(self, client: Client, name: Text) -> None:
         self._client = client
-        self._twin = queue.Queue(client._twin, name)
+        self._wrapped = queue.Queue(client.async_client, name)
 
     def put(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> bytes:
-        """As `Queue.put`."""
-        return self._client._call(self._twin.put(value, timeout=timeout))
+        """See `raftkv.recipes.Queue.put`."""
+        return self._client.loop_thread.run(self._wrapped.put(value, timeout=timeout))
 
     def get(self, *, timeout: float | None = None) -> queue.Item:
-        """As `Queue.get`."""
-        return self._client._call(self._twin.get(timeout=timeout))
+        """See `raftkv.recipes.Queue.get`."""
+        # `undo` puts the item back if this thread is interrupted, for example by Ctrl-C.
+        return self._client.loop_thread.run(self._wrapped.get(timeout=timeout), undo=self._wrapped._put_back)
 
     def take(self, *, ttl: float = 10.0, owner: Text = b"", timeout: float | None = None) -> BlockingClaim:
-        """As `Queue.take`."""
-        return BlockingClaim(self._client, self._twin.take(ttl=ttl, owner=owner, timeout=timeout))
+        """See `raftkv.recipes.Queue.take`."""
+        return BlockingClaim(self._client, self._wrapped.take(ttl=ttl, owner=owner, timeout=timeout))
 
     def size(self, *, timeout: TimeoutArg = DEFAULT) -> int:
-        """As `Queue.size`."""
-        return self._client._call(self._twin.size(timeout=timeout))
+        """See `raftkv.recipes.Queue.size`."""
+        return self._client.loop_thread.run(self._wrapped.size(timeout=timeout))
 
 
 class PriorityQueue(Queue):
-    """As `raftkv.recipes.PriorityQueue`."""
+    """See `raftkv.recipes.PriorityQueue`."""
 
     def __init__(self, client: Client, name: Text) -> None:
         super().__init__(client, name)
-        self._twin = self._priorities = priority_queues.PriorityQueue(client._twin, name)
+        self._wrapped = self._priority_queue = priority_queues.PriorityQueue(client.async_client, name)
 
     def put(
         self, value: Text, *, priority: int = priority_queues.PRIORITY_DEFAULT, timeout: TimeoutArg = DEFAULT
     ) -> bytes:
-        """As `PriorityQueue.put`."""
-        return self._client._call(self._priorities.put(value, priority=priority, timeout=timeout))
+        """See `raftkv.recipes.PriorityQueue.put`."""
+        return self._client.loop_thread.run(self._priority_queue.put(value, priority=priority, timeout=timeout))
 
 
 class BlockingClaim(BlockingHolding):
-    """As `Claim`."""
+    """See `raftkv.recipes.Claim`."""
 
     def __init__(self, client: Client, twin: queue.Claim) -> None:
         super().__init__(client, twin)
@@ -176,29 +183,29 @@ class BlockingClaim(BlockingHolding):
 
     @property
     def item(self) -> queue.Item:
-        """As `Claim.item`."""
+        """See `raftkv.recipes.Claim.item`."""
         return self._claim.item
 
     @property
     def value(self) -> bytes:
-        """As `Claim.value`."""
+        """See `raftkv.recipes.Claim.value`."""
         return self._claim.value
 
     def done(self, *ops: Op) -> None:
-        """As `Claim.done`."""
-        self._call(self._claim.done(*ops))
+        """See `raftkv.recipes.Claim.done`."""
+        self._loop_thread.run(self._claim.done(*ops))
 
 
 class Counter:
-    """As `raftkv.recipes.Counter`."""
+    """See `raftkv.recipes.Counter`."""
 
     def __init__(self, client: Client, name: Text) -> None:
-        self._call = client._call
-        self._twin = counter.Counter(client._twin, name)
+        self._loop_thread = client.loop_thread
+        self._wrapped = counter.Counter(client.async_client, name)
 
     def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
-        """As `Counter.value`."""
-        return self._call(self._twin.value(timeout=timeout))
+        """See `raftkv.recipes.Counter.value`."""
+        return self._loop_thread.run(self._wrapped.value(timeout=timeout))
 
     def add(
         self,
@@ -209,18 +216,20 @@ class Counter:
         guards: Sequence[Guard] = (),
         timeout: float | None = 30.0,
     ) -> int:
-        """As `Counter.add`."""
-        return self._call(self._twin.add(amount, at_least=at_least, at_most=at_most, guards=guards, timeout=timeout))
+        """See `raftkv.recipes.Counter.add`."""
+        return self._loop_thread.run(
+            self._wrapped.add(amount, at_least=at_least, at_most=at_most, guards=guards, timeout=timeout)
+        )
 
     def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:
-        """As `Counter.set`."""
-        self._call(self._twin.set(value, guards=guards, timeout=timeout))
+        """See `raftkv.recipes.Counter.set`."""
+        self._loop_thread.run(self._wrapped.set(value, guards=guards, timeout=timeout))
 
 
 class LeaderTask(Generic[T]):
-    """As `raftkv.recipes.LeaderTask`. `work` is a plain function, which must itself check whether it still leads.
+    """See `raftkv.recipes.LeaderTask`. `work` is synchronous, and must check for lost leadership itself.
 
-    After a lost leadership or a failed candidacy, this process waits `pause_s` seconds before it is a candidate again.
+    After lost leadership or a failed campaign, this process waits `pause_s` seconds before campaigning again.
     """
 
     def __init__(
@@ -235,7 +244,7 @@ class LeaderTask(Generic[T]):
     ) -> None:
         self._election = client.election(name, ttl)
         self._work = work
-        self._value = value
+        self._value = value  # what observers of the election see while this process leads
         self._pause_s = pause_s
         self._leadership: BlockingLeadership | None = None
         self._times_led = 0
@@ -245,69 +254,73 @@ class LeaderTask(Generic[T]):
 
     @property
     def leading(self) -> bool:
-        """As `LeaderTask.leading`."""
+        """See `raftkv.recipes.LeaderTask.leading`."""
         leadership = self._leadership
         return leadership is not None and leadership.held
 
     @property
     def times_led(self) -> int:
-        """As `LeaderTask.times_led`."""
+        """See `raftkv.recipes.LeaderTask.times_led`."""
         return self._times_led
 
     @property
     def stopped(self) -> bool:
-        """Whether `stop` was called. `work` can look at this, and return."""
+        """Whether `stop` was called. `work` can poll this to return early."""
         return self._stopped.is_set()
 
     def stop(self) -> None:
-        """End `run`, from any thread: it returns None. A candidate that still waits leaves the queue at once.
+        """Stop campaigning. Callable from any thread.
 
-        If `work` is running, it continues, and `run` returns its result.
+        If `work` is running, `run` still returns its result. Otherwise `run` returns None.
         """
 
-        def give_up() -> None:
+        def withdraw() -> None:
             self._stopped.set()
             if self._candidate is not None and not self._candidate.held:
-                self._candidate._twin._give_up()
+                self._candidate._wrapped.abandon()
 
-        self._client._call(in_loop(give_up))
+        self._client.loop_thread.run(in_loop(withdraw))
 
-    def _stand(self, candidate: BlockingLeadership) -> None:
-        """Begin a candidacy, in the loop thread, as `stop`. So `stop` cannot miss a candidate that is about to wait."""
+    def _register_candidate(self, candidate: BlockingLeadership) -> None:
+        """Record `candidate` just before it campaigns, or raise NotLeading if the task was stopped.
+
+        `stop` cannot miss a new candidate, because both methods access `_candidate` in the loop thread.
+        """
         if self._stopped.is_set():
             raise NotLeading("this task was stopped", code="LOCK_LOST")
         self._candidate = candidate
 
     def run(self) -> T | None:
-        """As `LeaderTask.run`. Returns None if `stop` was called before this process led."""
+        """See `raftkv.recipes.LeaderTask.run`. Return None if `stop` was called before this process became leader."""
         while True:
-            leads = False
+            was_elected = False
             results: list[T] = []
             candidate = self._election.campaign(self._value)
-            candidate._before_acquire = partial(self._stand, candidate)
+            candidate._before_acquire = partial(self._register_candidate, candidate)
             try:
                 with candidate as leadership:
                     if self._stopped.is_set():
                         return None
-                    leads = True
+                    was_elected = True
                     self._leadership = leadership
                     self._times_led += 1
                     results.append(self._work(leadership))
             except LockLost:
                 pass
             except RaftkvError as error:
-                if not results and not (not leads and isinstance(error, leader_task.CAMPAIGN_AGAIN)):
+                # Ignore the error if `work` has already returned, or if the campaign failed and can be retried.
+                if not results and not (not was_elected and isinstance(error, leader_task.RETRYABLE_CAMPAIGN_ERRORS)):
                     raise
             finally:
                 self._leadership = None
             if results:
-                return results[0]  # also if resigning has failed: the leadership then ends with its lease
+                return results[0]  # a failure to resign is ignored, because the lease will expire anyway
             if self._stopped.wait(self._pause_s):
                 return None
 
 
 class ScheduledTask:
-    """As `raftkv.recipes.ScheduledTask`. `work` is a plain function. It is not cancelled when another process leads."""
+    """See `raftkv.recipes.ScheduledTask`. `work` is synchronous, and is not cancelled if leadership is lost."""
 
     def __init__(
         self,
@@ -321,100 +334,102 @@ class ScheduledTask:
         owner: Text = b"",
         ttl: float = 10.0,
     ) -> None:
-        self._call = client._call
-        self._schedule = scheduled_task.Schedule(client._twin, name, every, offset)
+        self._loop_thread = client.loop_thread
+        self._schedule = scheduled_task.Schedule(client.async_client, name, every, offset)
         self._work = work
         self._at_least_once = at_least_once
         self._stopped = threading.Event()
-        self._leader_task = LeaderTask(client, self._schedule.leader, self._lead, value=owner, ttl=ttl)
+        # `Schedule.leader` is the name of the election.
+        self._leader_task = LeaderTask(client, self._schedule.leader, self._run_as_leader, value=owner, ttl=ttl)
 
     def run(self) -> None:
-        """As `ScheduledTask.run`, until `stop` is called."""
+        """Works like `raftkv.recipes.ScheduledTask.run`, until `stop` is called."""
         self._leader_task.run()
 
     def stop(self) -> None:
-        """End `run`, from any thread. If the work is running, `run` returns when the work has ended."""
+        """Make `run` return, once any running `work` has finished. Callable from any thread."""
         self._stopped.set()
         self._leader_task.stop()
 
-    def _lead(self, leadership: BlockingLeadership) -> None:
+    def _run_as_leader(self, leadership: BlockingLeadership) -> None:
         schedule, guard = self._schedule, leadership.guard()
-        done = self._call(schedule.read(guard))
+        last_done_time = self._loop_thread.run(schedule.read(guard))
         while not self._stopped.is_set():
-            leadership.check()
-            time = schedule.due(done)
-            if time is None:
+            leadership.check()  # raises LockLost unless this process is certainly the leader
+            scheduled_time = schedule.due(last_done_time)  # None if no run is due
+            if scheduled_time is None:
                 self._stopped.wait(schedule.pause_s())
                 continue
             if not self._at_least_once:
-                self._call(schedule.mark(time, guard))
+                self._loop_thread.run(schedule.mark(scheduled_time, guard))  # records the run as done
             try:
-                self._work(scheduled_task.ScheduledRun(time, guard))
+                self._work(scheduled_task.ScheduledRun(scheduled_time, guard))
             except LockLost:
                 raise
             except Exception:
-                LOG.exception(scheduled_task.WORK_FAILED, time)
+                LOG.exception(scheduled_task.WORK_FAILED, scheduled_time)
             if self._at_least_once:
-                self._call(schedule.mark(time, guard))
-            done = time
+                self._loop_thread.run(schedule.mark(scheduled_time, guard))
+            last_done_time = scheduled_time
 
 
 class Registration:
-    """As `raftkv.recipes.Registration`."""
+    """See `raftkv.recipes.Registration`."""
 
     def __init__(self, client: Client, twin: registry.Registration) -> None:
-        self._call = client._call
-        self._twin = twin
+        self._loop_thread = client.loop_thread
+        self._wrapped = twin
 
     @property
     def instance(self) -> registry.Instance:
-        """As `Registration.instance`."""
-        return self._twin.instance
+        """See `raftkv.recipes.Registration.instance`."""
+        return self._wrapped.instance
 
     @property
     def registered(self) -> bool:
-        """Whether the instance is certainly registered now."""
-        return self._twin.registered.is_set()
+        """Whether the instance is known to be registered now."""
+        return self._wrapped.registered.is_set()
 
     @property
     def lost(self) -> bool:
-        """Whether the registration was lost, and the instance is not registered again yet."""
-        return self._twin.lost.is_set()
+        """Whether the registration was lost, and the instance has not yet re-registered."""
+        return self._wrapped.lost.is_set()
 
     @property
     def losses(self) -> int:
-        """As `Registration.losses`."""
-        return self._twin.losses
+        """See `raftkv.recipes.Registration.losses`."""
+        return self._wrapped.losses
 
     @property
     def failure(self) -> RaftkvError | None:
-        """As `Registration.failure`."""
-        return self._twin.failure
+        """See `raftkv.recipes.Registration.failure`."""
+        return self._wrapped.failure
 
     def update(self, *, address: str | None = None, metadata: Mapping[str, str] | None = None) -> None:
-        """As `Registration.update`."""
-        self._call(self._twin.update(address=address, metadata=metadata))
+        """See `raftkv.recipes.Registration.update`."""
+        self._loop_thread.run(self._wrapped.update(address=address, metadata=metadata))
 
     def __enter__(self) -> Self:
-        self._call.run(self._twin.__aenter__(), lambda _: self._twin._give_up())
+        # The lambda undoes the registration if this thread is interrupted, for example by Ctrl-C.
+        self._loop_thread.run(self._wrapped.__aenter__(), lambda _: self._wrapped._abandon())
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            self._call(self._twin.__aexit__(kind, error, traceback))
+            self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
-            self._call.complete(self._twin._give_up, failure)
+            self._loop_thread.release_if_interrupted(self._wrapped._abandon, failure)
             raise
 
 
 class Registry:
-    """As `raftkv.recipes.Registry`."""
+    """See `raftkv.recipes.Registry`."""
 
     def __init__(self, client: Client, name: Text = "services") -> None:
         self._client = client
-        self._twin = registry.Registry(client._twin, name)
+        self._wrapped = registry.Registry(client.async_client, name)
 
     def register(
         self,
@@ -425,23 +440,23 @@ class Registry:
         metadata: Mapping[str, str] | None = None,
         ttl: float = 10.0,
     ) -> Registration:
-        """As `Registry.register`."""
-        return Registration(self._client, self._twin.register(service, address, id=id, metadata=metadata, ttl=ttl))
+        """See `raftkv.recipes.Registry.register`."""
+        return Registration(self._client, self._wrapped.register(service, address, id=id, metadata=metadata, ttl=ttl))
 
     def instances(self, service: str, *, timeout: TimeoutArg = DEFAULT) -> tuple[registry.Instance, ...]:
-        """As `Registry.instances`."""
-        return self._client._call(self._twin.instances(service, timeout=timeout))
+        """See `raftkv.recipes.Registry.instances`."""
+        return self._client.loop_thread.run(self._wrapped.instances(service, timeout=timeout))
 
     def services(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
-        """As `Registry.services`."""
-        return self._client._call(self._twin.services(timeout=timeout))
+        """See `raftkv.recipes.Registry.services`."""
+        return self._client.loop_thread.run(self._wrapped.services(timeout=timeout))
 
     def follow(self, service: str) -> Iterator[tuple[registry.Instance, ...]]:
-        """As `Registry.follow`."""
-        changes: AsyncIterator[tuple[registry.Instance, ...]] = self._twin.follow(service)
-        return self._client._call.iterate(changes)
+        """See `raftkv.recipes.Registry.follow`."""
+        changes: AsyncIterator[tuple[registry.Instance, ...]] = self._wrapped.follow(service)
+        return self._client.loop_thread.iterate(changes)
 
 
 def follow(client: Client, key: Text, *, prefix: bool = True) -> Iterator[following.FollowedKeys]:
-    """As `raftkv.recipes.follow`. To end the loop of another thread, close the client."""
-    return client._call.iterate(following.follow(client._twin, key, prefix=prefix))
+    """See `raftkv.recipes.follow`. To stop the iteration from another thread, close the client."""
+    return client.loop_thread.iterate(following.follow(client.async_client, key, prefix=prefix))

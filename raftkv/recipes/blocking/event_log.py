@@ -1,4 +1,7 @@
-"""`EventLog` for threads. Events come from the client's thread a page at a time; `apply` runs in the caller's."""
+"""Blocking wrapper for `raftkv.recipes.EventLog`, which documents the methods in full.
+
+The client's event-loop thread fetches events a page at a time.
+"""
 
 from __future__ import annotations
 
@@ -8,46 +11,46 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
 
-from raftkv.client import Client, Guard
+from raftkv.client import Client, Guard  # a `Guard` makes a write depend on a lock
 from raftkv.client.keys import Text
 from raftkv.recipes import event_log
 from raftkv.recipes.attempt import Attempt
-from raftkv.recipes.codec import Codec
+from raftkv.recipes.codec import Codec  # anything with `dumps` and `loads`
 from raftkv.recipes.event_log import VERSION_MAX, LogEvent
 from raftkv.recipes.event_snapshots import LogState
-from raftkv.recipes.mixups import check_client, check_plain
+from raftkv.recipes.sync_async_checks import check_client, check_synchronous
 
 S = TypeVar("S")
 
 
 class EventLog:
-    """As `raftkv.recipes.EventLog`."""
+    """An append-only sequence of numbered events. An event's number is its *version*."""
 
     def __init__(self, client: Client, name: Text, *, codec: Codec = json) -> None:
         check_client(client, Client)
-        self._call = client._call
-        self._twin = event_log.EventLog(client._twin, name, codec=codec)
+        self._loop_thread = client.loop_thread
+        self._wrapped = event_log.EventLog(client.async_client, name, codec=codec)
 
     def append(self, *events: object, expected_version: int | None = None, guards: Sequence[Guard] = ()) -> int:
-        """As `EventLog.append`."""
-        return self._call(self._twin.append(*events, expected_version=expected_version, guards=guards))
+        """Atomically append events, and return the version of the last event."""
+        return self._loop_thread.run(self._wrapped.append(*events, expected_version=expected_version, guards=guards))
 
     def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
-        """As `EventLog.append_with`."""
-        return self._call(self._twin.append_with(attempt, *events, expected_version=expected_version))
+        """Append events exactly once, when `attempt` commits."""
+        return self._loop_thread.run(self._wrapped.append_with(attempt, *events, expected_version=expected_version))
 
     def version(self, *, at: float | datetime | None = None) -> int:
-        """As `EventLog.version`."""
-        return self._call(self._twin.version(at=at))
+        """Return the version of the last event, or of the last event up to the time `at`. Return 0 if there is none."""
+        return self._loop_thread.run(self._wrapped.version(at=at))
 
     def read(self, *, after: int = 0, until: int | None = None) -> Iterator[LogEvent]:
-        """As `EventLog.read`."""
-        for page in self._call.iterate(self._twin._pages(after, until)):
+        """Yield the events after version `after`, up to and including `until` or the current end of the log."""
+        for page in self._loop_thread.iterate(self._wrapped._pages(after, until)):
             yield from page
 
     def subscribe(self, *, after: int = 0) -> Iterator[LogEvent]:
-        """As `EventLog.subscribe`. To end the loop of another thread, close the client."""
-        for page in self._call.iterate(self._twin._subscription(after)):
+        """Yield past and future events after version `after`. To stop from another thread, close the client."""
+        for page in self._loop_thread.iterate(self._wrapped._subscription(after)):
             yield from page
 
     def rebuild(
@@ -59,15 +62,21 @@ class EventLog:
         at: float | datetime | None = None,
         snapshots: str | None = None,
     ) -> LogState[S]:
-        """As `EventLog.rebuild`."""
-        check_plain("apply", apply)
-        start, end = self._call(self._twin._plan_rebuild(initial, until, at, snapshots))
+        """Return the state after applying all events, or only the events up to version `until` or time `at`.
+
+        Args:
+            apply: takes a state and an event, and returns the next state. It runs in the calling thread.
+            snapshots: start from a state that `save_snapshot` stored under this name.
+        """
+        check_synchronous("apply", apply)
+        # `start` is a snapshot or the initial state. `end` is the version of the last event to apply.
+        start, end = self._loop_thread.run(self._wrapped._plan_rebuild(initial, until, at, snapshots))
         return LogState(end, functools.reduce(apply, self.read(after=start.version, until=end), start.state))
 
     def save_snapshot(self, name: str, state: LogState[Any]) -> None:
-        """As `EventLog.save_snapshot`."""
-        self._call(self._twin.save_snapshot(name, state))
+        """Store a state, for `rebuild(snapshots=name)`."""
+        self._loop_thread.run(self._wrapped.save_snapshot(name, state))
 
     def delete_snapshots(self, name: str, *, before: int = VERSION_MAX) -> None:
-        """As `EventLog.delete_snapshots`."""
-        self._call(self._twin.delete_snapshots(name, before=before))
+        """Delete the snapshots of this name whose version is below `before`."""
+        self._loop_thread.run(self._wrapped.delete_snapshots(name, before=before))

@@ -1,4 +1,7 @@
-"""`once` for threads. The function runs in its caller's thread."""
+"""Blocking version of the `once` decorator. The decorated function runs in the calling thread.
+
+Calls to the cluster run in `client.loop_thread`, the background thread with the client's event loop.
+"""
 
 from __future__ import annotations
 
@@ -8,10 +11,10 @@ from collections.abc import Callable
 from typing import ParamSpec, TypeVar, cast
 
 from raftkv.client import Client
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.codec import Codec
-from raftkv.recipes.idempotency import KEEP_DEFAULT_S, Answers, Request, Selector
-from raftkv.recipes.mixups import call_plain, check_client, check_plain
+from raftkv.recipes.idempotency import KEEP_DEFAULT_S, OnceConfig, Request, Selector
+from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -27,25 +30,32 @@ def once(
     ttl: float = 10.0,
     timeout: float | None = None,
     codec: Codec = json,
+    wait_until_stored: bool = True,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """As `raftkv.recipes.once`, for a plain function."""
+    """Make a synchronous function run once per request id, across all processes. See `raftkv.recipes.once`.
+
+    `key` selects the request id from a call's arguments. A `Selector` is a parameter name, or a callable with the same
+    signature as the decorated function.
+    """
     check_client(client, Client)
 
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
-        check_plain("function", function)
-        answers = Answers(client._twin, function, key, name, fingerprint, keep, ttl, timeout, codec)
+        check_synchronous("function", function)
+        config = OnceConfig(client.async_client, function, key, name, fingerprint, keep, ttl, timeout, codec)
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            request = Request(answers, args, kwargs)
+            request = Request(config, args, kwargs)
             try:
-                record = client._call.run(request.begin(), lambda _: request.end())
+                # `begin` returns an earlier call's result, or claims the request id and returns None. If this thread is
+                # interrupted, the lambda releases the claim.
+                record = client.loop_thread.run(request.begin(), lambda _: request.end())
                 if record is None:
-                    with request.running():
-                        record = request.encode(call_plain(function, *args, **kwargs))
-                    client._call(request.store(record))
+                    with request.running():  # `current_attempt()` works inside this block
+                        record = request.encode(call_synchronous(function, *args, **kwargs))
+                    client.loop_thread.run(request.store(record, wait=wait_until_stored))
             except BaseException:
-                client._call.complete(request.end)
+                client.loop_thread.release_if_interrupted(request.end)
                 raise
             return cast("R", request.decode(record))
 

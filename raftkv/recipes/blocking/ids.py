@@ -1,4 +1,8 @@
-"""`Ids` for threads. Ids are made in the caller's thread; only reservations go through the client's."""
+"""Blocking wrapper for the Snowflake id generator `raftkv.recipes.Ids`.
+
+Ids are generated in the calling thread. The client's event-loop thread only makes *reservations*: it claims a worker
+number and a range of timestamps from the cluster.
+"""
 
 from __future__ import annotations
 
@@ -7,48 +11,50 @@ from time import perf_counter
 from typing import Self
 
 from raftkv.client import Client
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes import ids
-from raftkv.recipes.mixups import check_client
+from raftkv.recipes.sync_async_checks import check_client
 
 
 class Ids:
-    """As `raftkv.recipes.Ids`. Any number of threads can use one."""
+    """Blocking version of `raftkv.recipes.Ids`. Instances are thread-safe."""
 
     def __init__(self, client: Client, name: Text = "ids", *, ttl: float = 10.0, epoch: datetime = ids.EPOCH) -> None:
         check_client(client, Client)
-        self._call = client._call
-        self._twin = ids.Ids(client._twin, name, ttl=ttl, epoch=epoch)
+        self._loop_thread = client.loop_thread
+        self._wrapped = ids.Ids(client.async_client, name, ttl=ttl, epoch=epoch)
 
     @property
     def worker(self) -> int | None:
-        """As `Ids.worker`."""
-        return self._twin.worker
+        """Same as `raftkv.recipes.Ids.worker`."""
+        return self._wrapped.worker
 
     def next(self) -> int:
-        """As `Ids.next`."""
-        twin = self._twin
+        """Blocking version of `raftkv.recipes.Ids.next`."""
+        generator = self._wrapped
         while True:
-            with twin._lock:
-                if perf_counter() < twin._check_at:
-                    for id in twin._block:
+            with generator._lock:
+                # Fast path: the clock and the lease were checked less than a millisecond ago.
+                if perf_counter() < generator._next_check_at:
+                    for id in generator._unused_ids:  # the loop consumes at most one id
                         return id
-                if twin._advance():
-                    for id in twin._block:
+                # `_advance` refills `_unused_ids`. It returns False if a new reservation is needed.
+                if generator._advance():
+                    for id in generator._unused_ids:
                         return id
                     continue
-            self._call(twin._reserve())
+            self._loop_thread.run(generator._reserve())
 
     def parts(self, id: int) -> ids.IdParts:
-        """As `Ids.parts`."""
-        return self._twin.parts(id)
+        """Same as `raftkv.recipes.Ids.parts`."""
+        return self._wrapped.parts(id)
 
     def close(self) -> None:
-        """As `Ids.close`."""
-        self._call(self._twin.close())
+        """Blocking version of `raftkv.recipes.Ids.close`."""
+        self._loop_thread.run(self._wrapped.close())
 
     def __enter__(self) -> Self:
-        self._call(self._twin.__aenter__())
+        self._loop_thread.run(self._wrapped.__aenter__())
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -1,20 +1,26 @@
-"""Rate limits, bulkheads and shared breakers for threads."""
+"""Blocking wrappers for rate limits, bulkheads and shared circuit breakers.
+
+The asyncio versions in `raftkv.recipes` have the same names, and document all arguments and errors.
+"""
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
 from raftkv.client import Client, KeyValue
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes import bulkhead, rate_limit, shared_breaker
+from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.blocking.coordination import BlockingHolding
-from raftkv.recipes.blocking.entering import entered
 from raftkv.recipes.circuit_breaker import CircuitBreaker
-from raftkv.recipes.mixups import check_client
+from raftkv.recipes.sync_async_checks import check_client
 
 
 class RateLimit:
-    """As `raftkv.recipes.RateLimit`. A decision that needs no exchange is taken in the caller's thread."""
+    """Allows `rate` tokens every `per` seconds across all processes. See `raftkv.recipes.RateLimit`.
+
+    `allow` runs in the calling thread unless it must contact the cluster.
+    """
 
     def __init__(
         self,
@@ -28,27 +34,30 @@ class RateLimit:
         fail_open: bool = False,
     ) -> None:
         check_client(client, Client)
-        self._call = client._call
-        self._twin = rate_limit.RateLimit(
-            client._twin, name, rate, per=per, burst=burst, timeout=timeout, fail_open=fail_open
+        self._loop_thread = client.loop_thread
+        self._wrapped = rate_limit.RateLimit(
+            client.async_client, name, rate, per=per, burst=burst, timeout=timeout, fail_open=fail_open
         )
 
     def allow(self, cost: int = 1) -> bool:
-        """As `RateLimit.allow`."""
-        answer = self._twin._decide(cost)
-        return self._call(self._twin.allow(cost)) if answer is None else answer
+        """Spend `cost` tokens if they are available, and return whether they were spent."""
+        local_decision = self._wrapped._decide_locally(cost)
+        return self._loop_thread.run(self._wrapped.allow(cost)) if local_decision is None else local_decision
 
     def acquire(self, cost: int = 1, *, timeout: float | None = None) -> None:
-        """As `RateLimit.acquire`."""
-        self._call(self._twin.acquire(cost, timeout=timeout))
+        """Wait until `cost` tokens are available, and spend them."""
+        self._loop_thread.run(self._wrapped.acquire(cost, timeout=timeout))
 
     def retry_after(self, cost: int = 1) -> float:
-        """As `RateLimit.retry_after`."""
-        return self._twin.retry_after(cost)
+        """Return the estimated seconds until `cost` tokens are available."""
+        return self._wrapped.retry_after(cost)
 
 
 class Bulkhead:
-    """As `raftkv.recipes.Bulkhead`."""
+    """One service's access to a common budget of permits. See `raftkv.recipes.Bulkhead`.
+
+    `share` is the number of permits that this service may hold.
+    """
 
     def __init__(
         self,
@@ -63,20 +72,20 @@ class Bulkhead:
     ) -> None:
         check_client(client, Client)
         self._client = client
-        self._twin = bulkhead.Bulkhead(
-            client._twin, name, permits, service=service, share=share, max_waiting=max_waiting, ttl=ttl
+        self._wrapped = bulkhead.Bulkhead(
+            client.async_client, name, permits, service=service, share=share, max_waiting=max_waiting, ttl=ttl
         )
 
     def permit(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
-        """As `Bulkhead.permit`."""
-        return BlockingHolding(self._client, self._twin.permit(owner=owner, timeout=timeout))
+        """Return a permit, to be acquired and released like a lock. `owner` identifies its holder."""
+        return BlockingHolding(self._client, self._wrapped.permit(owner=owner, timeout=timeout))
 
     def holders(self) -> tuple[KeyValue, ...]:
-        """As `Bulkhead.holders`."""
-        return self._client._call(self._twin.holders())
+        """Return the keys of the holders from all services, oldest first. Each value is the holder's `owner`."""
+        return self._client.loop_thread.run(self._wrapped.holders())
 
 
 def share_breaker(client: Client, breaker: CircuitBreaker) -> AbstractContextManager[CircuitBreaker]:
-    """As `raftkv.recipes.share_breaker`."""
+    """Link `breaker` to all shared breakers of the same name for the duration of a `with` block."""
     check_client(client, Client)
-    return entered(client, shared_breaker.share_breaker(client._twin, breaker))
+    return blocking_context(client, shared_breaker.share_breaker(client.async_client, breaker))

@@ -1,4 +1,7 @@
-"""`Saga` for threads. The twin decides in the client's thread, and hands each step's function to a thread."""
+"""Blocking wrapper for `raftkv.recipes.Saga`, a sequence of steps that is either completed or compensated.
+
+The asyncio `Saga` runs in the client's event-loop thread, and hands each step function to another thread as a `_Job`.
+"""
 
 from __future__ import annotations
 
@@ -6,141 +9,175 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from queue import SimpleQueue
-from typing import Any
+from queue import Empty, SimpleQueue
+from typing import Any, Final
 
 from raftkv.client import Client
 from raftkv.client.blocking.coordination import in_loop
-from raftkv.client.keys import Text
-from raftkv.recipes.deadlines import time_left
-from raftkv.recipes.mixups import call_plain, check_client, check_plain
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.recipes.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.names import check_count
 from raftkv.recipes.saga import saga
+from raftkv.recipes.saga.execution import STORE_WAIT_S
 from raftkv.recipes.saga.saga import Resolution, SagaId
 from raftkv.recipes.saga.state import SagaState
 from raftkv.recipes.saga.steps import Step, StepAttempt
-from raftkv.recipes.shared_leases import in_background
+from raftkv.recipes.shared_leases import in_background  # starts a task that may outlive its caller
+from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
+
+POLL_MAX_S: Final = 3600.0  # `SimpleQueue.get` rejects an infinite timeout
 
 
 class Saga:
-    """As `raftkv.recipes.Saga`, with plain functions as steps."""
+    """Works like `raftkv.recipes.Saga`, with synchronous functions as steps.
+
+    The methods of that class document the details.
+
+    Args:
+        ttl: seconds after which other workers take over the sagas of a dead worker.
+        keep: seconds to retain a finished saga; None retains it forever.
+    """
 
     def __init__(
         self, client: Client, name: Text, steps: Sequence[Step] = (), *, ttl: float = 10.0, keep: float | None = None
     ) -> None:
         check_client(client, Client)
-        self._call = client._call
-        self._twin = saga.Saga(client._twin, name, steps, ttl=ttl, keep=keep)
+        self._loop_thread = client.loop_thread
+        self._wrapped = saga.Saga(client.async_client, name, steps, ttl=ttl, keep=keep)
         for step in steps:
-            check_plain("steps", step.action)
-            check_plain("steps", step.compensate or step.action)
-        self._stopped = asyncio.Event()  # used only in the client's thread
+            check_synchronous("steps", step.action)
+            check_synchronous("steps", step.compensate or step.action)
+        self._stopped = asyncio.Event()  # used only in the loop thread
 
     def start(self, id: SagaId, data: object = None) -> bool:
-        """As `Saga.start`."""
-        return self._call(self._twin.start(id, data))
+        """Store a new saga for `work` to run. Return False if the id already exists."""
+        return self._loop_thread.run(self._wrapped.start(id, data))
 
     def run(self, id: SagaId, data: object = None) -> SagaState:
-        """As `Saga.run`. The steps run in this thread. After a `deadline`, none begins, and TimeIsUp is raised."""
-        new = self._twin._new(id, data)
-        jobs: SimpleQueue[_Job | None] = SimpleQueue()  # None: the twin has ended
+        """Start a saga unless it exists, and return its state when it is completed, compensated or stuck.
+
+        The steps run in the calling thread. Raise TimeIsUp when the caller's `deadline(...)` expires, even without
+        `interrupt=True`.
+        """
+        raise_if_expired()
+        initial_state = self._wrapped._initial_state(id, data)
+        jobs: SimpleQueue[_Job | None] = SimpleQueue()  # None signals that the saga's task has finished
         tasks: list[asyncio.Task[SagaState]] = []
 
-        async def call(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
+        async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
             job = _Job(function, attempt)
             jobs.put(job)
             return await job.result
 
-        def begin() -> None:
-            tasks.append(in_background(self._twin._run(new, call)))
+        def start_saga_task() -> None:
+            tasks.append(in_background(self._wrapped._run(initial_state, call_step)))
             tasks[0].add_done_callback(lambda _: jobs.put(None))
 
         try:
-            self._call(in_loop(begin))
-            while (job := jobs.get()) is not None:
-                time_left()  # after the caller's deadline, compensations would fail too, and the saga would be stuck
-                job.run()
+            self._loop_thread.run(in_loop(start_saga_task))
+            # After a successful step, allow time to store its result even if the caller's deadline has passed.
+            step_succeeded = False
+            while (job := _next_job(jobs, min_wait_s=STORE_WAIT_S if step_succeeded else 0.0)) is not None:
+                raise_if_expired()
+                step_succeeded = job.run()
         except BaseException:
-            self._call.complete(lambda: [task.cancel() for task in tasks])
+            # Cancel the task in the loop thread, without waiting.
+            self._loop_thread.release_if_interrupted(lambda: [task.cancel() for task in tasks])
             raise
         return tasks[0].result()
 
     def work(self, *, concurrency: int = 16) -> None:
-        """As `Saga.work`, until `stop` is called. The steps run in up to `concurrency` new threads."""
+        """Run sagas that no worker owns, until `stop` is called. The steps run in up to `concurrency` new threads."""
         check_count("concurrency", concurrency, saga.CONCURRENCY_MAX)
-        with ThreadPoolExecutor(concurrency, thread_name_prefix="raftkv-saga") as threads:
+        with ThreadPoolExecutor(concurrency, thread_name_prefix="raftkv-saga") as executor:
 
-            async def call(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
+            async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
                 job = _Job(function, attempt)
                 try:
-                    running = asyncio.wrap_future(threads.submit(job.run))
-                except RuntimeError:  # the process is ending, which must not count as a failure of the step
+                    job_future = asyncio.wrap_future(executor.submit(job.run))
+                except RuntimeError:  # the process is exiting, which must not count as a failure of the step
                     raise asyncio.CancelledError from None
-                # A thread cannot be cancelled. So keep the saga until the step has ended, and store its result.
-                while not running.done():
+                # A thread cannot be cancelled, so ignore cancellation until the step finishes. This worker then still
+                # owns the saga, and can store the step's result.
+                while not job_future.done():
                     with contextlib.suppress(asyncio.CancelledError):
-                        await asyncio.wait([running])
-                if running.exception() is not None:  # SystemExit must not reach the client's event loop
-                    raise RuntimeError(f"the step has raised {running.exception()!r}")
+                        await asyncio.wait([job_future])
+                if job_future.exception() is not None:  # SystemExit must not reach the client's event loop
+                    raise RuntimeError(f"the step raised {job_future.exception()!r}")
                 return await job.result
 
-            self._call(self._until_stopped(lambda: self._twin._work(concurrency, call)))
+            self._loop_thread.run(self._until_stopped(lambda: self._wrapped._work(concurrency, call_step)))
 
+    @bounded_by_enclosing_deadline
     async def _until_stopped(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        working, stopped = in_background(work()), in_background(self._stopped.wait())
+        work_task, stop_task = in_background(work()), in_background(self._stopped.wait())
         try:
-            await asyncio.wait([working, stopped], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
         finally:
-            working.cancel()
-            stopped.cancel()
-        await asyncio.wait([working])
-        if not working.cancelled():
-            working.result()
+            work_task.cancel()
+            stop_task.cancel()
+        await asyncio.wait([work_task])
+        if not work_task.cancelled():
+            work_task.result()
 
     def stop(self) -> None:
-        """End `work` for good, from any thread. It returns when the steps that are running have ended."""
-        self._call(in_loop(self._stopped.set))
+        """Stop `work` permanently. Callable from any thread. `work` returns once the running steps have finished."""
+        self._loop_thread.run(in_loop(self._stopped.set))
 
     def state(self, id: SagaId) -> SagaState | None:
-        """As `Saga.state`."""
-        return self._call(self._twin.state(id))
+        """Return a saga's state, or None if the saga does not exist."""
+        return self._loop_thread.run(self._wrapped.state(id))
 
     def states(self) -> Iterator[SagaState]:
-        """As `Saga.states`."""
-        return self._call.iterate(self._twin.states())
+        """Yield the states of all sagas."""
+        return self._loop_thread.iterate(self._wrapped.states())
 
     def wait(self, id: SagaId, *, timeout: float | None = None) -> SagaState:
-        """As `Saga.wait`."""
-        return self._call(self._twin.wait(id, timeout=timeout))
+        """Wait until a saga is completed, compensated or stuck."""
+        return self._loop_thread.run(self._wrapped.wait(id, timeout=timeout))
 
     def stuck(self) -> tuple[SagaState, ...]:
-        """As `Saga.stuck`."""
-        return self._call(self._twin.stuck())
+        """Return the sagas that cannot proceed without an operator's decision."""
+        return self._loop_thread.run(self._wrapped.stuck())
 
     def resolve(self, id: SagaId, decision: Resolution, *, note: str = "", result: object = None) -> None:
-        """As `Saga.resolve`."""
-        self._call(self._twin.resolve(id, decision, note=note, result=result))
+        """Record an operator's decision about a stuck saga."""
+        self._loop_thread.run(self._wrapped.resolve(id, decision, note=note, result=result))
+
+
+def _next_job(jobs: SimpleQueue[_Job | None], *, min_wait_s: float) -> _Job | None:
+    """Return the next entry of `jobs`. Raise TimeIsUp once both the caller's deadline and `min_wait_s` have passed."""
+    while True:
+        try:
+            return jobs.get(timeout=min(max(remaining_s(), min_wait_s), POLL_MAX_S))
+        except Empty:
+            raise_if_expired()
 
 
 class _Job:
-    """One call of a step's function. The client's thread makes it and awaits `result`; another thread calls `run`."""
+    """One call of a step function. The loop thread creates the job and awaits `result`; another thread calls `run`."""
 
     def __init__(self, function: Callable[[StepAttempt], object], attempt: StepAttempt) -> None:
         self._function = function
         self._attempt = attempt
         self.result: asyncio.Future[object] = asyncio.get_running_loop().create_future()
 
-    def run(self) -> None:
-        send = self.result.get_loop().call_soon_threadsafe
+    def run(self) -> bool:
+        """Call the function, send its outcome to the loop thread, and return whether it succeeded."""
+        call_in_loop = self.result.get_loop().call_soon_threadsafe
         try:
-            send(self._end, call_plain(self._function, self._attempt), None)
-        except Exception as error:  # noqa: BLE001 - the twin decides what follows from it
-            send(self._end, None, error)
+            call_in_loop(self._set_outcome, call_synchronous(self._function, self._attempt), None)
+        except Exception as error:  # noqa: BLE001 - the saga decides whether to retry or compensate
+            raise_if_expired()  # an error after the caller's deadline does not count as a failed attempt
+            call_in_loop(self._set_outcome, None, error)
+            return False
+        return True
 
-    def _end(self, result: object, error: Exception | None) -> None:
+    def _set_outcome(self, result: object, error: Exception | None) -> None:
         if self.result.cancelled():
             return
         if error is None:
             self.result.set_result(result)
-        else:  # a future refuses StopIteration
+        else:  # `Future.set_exception` rejects StopIteration
             self.result.set_exception(RuntimeError(repr(error)) if isinstance(error, StopIteration) else error)

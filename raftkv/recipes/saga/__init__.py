@@ -1,2 +1,10 @@
-"""Sagas: `steps` is what the user defines, `state` is what is stored, `execution` moves one saga on, `backlog` finds
-sagas without a worker, and `saga` has the class that users call."""
+"""The saga recipe.
+
+The modules are:
+
+    saga         the public class
+    steps        the types with which users define steps
+    state        the stored state of a saga
+    execution    runs the steps of one saga
+    backlog      finds unfinished sagas that no worker is running
+"""

@@ -1,4 +1,8 @@
-"""Knows which open sagas have no owner, from one read and a watch. A worker takes its next saga from here."""
+"""`Backlog`: the sagas that a worker could pick up. A watch keeps the list current.
+
+A saga is a multi-step workflow. It is *open* if it still has steps to run and is not waiting for an operator. The
+worker that runs a saga is its *owner*. The backlog holds the open sagas without an owner.
+"""
 
 from __future__ import annotations
 
@@ -12,70 +16,73 @@ from raftkv.client import AsyncClient, Closed, Compacted, Unavailable
 from raftkv.recipes.ownership import PAUSE_S
 from raftkv.recipes.saga.state import SagaKeys
 
-CHOICE: Final = 32  # a worker picks among this many of the oldest sagas, so that workers seldom try the same one
+CANDIDATES_MAX: Final = 32  # `take` picks randomly among the oldest sagas, so that workers rarely collide
 
 
 class Backlog:
-    """The sagas that wait for a worker. It may lag behind the cluster: only `try_to_own` decides who gets a saga."""
+    """The sagas that wait for a worker. The list may be stale, so a worker must still claim a saga in the cluster."""
 
     def __init__(self, client: AsyncClient, keys: SagaKeys) -> None:
         self._client = client
+        # The key `keys.open + id` exists while a saga is open. The key `keys.owners + id` exists while it has an owner.
+        # Both keys have the prefix `keys.work`.
         self._keys = keys
-        self._existing: set[bytes] = set()  # the keys below `keys.work`
-        self._free: OrderedDict[bytes, None] = OrderedDict()  # ids, the oldest first
-        self._ignored: set[bytes] = set()
+        self._existing_keys: set[bytes] = set()  # the "open" and "owner" keys that currently exist
+        self._available_ids: OrderedDict[bytes, None] = OrderedDict()  # used as an ordered set, oldest first
+        self._ignored_ids: set[bytes] = set()
         self._changed = asyncio.Event()
 
     async def follow(self) -> None:
         """Keep the backlog up to date, until the client is closed."""
         while True:
             try:
-                revision = await self._read()
+                revision = await self._reload()
                 async with self._client.watch(self._keys.work, prefix=True, start_revision=revision + 1) as watch:
                     async for batch in watch.batches():
                         for event in batch:
-                            self._note(event.key, event.kind == "put")
+                            self._update_key(event.key, exists=event.kind == "put")
                 return
             except (Compacted, Unavailable):
                 await asyncio.sleep(PAUSE_S)
             except Closed:
                 return
 
-    async def _read(self) -> int:
+    async def _reload(self) -> int:
+        """Rebuild the backlog from the cluster, and return the revision of the read."""
         revision = (await self._client.range(self._keys.work, serializable=False)).revision
         scan = self._client.scan(self._keys.work, page_size=2000, revision=revision, serializable=False)
         items = sorted([item async for item in scan], key=lambda item: item.create_revision)
-        self._existing.clear()
-        self._free.clear()
+        self._existing_keys.clear()
+        self._available_ids.clear()
         for item in items:
-            self._note(item.key, True)
+            self._update_key(item.key, exists=True)
         return revision
 
-    def _note(self, key: bytes, exists: bool) -> None:
-        (self._existing.add if exists else self._existing.discard)(key)
-        self.check(key.removeprefix(self._keys.work).partition(b"/")[2])
+    def _update_key(self, key: bytes, exists: bool) -> None:
+        (self._existing_keys.add if exists else self._existing_keys.discard)(key)
+        self.refresh(key.removeprefix(self._keys.work).partition(b"/")[2])
 
-    def check(self, id: bytes) -> None:
-        """Offer this saga if it is open and has no owner."""
-        is_open = self._keys.open + id in self._existing
+    def refresh(self, id: bytes) -> None:
+        """Make this saga available to `take` if it is open and has no owner. Otherwise withdraw it."""
+        is_open = self._keys.open + id in self._existing_keys
         if not is_open:
-            self._ignored.discard(id)
-        if is_open and self._keys.owners + id not in self._existing and id not in self._ignored:
-            self._free[id] = None
+            self._ignored_ids.discard(id)
+        if is_open and self._keys.owners + id not in self._existing_keys and id not in self._ignored_ids:
+            self._available_ids[id] = None
             self._changed.set()
         else:
-            self._free.pop(id, None)
+            self._available_ids.pop(id, None)
 
     def ignore(self, id: bytes) -> None:
         """Leave this saga to other workers."""
-        self._ignored.add(id)
-        self.check(id)
+        self._ignored_ids.add(id)
+        self.refresh(id)
 
     async def take(self) -> bytes:
-        """Wait for a saga, and return its id. It is offered again when an owner has left it, or after `check`."""
-        while not self._free:
+        """Wait for a saga and return its id. The saga is offered again if an owner releases it, or after `refresh`."""
+        while not self._available_ids:
             self._changed.clear()
             await self._changed.wait()
-        id = random.choice(list(islice(self._free, CHOICE)))
-        del self._free[id]
+        id = random.choice(list(islice(self._available_ids, CANDIDATES_MAX)))
+        del self._available_ids[id]
         return id

@@ -1,7 +1,10 @@
-"""Carries one saga on while this worker owns it.
+"""`Execution`: runs the steps of one saga while this worker owns it.
 
-A step's writes and the saga's next state are one transaction, which checks the ownership. So the writes happen exactly
-once, however often the step's function runs.
+A *saga* is a sequence of steps. If a step fails for good, the earlier steps are undone (*compensated*) in reverse
+order. A *stuck* saga needs an operator. A saga is *open* until it finishes or gets stuck.
+
+A step's writes and the saga's next state are committed in one transaction, which also verifies that this worker is
+still the owner. The writes therefore happen exactly once, even if the step function runs several times.
 """
 
 from __future__ import annotations
@@ -14,37 +17,43 @@ from dataclasses import replace
 from typing import Final, TypeAlias
 
 from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
+from raftkv.client.deadline_scope import no_deadline
+from raftkv.recipes.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.ownership import Ownership
 from raftkv.recipes.saga import state as states
 from raftkv.recipes.saga.state import SagaKeys, SagaState
 from raftkv.recipes.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
-from raftkv.recipes.shared_leases import Expiry
+from raftkv.recipes.shared_leases import Expiry, in_background
 from raftkv.recipes.transactions import pause_after_conflict
 
 LOG: Final = logging.getLogger("raftkv")
 PAUSE_MAX_S: Final = 60.0
-CONFLICTS_MAX: Final = 100  # this many in a row count as one failure, so that a condition that never holds has an end
-TAKEOVERS_MAX: Final = 10  # at one step; more suggest that the step kills its workers
+STORE_WAIT_S: Final = 1.0  # time allowed for storing the result of a step that finished after the caller's deadline
+CONFLICTS_MAX: Final = 100  # this many consecutive conflicts count as one failure, so a step cannot retry forever
+TAKEOVERS_MAX: Final = 10  # after this many workers have died at one step, assume that the step crashes them
 
-Caller: TypeAlias = Callable[[Callable[[StepAttempt], object], StepAttempt], Awaitable[object]]
+StepCaller: TypeAlias = Callable[[Callable[[StepAttempt], object], StepAttempt], Awaitable[object]]
 """Calls a step's function: in the event loop, or in a thread."""
 
 
 class Execution:
-    """One worker's turn at one saga."""
+    """Runs one saga, from the moment this worker claims it until the worker releases or loses it."""
 
     def __init__(
-        self, ownership: Ownership, keys: SagaKeys, steps: Mapping[str, Step], expiry: Expiry, call: Caller
+        self, ownership: Ownership, keys: SagaKeys, steps: Mapping[str, Step], expiry: Expiry, call_step: StepCaller
     ) -> None:
-        self._ownership = ownership
+        self._ownership = ownership  # this worker's exclusive right to write the saga's state
         self._keys = keys
         self._steps = steps
-        self._expiry = expiry
-        self._call = call
+        self._expiry = expiry  # `Expiry` provides the leases for finished sagas
+        self._call_step = call_step
+        # The state that the cluster has, or None for a new saga.
         self.stored = None if ownership.record is None else states.from_json(ownership.record)
 
     async def run(self, state: SagaState) -> SagaState:
-        """Carry the saga on until it is finished or stuck. `state` is the stored one, or that of a new saga.
+        """Run the saga until it finishes or gets stuck, and return its state.
+
+        `state` is the stored state, or the initial state if the saga is new.
 
         Raises:
             ConfigError: this worker does not know all of the saga's steps.
@@ -52,92 +61,127 @@ class Execution:
         """
         if not state.open:
             return state
-        unknown = [name for name in state.steps if name not in self._steps]
-        if unknown:
-            raise ConfigError("steps", f"saga {state.id!r} has steps that this worker lacks: {', '.join(unknown)}")
+        unknown_steps = [name for name in state.steps if name not in self._steps]
+        if unknown_steps:
+            raise ConfigError(
+                "steps", f"saga {state.id!r} has steps that this worker lacks: {', '.join(unknown_steps)}"
+            )
         if state.status == "pending":
-            state = states.moved_to(state, state.position)
+            state = states.move_to_step(state, state.position)  # `position` is an index into `state.steps`
         elif state.takeovers + 1 >= TAKEOVERS_MAX:
-            state = states.stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
+            state = states.mark_stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
         else:
-            state = replace(states.noted(state, "resumed"), takeovers=state.takeovers + 1)
+            state = replace(states.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
         await self._save(state)
-        cancellations = _cancellations()
+        initial_cancel_count = _cancel_count()
         while state.open:
-            if _cancellations() > cancellations:
-                raise asyncio.CancelledError  # a step has finished its work although it was cancelled
+            if _cancel_count() > initial_cancel_count:
+                raise asyncio.CancelledError  # a step suppressed the cancellation in order to finish
             state = await self._advance(state, self._steps[state.step])
         if not state.finished:
-            LOG.warning("saga %r needs a person at step %r: %r", state.id, state.step, state.history[-1].detail)
+            LOG.warning("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
         return state
 
     async def _advance(self, state: SagaState, step: Step) -> SagaState:
-        """Store and return the state after the present step has succeeded, or has failed once more."""
+        """Attempt the current step once, then store and return the resulting state."""
         function = step.compensate if state.undoing else step.action
         if function is None:
-            new = states.moved_to(state, state.position - 1)
+            new_state = states.move_to_step(state, state.position - 1)
         else:
             if state.failures:
-                longest_s = min(step.pause * 2 ** min(state.failures - 1, 30), max(step.pause, PAUSE_MAX_S))
-                await asyncio.sleep(random.uniform(longest_s / 2, longest_s))
+                # `step.pause` is the longest backoff before the first retry, in seconds.
+                max_backoff_s = min(step.pause * 2 ** min(state.failures - 1, 30), max(step.pause, PAUSE_MAX_S))
+                await asyncio.sleep(random.uniform(max_backoff_s / 2, max_backoff_s))
             outcome = await self._attempt(state, function)
             if isinstance(outcome, SagaState):
                 return outcome
-            new = _after_failure(state, step, outcome)
-        await self._save(new)
-        return new
+            new_state = _state_after_failure(state, step, outcome)
+        await self._save(new_state)
+        return new_state
 
     async def _attempt(self, state: SagaState, function: Callable[[StepAttempt], object]) -> SagaState | Exception:
-        """The state that was stored after `function` had succeeded, or the reason why it has failed."""
+        """Call `function`. On success, store and return the new state. On failure, return the exception.
+
+        A *conflict* means that a `StepAttempt.require` condition failed at commit time. The function then runs again.
+        """
         for conflicts in range(CONFLICTS_MAX):
             if not self._ownership.held:
-                raise self._ownership.lost()
+                raise self._ownership.lost_error()
+            raise_if_expired()  # raises if the caller's deadline has passed
+            # The attempt buffers the step's writes in `_ops`.
             attempt = StepAttempt(state, self._ownership.guard)
             try:
                 try:
-                    result = await self._call(function, attempt)
-                except Exception as error:  # noqa: BLE001 - it goes into the saga's history
+                    result = await self._call_step(function, attempt)
+                except Exception as error:  # noqa: BLE001 - the error is recorded in the saga's history
+                    raise_if_expired()  # an error after the caller's deadline does not count as a failed attempt
                     return error
                 try:
-                    new = states.succeeded(state, result)
-                    if await self._save(new, attempt):
-                        return new
+                    new_state = states.after_success(state, result)
+                    if await self._save_result(new_state, attempt):
+                        return new_state
                 except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
                     return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
             finally:
-                attempt._end()
+                attempt._end()  # this also releases the attempt's locks
             await pause_after_conflict(conflicts)
-        return RuntimeError(f"what the step requires did not hold, {CONFLICTS_MAX} times in a row")
+        return RuntimeError(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
 
-    async def _save(self, new: SagaState, attempt: StepAttempt | None = None) -> bool:
-        """Store `new` with the writes of `attempt`. Returns False if a condition of `attempt` does not hold."""
-        saved = await self._ownership.write(
-            states.to_json(new),
-            (*self._keys.index_changes(self.stored, new), *(attempt._ops if attempt else ())),
-            attempt._conditions if attempt else (),
-            release=not new.open,
-            expiry=self._expiry if new.finished else None,
-        )
-        if saved:
-            self.stored = new
-        return saved
+    async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
+        """Call `_save` for a successful step.
+
+        If the caller's deadline passed during the step, this task may be about to be cancelled. Delay that cancellation
+        by up to `STORE_WAIT_S`. Otherwise the result would be lost, and the step would run again.
+        """
+        if remaining_s() > 0:
+            return await self._save(new_state, attempt)
+        save_task = in_background(self._save(new_state, attempt))
+        try:
+            return await asyncio.shield(save_task)
+        except asyncio.CancelledError:
+            await asyncio.wait([save_task], timeout=STORE_WAIT_S)
+            raise
+        finally:
+            save_task.cancel()
+
+    async def _save(self, new_state: SagaState, attempt: StepAttempt | None = None) -> bool:
+        """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""
+        with no_deadline():  # start the write even if the step finished just after the caller's deadline
+            was_saved = await self._ownership.write(
+                states.to_json(new_state),
+                # `index_changes` updates the keys that list the open sagas and the stuck sagas.
+                (*self._keys.index_changes(self.stored, new_state), *(attempt._ops if attempt else ())),
+                attempt._conditions if attempt else (),
+                release=not new_state.open,
+                expiry=self._expiry if new_state.finished else None,
+            )
+        if was_saved:
+            self.stored = new_state
+        return was_saved
 
 
-def _cancellations() -> int:
+def _cancel_count() -> int:
     task = asyncio.current_task()
     return task.cancelling() if task is not None else 0
 
 
-def _after_failure(state: SagaState, step: Step, error: Exception) -> SagaState:
+def _state_after_failure(state: SagaState, step: Step, error: Exception) -> SagaState:
+    """Return the state after `step` raised `error`: ready for a retry, compensating, or stuck.
+
+    `NeedsPerson` asks for an operator. `StepRefused` means that the step had no effect and should not be retried.
+    """
     if isinstance(error, NeedsPerson) or (isinstance(error, StepRefused) and state.undoing):
-        return states.stuck(state, str(error))
+        return states.mark_stuck(state, str(error))
     if isinstance(error, StepRefused):
-        return states.turned_back(states.noted(state, "refused", str(error)), str(error), state.position - 1)
+        return states.start_compensation(
+            states.with_history_entry(state, "refused", str(error)), str(error), state.position - 1
+        )
     text = f"{type(error).__name__}: {error}"
-    state = replace(states.noted(state, "failed", text), failures=state.failures + 1)
+    state = replace(states.with_history_entry(state, "failed", text), failures=state.failures + 1)
     if state.failures < step.attempts:
         return state
-    LOG.warning("saga %r: the last attempt at step %r has failed", state.id, state.step, exc_info=error)
+    LOG.warning("saga %r: the last attempt at step %r failed", state.id, state.step, exc_info=error)
     if state.undoing or (step.external and step.compensate is None):
-        return states.stuck(state, text)
-    return states.turned_back(state, text, state.position if step.external else state.position - 1)
+        return states.mark_stuck(state, text)
+    # An external step may have affected another system even though it failed, so it is compensated too.
+    return states.start_compensation(state, text, state.position if step.external else state.position - 1)

@@ -1,8 +1,14 @@
-"""`Saga`: steps that are all done or all undone, by whichever workers are alive.
+"""`Saga`: a sequence of steps that is either completed or compensated, even if workers crash.
 
-orders = Saga(client, "orders", [Step(reserve, release), Step(charge, refund, external=True), Step(ship)])
-state = await orders.run("order-17", {"item": "tea"})
-await orders.work()  # in each worker: carries on the sagas of dead workers
+A saga that cannot proceed without an operator's decision is *stuck*. A saga that is neither finished nor stuck is
+*open*. At most one worker, the *owner*, runs a saga at a time.
+
+    orders = Saga(client, "orders", [Step(reserve, release), Step(charge, refund, external=True), Step(ship)])
+    state = await orders.run("order-17", {"item": "tea"})
+    await orders.work()  # in each worker: resumes the sagas of dead workers
+
+A `Step` takes an action, and optionally a compensation that undoes it. Both are functions that receive a
+`StepAttempt`. An `external` action has side effects besides the writes that it queues with `StepAttempt.write`.
 """
 
 from __future__ import annotations
@@ -29,35 +35,36 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.keys import Text
+from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, current_scope, enforce_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
-from raftkv.client.txn import Branches
+from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
 from raftkv.recipes.following import follow
-from raftkv.recipes.mixups import check_client
 from raftkv.recipes.names import check_count, id_text
 from raftkv.recipes.ownership import NotOwned, try_to_own
 from raftkv.recipes.saga import state as states
 from raftkv.recipes.saga.backlog import Backlog
-from raftkv.recipes.saga.execution import LOG, Caller, Execution
+from raftkv.recipes.saga.execution import LOG, Execution, StepCaller
 from raftkv.recipes.saga.state import SagaKeys, SagaState
 from raftkv.recipes.saga.steps import Step, StepAttempt
 from raftkv.recipes.shared_leases import Expiry
-from raftkv.recipes.transactions import commit_repeatable, items_read
+from raftkv.recipes.sync_async_checks import check_client
+from raftkv.recipes.transactions import commit_with_retries, items_read
 from raftkv.recipes.waiting import time_limit
 
 SagaId: TypeAlias = str | int | UUID
 Resolution: TypeAlias = Literal["retry", "done", "compensate"]
 CONCURRENCY_MAX: Final = 1000
-ERROR_PAUSE_S: Final = 1.0  # before a worker tries a saga again that the cluster did not let it carry on
+ERROR_PAUSE_S: Final = 1.0  # delay before a worker retries a saga after a cluster error
 
 
 class Saga:
-    """All sagas with one name. Make it with the same steps in each process.
+    """Starts, runs and inspects the sagas stored under one name. Use the same steps in every process.
 
     Args:
-        steps: in their order. A process that only reads and resolves sagas needs none.
-        ttl: seconds after which other workers take over from a dead one.
-        keep: seconds for which a finished saga is stored; None is for ever. After that, its id starts a new saga.
+        steps: the steps in execution order. May be empty in a process that only reads and resolves sagas.
+        ttl: seconds after which other workers take over the sagas of a dead worker.
+        keep: seconds to retain a finished saga; None retains it forever. Afterwards its id can start a new saga.
     """
 
     def __init__(
@@ -72,7 +79,7 @@ class Saga:
         check_ttl(ttl)
         check_client(client, AsyncClient)
         self._client = client
-        self._keys = SagaKeys(name)
+        self._keys = SagaKeys(name)  # the key prefixes
         self._ttl_s = ttl
         self._expiry = Expiry(client, keep)
         self._steps: dict[str, Step] = {}
@@ -84,85 +91,97 @@ class Saga:
             self._steps[step.name] = step
 
     async def start(self, id: SagaId, data: object = None) -> bool:
-        """Store a new saga for `work` to carry out. Returns False, and changes nothing, if one with this id exists.
+        """Store a new saga for `work` to run. Return False, and change nothing, if the id already exists.
 
-        JSON must be able to encode `data`. After any error, it is safe to call this again.
+        `data` must be JSON-serializable. It is safe to retry after any error.
         """
-        new = self._new(id, data)
-        stored = await self._replace(None, 0, new)
-        return stored is not None and stored.token == new.token
+        new_state = self._initial_state(id, data)
+        stored_state = await self._compare_and_swap(None, 0, new_state)
+        # The token is random, so an equal token proves that this call created the saga.
+        return stored_state is not None and stored_state.token == new_state.token
 
     async def run(self, id: SagaId, data: object = None) -> SagaState:
         """Start a saga unless it exists, and return its state when it is completed, compensated or stuck.
 
-        The steps run in this call, unless another worker has the saga. If the call is cancelled or fails, `work` or
-        another `run` carries the saga on.
+        The steps run inside this call, unless another worker owns the saga. If the call is cancelled or fails, `work`
+        or another `run` resumes the saga.
 
         Raises:
-            Unavailable, OutcomeUnknown: the cluster did not answer. It is safe to call this again.
+            Unavailable, OutcomeUnknown: the cluster did not respond. It is safe to retry.
         """
-        return await self._run(self._new(id, data), _call_in_loop)
+        callers_scope = current_scope.get()
+        async with enforce_deadline():
+            # `enforce_deadline` clears the caller's deadline scope, but steps need that scope to read the time left.
+            current_scope.set(callers_scope)
+            return await self._run(self._initial_state(id, data), _call_in_loop)
 
     async def work(self, *, concurrency: int = 16) -> None:
-        """Carry on sagas that have no worker, up to `concurrency` at a time, until cancelled or the client closes."""
+        """Run sagas that have no owner, up to `concurrency` at a time, until cancelled or the client is closed."""
         await self._work(concurrency, _call_in_loop)
 
     async def state(self, id: SagaId) -> SagaState | None:
-        """The state and the history of a saga; None if it does not exist."""
+        """Return the state and the history of a saga; None if it does not exist."""
         item = await self._client.get(self._state_key(id), serializable=False)
         return None if item is None else states.from_json(item.value)
 
     async def states(self) -> AsyncGenerator[SagaState, None]:
-        """All sagas, in the order of their ids as text."""
+        """Yield the states of all sagas, sorted by id as text."""
         async for item in self._client.scan(self._keys.states, page_size=100, serializable=False):
             yield states.from_json(item.value)
 
+    @bounded_by_enclosing_deadline
     async def wait(self, id: SagaId, *, timeout: float | None = None) -> SagaState:
-        """Wait until a saga exists and is completed, compensated or stuck. Raises DeadlineExceeded after `timeout`."""
+        """Wait until a saga exists and is completed, compensated or stuck. Raise DeadlineExceeded after `timeout`."""
         if timeout is not None:
             check_seconds("timeout", timeout)
         async with (
-            time_limit(timeout, DeadlineExceeded, f"saga {id!r} did not end", "DEADLINE_EXCEEDED"),
+            time_limit(timeout, DeadlineExceeded, f"saga {id!r} did not finish", "DEADLINE_EXCEEDED"),
             contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,
         ):
-            async for keys in changes:
+            async for keys in changes:  # `follow` reports the key's current value, and then each change
                 if keys.changed and not (state := states.from_json(keys.changed[0].value)).open:
                     return state
         raise Closed("the client was closed")
 
     async def stuck(self) -> tuple[SagaState, ...]:
-        """The sagas that need a person, the oldest first. The last entry of each history says why."""
+        """Return the stuck sagas, oldest first. The last history entry of each saga gives the reason."""
         index = await self._client.range(self._keys.stuck, prefix=True, sort="create", serializable=False)
-        found = [await self.state(item.key.removeprefix(self._keys.stuck).decode()) for item in index]
-        return tuple(state for state in found if state is not None and state.status == "stuck")
+        saga_states = [await self.state(item.key.removeprefix(self._keys.stuck).decode()) for item in index]
+        return tuple(state for state in saga_states if state is not None and state.status == "stuck")
 
     async def resolve(self, id: SagaId, decision: Resolution, *, note: str = "", result: object = None) -> None:
-        """Give a stuck saga back to the workers.
+        """Record an operator's decision about a stuck saga, so that workers can resume it.
 
         Args:
-            decision: "retry" tries the action or the compensation again. "done" says that it has happened, perhaps by
-                hand. "compensate" says that the action has not happened, and has the earlier steps undone.
-            note: for the history.
-            result: with "done", what later steps get as the action's result.
+            decision: "retry" runs the action or compensation again. "done" declares that it has taken effect, perhaps
+                manually. "compensate" declares that the action has not taken effect, and undoes the earlier steps.
+            note: a comment to record in the saga's history.
+            result: with "done", the value that later steps see as the action's result.
         Raises:
             ConditionFailed: the saga is not stuck (code NOT_STUCK).
         """
         if decision not in get_args(Resolution):
             raise ConfigError("decision", f"{decision!r} is not one of {', '.join(get_args(Resolution))}")
         item = await self._client.get(self._state_key(id), serializable=False)
-        if item is None or (old := states.from_json(item.value)).status != "stuck":
+        if item is None or (old_state := states.from_json(item.value)).status != "stuck":
             raise ConditionFailed(f"there is no stuck saga {id!r}", code="NOT_STUCK")
-        new = states.noted(old, "resolved", f"{decision}: {note}" if note else decision)
-        entry = new.history[-1]
+        new_state = states.with_history_entry(old_state, "resolved", f"{decision}: {note}" if note else decision)
+        entry = new_state.history[-1]
         if decision == "done":
-            new = states.succeeded(new, result)
+            new_state = states.after_success(new_state, result)
         elif decision == "compensate":
-            if old.undoing:
+            if old_state.undoing:
                 raise ConfigError("decision", f"saga {id!r} is stuck in a compensation: choose retry or done")
-            new = states.turned_back(new, note or old.history[-1].detail, old.position - 1)
-        stored = await self._replace(old, item.mod_revision, new if new.finished else replace(new, status="pending"))
-        if stored is None or entry not in stored.history:
-            raise ConditionFailed(f"another call has resolved saga {id!r} meanwhile", code="NOT_STUCK")
+            # `position` is the index of the stuck step.
+            new_state = states.start_compensation(
+                new_state, note or old_state.history[-1].detail, old_state.position - 1
+            )
+        # A "pending" saga waits for a worker to run it.
+        stored_state = await self._compare_and_swap(
+            old_state, item.mod_revision, new_state if new_state.finished else replace(new_state, status="pending")
+        )
+        if stored_state is None or entry not in stored_state.history:
+            raise ConditionFailed(f"saga {id!r} was already resolved by another call", code="NOT_STUCK")
 
     def _state_key(self, id: SagaId) -> bytes:
         return self._keys.states + id_text(id, "id").encode()
@@ -171,84 +190,94 @@ class Saga:
         if not self._steps:
             raise ConfigError("steps", "a saga needs at least one step")
 
-    def _new(self, id: SagaId, data: object) -> SagaState:
+    def _initial_state(self, id: SagaId, data: object) -> SagaState:
         self._check_steps()
-        return states.started(id_text(id, "id"), data, tuple(self._steps))
+        return states.initial_state(id_text(id, "id"), data, tuple(self._steps))
 
-    async def _replace(self, old: SagaState | None, revision: int, new: SagaState) -> SagaState | None:
-        """Store `new` if the saga has not changed since `revision`. Returns the state that is stored afterwards."""
-        key = self._state_key(new.id)
-        put = Put(key, states.to_json(new), lease=await self._expiry.lease() if new.finished else 0)
+    @bounded_by_enclosing_deadline
+    async def _compare_and_swap(
+        self, old_state: SagaState | None, revision: int, new_state: SagaState
+    ) -> SagaState | None:
+        """Store `new_state` if the saga is unchanged since `revision`. Return the state that is stored afterwards."""
+        key = self._state_key(new_state.id)
+        put = Put(key, states.to_json(new_state), lease=await self._expiry.lease() if new_state.finished else 0)
+        # `index_changes` updates the keys that list the open and the stuck sagas.
         branches = Branches(
-            (Key(key).mod_revision == revision,), (put, *self._keys.index_changes(old, new)), (Get(key),)
+            (Key(key).mod_revision == revision,), (put, *self._keys.index_changes(old_state, new_state)), (Get(key),)
         )
-        result = await commit_repeatable(self._client, branches)
+        result = await commit_with_retries(self._client, branches)
         if result.succeeded:
-            return new
+            return new_state
         (item,) = items_read(result)
         return None if item is None else states.from_json(item.value)
 
-    async def _run(self, new: SagaState, call: Caller) -> SagaState:
+    async def _run(self, new_state: SagaState, call_step: StepCaller) -> SagaState:
+        """Implement `run`. `call_step` calls a step's function, either on the event loop or in a thread."""
         while True:
             with contextlib.suppress(LockLost):
-                outcome = await self._carry_on(new.id.encode(), new, call)
+                outcome = await self._claim_and_run(new_state.id.encode(), new_state, call_step)
                 if isinstance(outcome, SagaState):
                     return outcome
+                # Another worker owns the saga. If the saga is still open, wait for that worker to release it.
                 if outcome.record is not None and not (state := states.from_json(outcome.record.value)).open:
                     return state
                 await outcome.wait(self._client)
 
-    async def _carry_on(self, id: bytes, new: SagaState | None, call: Caller) -> SagaState | NotOwned:
-        """Carry a saga on, unless it has an owner. `new` is its state if it does not exist yet."""
-        found = await try_to_own(self._client, self._keys.owners + id, self._keys.states + id, self._ttl_s)
-        if isinstance(found, NotOwned):
-            return found
+    async def _claim_and_run(
+        self, id: bytes, new_state: SagaState | None, call_step: StepCaller
+    ) -> SagaState | NotOwned:
+        """Claim and run a saga, unless another worker owns it. `new_state` is used if the saga does not exist yet."""
+        ownership = await try_to_own(self._client, self._keys.owners + id, self._keys.states + id, self._ttl_s)
+        if isinstance(ownership, NotOwned):
+            return ownership
         try:
-            execution = Execution(found, self._keys, self._steps, self._expiry, call)
-            state = execution.stored or new
+            execution = Execution(ownership, self._keys, self._steps, self._expiry, call_step)
+            state = execution.stored or new_state
             if state is None:
                 raise LookupError("its state was deleted")
             return await execution.run(state)
         finally:
-            found.abandon()
+            ownership.abandon()
 
-    async def _work(self, concurrency: int, call: Caller) -> None:
+    @bounded_by_enclosing_deadline
+    async def _work(self, concurrency: int, call_step: StepCaller) -> None:
         check_count("concurrency", concurrency, CONCURRENCY_MAX)
         self._check_steps()
-        backlog = Backlog(self._client, self._keys)
-        tasks = [asyncio.create_task(self._work_off(backlog, call)) for _ in range(concurrency)]
+        backlog = Backlog(self._client, self._keys)  # tracks the open sagas that have no owner
+        tasks = [asyncio.create_task(self._process_backlog(backlog, call_step)) for _ in range(concurrency)]
         tasks.append(asyncio.create_task(backlog.follow()))
         try:
-            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            finished_tasks, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        for task in ended:
+        for task in finished_tasks:
             task.result()
 
-    async def _work_off(self, backlog: Backlog, call: Caller) -> None:
+    async def _process_backlog(self, backlog: Backlog, call_step: StepCaller) -> None:
         while not being_cancelled():  # a step may have swallowed the cancellation
             id = await backlog.take()
             try:
-                await self._carry_on(id, None, call)
+                await self._claim_and_run(id, None, call_step)
             except Closed:
                 return
             except (ConfigError, LookupError, TypeError, ValueError) as error:  # unknown steps, or no readable state
-                LOG.warning("this worker leaves saga %r to others: %s", id, error)
+                LOG.warning("leaving saga %r to other workers: %s", id, error)
                 backlog.ignore(id)
             except RaftkvError as error:
-                LOG.warning("saga %r was interrupted, and will be carried on: %s", id, error)
+                LOG.warning("saga %r was interrupted and will be resumed: %s", id, error)
                 await asyncio.sleep(ERROR_PAUSE_S)
-                backlog.check(id)
+                backlog.refresh(id)  # offer the saga again
 
 
 async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
     try:
         result = function(attempt)
-        # In a task of its own: before Python 3.13, a TaskGroup that fails leaves its task marked as cancelled.
+        # Run the step in its own task. Before Python 3.13, a failing TaskGroup inside the step would leave the current
+        # task marked as cancelled, which would stop the saga.
         return await asyncio.ensure_future(result) if inspect.isawaitable(result) else result
     except asyncio.CancelledError as error:
         if being_cancelled():
             raise
-        raise RuntimeError("the step has awaited something that was cancelled") from error
+        raise RuntimeError("the step awaited something that was cancelled") from error

@@ -1,12 +1,18 @@
-"""The stored state of one saga, how it changes, and its keys. Nothing here calls the cluster.
+"""The stored state of a saga, its transitions, and its key layout. This module does no I/O.
+
+A *saga* is a sequence of steps, run by a *worker*. Each step has an *action*, and may have a *compensation* that undoes
+the action. A saga's status changes as follows:
 
     pending -> running -> completed
                   |
                   v
-             compensating -> compensated          running and compensating can become stuck, until a person decides
+             compensating -> compensated
 
-Below `<name>/.saga/`, `states/<id>` has the state as JSON. Two indexes are written in the same transactions:
-`work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` while it needs a person.
+A running or compensating saga can also become *stuck*, which means that it needs an operator's decision.
+
+All keys are under `<name>/.saga/`. `states/<id>` holds the state as JSON. Two index keys are updated in the same
+transaction as the state: `work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is
+stuck.
 """
 
 from __future__ import annotations
@@ -18,14 +24,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, TypeAlias
 
 from raftkv.client import Delete, Put
-from raftkv.client.keys import Text
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Op
 from raftkv.recipes.codec import encode
 from raftkv.recipes.names import prefix_of
 
 SagaStatus: TypeAlias = Literal["pending", "running", "compensating", "completed", "compensated", "stuck"]
-HISTORY_MAX: Final = 250  # entries; beyond that, the oldest ones after the first are dropped
-DETAIL_MAX: Final = 300  # bytes
+HISTORY_MAX: Final = 250  # a longer history keeps its first entry and its most recent entries
+DETAIL_MAX: Final = 300  # error texts and notes are truncated to this many bytes
 
 
 @dataclass(frozen=True)
@@ -33,12 +39,12 @@ class SagaEntry:
     """One entry of a saga's history."""
 
     time: float
-    """Seconds since 1970, by the clock of the process that wrote the entry."""
+    """Unix time in seconds, by the clock of the process that wrote the entry."""
     event: str
-    """started, resumed, done, failed, refused, undone, stuck or resolved."""
+    """One of "started", "resumed", "done", "failed", "refused", "undone", "stuck" and "resolved"."""
     step: str
     detail: str
-    """The error, or a person's decision and note."""
+    """The error, or an operator's decision and note."""
 
 
 @dataclass(frozen=True)
@@ -48,32 +54,33 @@ class SagaState:
     id: str
     status: SagaStatus
     data: Any
+    """The input with which the saga was started."""
     steps: tuple[str, ...]
     """The names of the steps with which the saga was started."""
     token: str
-    """A random UUID. The ids of the steps are made from it, so they are new if an expired saga id is used again."""
+    """A random UUID that seeds `action_id`. A saga that reuses an id therefore gets new action ids."""
     position: int = 0
-    """The index in `steps` of the step that is done or undone next."""
+    """The index in `steps` of the next step to run or compensate."""
     undoing: bool = False
     """Whether the compensation has begun."""
     results: dict[str, Any] = field(default_factory=dict)
-    """What the finished actions have returned, by the name of their step."""
+    """The return values of the completed actions, by step name."""
     error: str = ""
-    """Why the saga is compensated. Why it is stuck is in the last entry of `history`."""
+    """The error that triggered compensation. For a stuck saga, see the last entry of `history` instead."""
     failures: int = 0
-    """How many attempts at the present step have raised an error."""
+    """How many attempts at the current step have raised an error."""
     takeovers: int = 0
-    """How many workers have died or stopped at the present step."""
+    """How many workers have died or stopped at the current step."""
     history: tuple[SagaEntry, ...] = ()
 
     @property
     def step(self) -> str:
-        """The name of the step that is done or undone next; "" if the saga has finished."""
+        """The name of the next step to run or compensate; "" if the saga has finished."""
         return "" if self.finished else self.steps[self.position]
 
     @property
     def action_id(self) -> str:
-        """The id that the action of `step` passes on. With it, a person can ask another service what has happened."""
+        """The idempotency key of the current step's action. An operator can look it up in the external service."""
         return str(uuid.uuid5(uuid.UUID(self.token), self.step))
 
     @property
@@ -83,24 +90,24 @@ class SagaState:
 
     @property
     def open(self) -> bool:
-        """Whether workers carry the saga on: it is neither finished nor stuck."""
+        """Whether the saga needs a worker, meaning that it is neither finished nor stuck."""
         return not self.finished and self.status != "stuck"
 
 
-def started(id: str, data: object, steps: tuple[str, ...]) -> SagaState:
-    """A new saga."""
-    stored = json.loads(encode(json, data, "data"))
-    return noted(SagaState(id, "pending", stored, steps, str(uuid.uuid4())), "started")
+def initial_state(id: str, data: object, steps: tuple[str, ...]) -> SagaState:
+    """Return the initial state of a new saga."""
+    normalized_data = json.loads(encode(json, data, "data"))
+    return with_history_entry(SagaState(id, "pending", normalized_data, steps, str(uuid.uuid4())), "started")
 
 
-def noted(state: SagaState, event: str, detail: str = "") -> SagaState:
-    """`state` with one more entry in its history."""
-    history = (*state.history, SagaEntry(time.time(), event, state.step, _short(detail)))
+def with_history_entry(state: SagaState, event: str, detail: str = "") -> SagaState:
+    """Return `state` with an entry appended to its history."""
+    history = (*state.history, SagaEntry(time.time(), event, state.step, _truncate(detail)))
     return replace(state, history=history if len(history) <= HISTORY_MAX else history[:1] + history[2:])
 
 
-def moved_to(state: SagaState, position: int) -> SagaState:
-    """`state` before the first attempt at the step at `position`, or at its end if there is no such step."""
+def move_to_step(state: SagaState, position: int) -> SagaState:
+    """Return `state` moved to the step at `position`. If `position` is out of range, the saga is finished."""
     status: SagaStatus
     if state.undoing:
         status = "compensating" if position >= 0 else "compensated"
@@ -109,57 +116,58 @@ def moved_to(state: SagaState, position: int) -> SagaState:
     return replace(state, status=status, position=position, failures=0, takeovers=0)
 
 
-def succeeded(state: SagaState, result: object) -> SagaState:
-    """`state` after its present action has returned `result`, or after its present compensation."""
+def after_success(state: SagaState, result: object) -> SagaState:
+    """Return the state after the current action or compensation succeeded. Only actions have a `result`."""
     if state.undoing:
-        return moved_to(noted(state, "undone"), state.position - 1)
+        return move_to_step(with_history_entry(state, "undone"), state.position - 1)
+    # The size limit of `encode` must cover the data and the results together.
     _, results = json.loads(encode(json, [state.data, {**state.results, state.step: result}], "data and results"))
-    return moved_to(replace(noted(state, "done"), results=results), state.position + 1)
+    return move_to_step(replace(with_history_entry(state, "done"), results=results), state.position + 1)
 
 
-def turned_back(state: SagaState, error: str, position: int) -> SagaState:
-    """`state` when the compensation begins, with the step at `position`."""
-    return moved_to(replace(state, undoing=True, error=_short(error)), position)
+def start_compensation(state: SagaState, error: str, position: int) -> SagaState:
+    """Return `state` switched to compensation, starting with the step at `position`."""
+    return move_to_step(replace(state, undoing=True, error=_truncate(error)), position)
 
 
-def stuck(state: SagaState, reason: str) -> SagaState:
-    """`state` when it needs a person."""
-    return replace(noted(state, "stuck", reason), status="stuck")
+def mark_stuck(state: SagaState, reason: str) -> SagaState:
+    """Return `state` marked as needing an operator's decision."""
+    return replace(with_history_entry(state, "stuck", reason), status="stuck")
 
 
-def _short(text: str) -> str:
+def _truncate(text: str) -> str:
     return text.encode(errors="replace")[:DETAIL_MAX].decode(errors="ignore")
 
 
 def to_json(state: SagaState) -> bytes:
-    """`state` as it is stored."""
+    """Serialize `state` for storage."""
     return json.dumps({**vars(state), "history": [vars(entry) for entry in state.history]}).encode()
 
 
 def from_json(value: bytes) -> SagaState:
-    """The state that `to_json` has stored."""
+    """Parse the output of `to_json`."""
     fields = json.loads(value)
     history = tuple(SagaEntry(**entry) for entry in fields["history"])
     return SagaState(**{**fields, "steps": tuple(fields["steps"]), "history": history})
 
 
 class SagaKeys:
-    """The prefixes of the keys of all sagas with one name. A saga's id follows each."""
+    """The key prefixes for the sagas of one name. A full key is a prefix followed by a saga id."""
 
     def __init__(self, name: Text) -> None:
         prefix = prefix_of(name, "saga")
         self.states: Final = prefix + b"states/"
         self.stuck: Final = prefix + b"stuck/"
-        self.work: Final = prefix + b"work/"  # so that one watch covers the next two
+        self.work: Final = prefix + b"work/"  # common prefix, so that one watch covers `open` and `owners`
         self.open: Final = self.work + b"open/"
-        self.owners: Final = self.work + b"owners/"
+        self.owners: Final = self.work + b"owners/"  # a key exists while a worker owns the saga
 
     def index_changes(self, old: SagaState | None, new: SagaState) -> tuple[Op, ...]:
-        """The operations that keep the indexes right when `new` replaces `old`."""
-        before, after = self._index_key(old), self._index_key(new)
-        if before == after:
+        """Return the operations that update the index keys when state `new` replaces state `old`."""
+        old_key, new_key = self._index_key(old), self._index_key(new)
+        if old_key == new_key:
             return ()
-        return (*([Delete(before)] if before else []), *([Put(after)] if after else []))
+        return (*([Delete(old_key)] if old_key else []), *([Put(new_key)] if new_key else []))
 
     def _index_key(self, state: SagaState | None) -> bytes:
         if state is None or state.finished:

@@ -1,4 +1,4 @@
-"""What the user of a saga defines: steps, what their functions get, and what they may raise."""
+"""The types for defining a saga: `Step`, `StepAttempt`, and the exceptions that a step's functions may raise."""
 
 from __future__ import annotations
 
@@ -18,22 +18,24 @@ ATTEMPTS_MAX: Final = 1_000_000
 
 
 class StepRefused(Exception):
-    """Raise it in an action that has done nothing and will not succeed. The earlier steps are compensated."""
+    """Raised by an action that had no effect and should not be retried. The earlier steps are compensated."""
 
 
 class NeedsPerson(Exception):
-    """Raise it in an action or a compensation to stop the saga, and to put it on the list of `Saga.stuck`."""
+    """Raised by an action or compensation to make the saga *stuck*: it waits in `Saga.stuck` for an operator."""
 
 
 class StepAttempt(Attempt):
     """The argument of an action or a compensation.
 
+    The inherited `write` method queues writes. They commit only if the worker still owns the saga.
+
     Attributes:
-        id: a UUID that is the same in every attempt at this action, or at this compensation.
-        action_id: the `id` of the step's action. A compensation names with it what it undoes.
+        id: the UUID of this action or compensation. It stays the same across attempts.
+        action_id: the `id` of the step's action. A compensation uses it to identify the operation to undo.
         saga_id: the id with which the saga was started.
         data: the data with which the saga was started.
-        results: what the finished actions have returned, by the name of their step.
+        results: the return values of the completed actions, by step name.
     """
 
     def __init__(self, state: SagaState, guard: Guard) -> None:
@@ -41,29 +43,31 @@ class StepAttempt(Attempt):
         undoing = state.status == "compensating"
         super().__init__(str(uuid.uuid5(uuid.UUID(self.action_id), "undo")) if undoing else self.action_id, guard)
         self.saga_id = state.id
-        # Copies, so that an attempt sees the same whether or not its worker has made the earlier ones.
+        # Copy the values. A mutation would otherwise reach later attempts, but only on this worker.
         self.data: Any = copy.deepcopy(state.data)
         self.results: dict[str, Any] = copy.deepcopy(state.results)
 
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One step of a saga. Its functions take a `StepAttempt`. They are async for asyncio, and plain for threads."""
+    """One step of a saga. Its functions take a `StepAttempt`, and are async unless the blocking `Saga` is used."""
 
     action: Callable[[StepAttempt], object]
-    """Does the step. JSON must be able to encode its result."""
+    """Performs the step. The return value must be JSON-serializable."""
     compensate: Callable[[StepAttempt], object] | None = None
     """Undoes the step; None if there is nothing to undo."""
     _: KW_ONLY
     name: str = ""
-    """Stands for the step in stored sagas. The default is the name of `action`."""
+    """Identifies the step in stored sagas. Defaults to the name of `action`."""
     external: bool = False
-    """Whether the action has effects outside of `StepAttempt.write`. If all its attempts fail, it may still have taken
-    effect. So it is compensated too, and without `compensate` the saga is stuck."""
+    """Whether the action has side effects besides the writes that it queues with `StepAttempt.write`. Such an action
+    may have taken effect even if all attempts failed, so the failed step is compensated too. If that step has no
+    `compensate`, the saga gets stuck."""
     attempts: int = 5
-    """How often the action may fail before the saga is compensated, and the compensation before it is stuck."""
+    """The maximum number of attempts. If the action uses them up, the saga is compensated. If the compensation uses
+    them up, the saga gets stuck and waits for an operator."""
     pause: float = 0.2
-    """At most this many seconds pass before the second attempt. The pause doubles with each one, up to a minute."""
+    """The maximum backoff before the first retry, in seconds. It doubles with each retry, up to a minute."""
 
     def __post_init__(self) -> None:
         for field, function in (("action", self.action), ("compensate", self.compensate or self.action)):

@@ -1,11 +1,11 @@
 """A priority queue of deadlines for items that are often postponed and rarely become due.
 
-To postpone an item, only a dictionary is written. The heap keeps the item's earlier time. When that time has come, the
-item is put back into the heap at its present deadline. So a lease that is kept alive costs one heap operation per time
-to live, not one per renewal, and nothing is ever scanned.
+Postponing an item only updates a dictionary, and the heap keeps the item's old deadline. When the old deadline is
+reached, the item is pushed back onto the heap with its current deadline. A lease that is kept alive therefore costs one
+heap operation per TTL rather than one per renewal, and no periodic scan is needed.
 
-Invariant: each item has exactly one valid heap entry, at or before its deadline. All other heap entries are leftovers
-and are skipped.
+Invariant: each item has exactly one valid heap entry, whose time is no later than the item's deadline. All other heap
+entries are stale and are skipped.
 """
 
 from __future__ import annotations
@@ -14,12 +14,12 @@ import heapq
 
 
 class Deadlines:
-    """The deadlines of items, each an integer id. All times are seconds of the caller's clock."""
+    """Deadlines by item id. All times are in seconds on the caller's clock."""
 
     def __init__(self) -> None:
-        self._deadlines: dict[int, float] = {}
-        self._heap_times: dict[int, float] = {}  # the time of each item's valid heap entry, <= its deadline
-        self._heap: list[tuple[float, int]] = []
+        self._deadlines: dict[int, float] = {}  # item -> current deadline
+        self._heap_times: dict[int, float] = {}  # the time of each item's valid heap entry
+        self._heap: list[tuple[float, int]] = []  # (time, item)
 
     def __len__(self) -> int:
         return len(self._deadlines)
@@ -28,11 +28,11 @@ class Deadlines:
         return item in self._deadlines
 
     def get(self, item: int) -> float | None:
-        """The deadline of an item, or None if it has none."""
+        """Return the deadline of an item, or None if it has none."""
         return self._deadlines.get(item)
 
     def set(self, item: int, deadline: float) -> None:
-        """Give an item a deadline. It replaces the one that the item had."""
+        """Set or replace the deadline of an item."""
         self._deadlines[item] = deadline
         heap_time = self._heap_times.get(item)
         if heap_time is None or deadline < heap_time:
@@ -40,11 +40,11 @@ class Deadlines:
             heapq.heappush(self._heap, (deadline, item))
 
     def discard(self, item: int) -> None:
-        """Remove an item. Its heap entry stays until the entry's time has come, or until most entries are leftovers."""
+        """Remove an item. Its heap entry becomes stale and is removed later."""
         if self._deadlines.pop(item, None) is not None:
             del self._heap_times[item]
             if len(self._heap) > 2 * len(self._deadlines) + 1_000:
-                self._heap = [(heap_time, live) for live, heap_time in self._heap_times.items()]
+                self._heap = [(heap_time, live_item) for live_item, heap_time in self._heap_times.items()]
                 heapq.heapify(self._heap)
 
     def clear(self) -> None:
@@ -54,13 +54,13 @@ class Deadlines:
         self._heap.clear()
 
     def pop_due(self, now: float, steps_max: int) -> list[int]:
-        """Remove and return the items whose deadline has come, in the order of their heap entries.
+        """Remove and return the items whose deadline has passed, in the order of their heap entries.
 
         Args:
-            now: the present time.
-            steps_max: the number of heap entries to look at. Items behind them are left for the next call.
+            now: the current time.
+            steps_max: the maximum number of heap entries to examine. The rest are left for the next call.
         """
-        due: list[int] = []
+        due_items: list[int] = []
         heap, heap_times, deadlines = self._heap, self._heap_times, self._deadlines
         while heap and heap[0][0] <= now and steps_max > 0:
             steps_max -= 1
@@ -69,9 +69,9 @@ class Deadlines:
                 continue
             deadline = deadlines[item]
             if deadline <= now:
-                due.append(item)
+                due_items.append(item)
                 del deadlines[item], heap_times[item]
             else:
                 heap_times[item] = deadline
                 heapq.heappush(heap, (deadline, item))
-        return due
+        return due_items

@@ -1,15 +1,18 @@
-"""Leases and sessions on one node.
+"""`LeaseManager`: handles lease keepalives and the expiry of leases and sessions on one node.
 
-A *session* lets a client repeat a write without having it executed twice; see `raftkv.state.sessions`. Every node
-passes requests about leases to the leader. Only the leader keeps deadlines for leases and sessions. It ends each one
-that expires.
+A *session* lets a client retry a write without having it executed twice; see `raftkv.state.sessions`. Every node
+forwards lease requests to the leader. Only the leader tracks deadlines (in its `Lessor`) and proposes the expiry of
+leases and sessions.
 
-    keepalive at any node -> PendingLeaseRequests -> LeaseRequest to the leader
-      -> the leader gathers requests for a few ticks, then proves by a round of heartbeats that it still leads
-      -> Lessor renews the leases; the reply for a lease with a checkpoint waits until the checkpoint is cleared
-      -> LeaseReply -> the caller
+A *checkpoint* records a lease's remaining TTL in the log, so that a new leader does not restart the full TTL. A renewal
+makes the checkpoint obsolete and must clear it (see the `lessor` module).
 
-A *checkpoint* is a log entry that says how much time a lease has left; see `lessor`.
+A keepalive takes these steps:
+
+1. The client's node queues it in `PendingLeaseRequests`, and sends a `LeaseRequest` to the leader.
+2. The leader batches requests for a few ticks, then confirms its leadership with a heartbeat round.
+3. The `Lessor` renews the lease. If the lease has a checkpoint, the leader waits until the checkpoint is cleared.
+4. The leader sends a `LeaseReply`, and the client's node answers the client.
 
 The leader handles the requests of its own clients in the same way. This code uses no sockets, tasks or real time: a
 `LeaseHost` connects it with its node.
@@ -31,15 +34,14 @@ from raftkv.state.results import Refusal, Result
 RETRY_TICKS = 50
 """A request that the leader has not answered for this long is sent again."""
 FORGET_TICKS = 64
-"""The interval at which requests whose caller has gone are forgotten."""
-GATHER_TICKS = 2
-"""The shortest time between the starts of two rounds of heartbeats for keepalives. Until the next round starts, the
-leader gathers the keepalives that arrive. Each round costs messages to and from every node, and without gathering, many
-clients would cause hundreds of rounds per second.
+"""The interval at which abandoned requests are purged."""
+BATCH_INTERVAL_TICKS = 2
+"""The minimum interval between heartbeat rounds for keepalives. Keepalives are batched between rounds. Otherwise many
+clients would cause hundreds of rounds per second, and each round involves every node.
 
-There are two exceptions. A request that asks how much time a lease has left starts a round at once. After a round that
-renewed a single lease, the next request starts a round at once too, because gathering would only slow down a client
-that renews one lease after another."""
+A round starts immediately in two cases:
+- A TTL query is waiting.
+- The previous round renewed only one lease. Batching would only slow down a lone client."""
 
 
 class LeaseHost(Protocol):
@@ -64,23 +66,23 @@ class LeaseHost(Protocol):
         ...
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes, then: Callable[[Result | None], None]) -> None:
-        """Propose a command that is valid only in the present term, in which this node is leader.
+        """Propose a command that is valid only in the current term, in which this node is leader.
 
-        The command goes before the commands of clients, and is never forwarded. Such commands are applied in the order
-        of the calls. `then` receives the result, or None if it is unknown.
+        The command takes priority over client commands, and is never forwarded. Commands submitted through this method
+        are applied in submission order. The callback `then` receives the result, or None if it is unknown.
         """
         ...
 
     def read_barrier(self, then: Callable[[], None]) -> None:
-        """Call `then` once this node has applied everything that was committed when this call came.
+        """Call `then` once this node has applied everything that was committed before this call.
 
-        The leader finds out the commit index by a round of heartbeats that begins after the call. So when `then` is
-        called, that round has also confirmed the leader. If it takes too long, `then` is never called.
+        The callback also proves that a majority answered a heartbeat round that started after this call. On a timeout,
+        `then` is never called.
         """
         ...
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
-        """Answer the caller behind `waiter`."""
+        """Deliver `time_left` to the caller that `waiter` identifies."""
         ...
 
 
@@ -94,38 +96,41 @@ class LeaseManager:
         Args:
             host: this node.
             clock: monotonic, in seconds. It may stand still while the machine sleeps.
-            incarnation: a number that no earlier process of this node has used; requests are numbered from it.
-            is_abandoned: returns whether the caller behind a waiter has gone.
+            incarnation: a number that no earlier process of this node has used; the starting value for request ids.
+            is_abandoned: takes a waiter (see `ask`) and returns whether its caller has stopped waiting.
         """
         self._host = host
-        self.lessor = Lessor(clock)
+        self.lessor = Lessor(clock)  # `lessor.term` is 0 while the lessor is stopped
         self._requests = PendingLeaseRequests(incarnation, RETRY_TICKS, is_abandoned)
         self._machine: StateMachine | None = None  # the state machine at the last call of `applied`
         self._ticks = 0
-        # As leader: received requests for which no round has begun, each with its sender.
-        self._gathered: list[tuple[NodeId, LeaseRequest]] = []
-        self._round_tick = -GATHER_TICKS  # the tick at which the last round began
-        self._last_renewed_one = False  # the last round has ended, and it renewed a single lease
+        # On the leader: the (sender, request) pairs waiting for the next heartbeat round.
+        self._batched_requests: list[tuple[NodeId, LeaseRequest]] = []
+        self._round_tick = -BATCH_INTERVAL_TICKS  # the tick at which the last round began
+        self._last_round_was_single = False  # the last round has completed and renewed exactly one lease
 
     # Requests of this node's clients.
 
     def ask(self, lease: int, waiter: object, *, renew: bool) -> None:
-        """Renew a lease, or only ask how much time it has left. The answer goes to `LeaseHost.resolve`."""
+        """Renew a lease or query its remaining TTL. `LeaseHost.resolve` receives the result along with `waiter`."""
         self._requests.add(lease, waiter, renew=renew)
+        # On the leader, postpone the expiry now, because the keepalive may have to queue behind an in-flight request.
+        if renew and self.lessor.term:
+            self.lessor.postpone_expiry(lease)
 
     @property
     def waiting(self) -> int:
-        """How many callers wait, including those that have gone within the last `FORGET_TICKS`."""
+        """The number of pending requests, including abandoned requests that are not purged yet."""
         return len(self._requests)
 
     # Events of this node.
 
     def update(self) -> None:
-        """Stop the lessor if its leadership has ended. Send the leader the next request if one is due."""
+        """Stop the lessor if this node has lost leadership, and send the next pending request to the leader."""
         host = self._host
         if self.lessor.term and (host.leader != host.node_id or host.term != self.lessor.term):
             self.lessor.demote()
-            self._gathered.clear()
+            self._batched_requests.clear()
         if self._requests.idle:
             return
         leader = host.leader
@@ -138,14 +143,14 @@ class LeaseManager:
             host.send(leader, request)
 
     def applied(self) -> None:
-        """The node has applied entries."""
+        """Update the lessor after the node has applied entries."""
         host = self._host
         machine = host.machine
         lease_events, session_events = machine.take_lease_events(), machine.take_session_events()
-        if machine is not self._machine:
+        if machine is not self._machine:  # installing a snapshot replaces the state machine object
             self._machine = machine
             self.lessor.state_replaced()
-        # In every role: if this node leads later, it needs to know when it applied each checkpoint.
+        # Followers call `note_applied` too, because a future leader needs to know when it applied each checkpoint.
         self.lessor.note_applied(machine.applied_term, lease_events, machine.leases)
         if self.lessor.term == host.term:
             self.lessor.update_timers(lease_events, session_events)
@@ -153,68 +158,72 @@ class LeaseManager:
             self.lessor.promote(host.term, machine.leases, machine.sessions)
 
     def connected(self, peer: NodeId) -> None:
-        """There is a new stream to a peer. Messages on the old stream may be lost."""
+        """Handle a new stream to `peer`. The old stream may have lost a request."""
         if peer == self._host.leader:
             self._requests.retry()
 
     def tick(self) -> None:
-        """One tick of time has passed."""
+        """Advance the logical clock by one tick."""
         self._ticks += 1
         if self._ticks % FORGET_TICKS == 0:
             self._requests.forget_abandoned()
         self._start_round()
 
     def work(self) -> None:
-        """As leader, propose what is due: ends of leases and sessions, and checkpoints. Call it ten times a second."""
+        """On the leader, propose the expiries and checkpoints that are due. Call this ten times per second."""
         term, host = self.lessor.term, self._host
         if not term:
             return
         machine = host.machine
-        due = self.lessor.take_due(lambda lease: len(machine.lease_keys(lease)))
-        if due.expired_leases:
-            leases = due.expired_leases
+        due_work = self.lessor.take_due(lambda lease: len(machine.lease_keys(lease)))
+        if due_work.expired_leases:
+            leases = due_work.expired_leases
             payload = LeaseExpire(proposer_term=term, ids=leases).SerializeToString(deterministic=True)
             host.submit_as_leader(
-                CommandKind.LEASE_EXPIRE, payload, lambda result: self._expiry_done(term, result, leases, [])
+                CommandKind.LEASE_EXPIRE, payload, lambda result: self._on_expiry_result(term, result, leases, [])
             )
-        if due.checkpoints:
-            self._propose_checkpoints(due.checkpoints, lambda result: None)
-        if due.expired_sessions:
-            sessions = due.expired_sessions
+        if due_work.checkpoints:
+            self._propose_checkpoints(due_work.checkpoints, lambda result: None)
+        if due_work.expired_sessions:
+            sessions = due_work.expired_sessions
             payload = SessionExpire(proposer_term=term, sessions=sessions).SerializeToString(deterministic=True)
             host.submit_as_leader(
-                CommandKind.SESSION_EXPIRE, payload, lambda result: self._expiry_done(term, result, [], sessions)
+                CommandKind.SESSION_EXPIRE, payload, lambda result: self._on_expiry_result(term, result, [], sessions)
             )
 
-    # Messages of peers. A leader handles the requests of its own clients by the same methods.
+    # Peer messages. The leader also uses these methods for requests from its own clients.
 
     def on_request(self, sender: NodeId, request: LeaseRequest) -> None:
-        """Handle a request from a node that considers this one the leader."""
+        """Queue a request for the next heartbeat round, if this node is the leader in the request's term."""
         host = self._host
         if host.leader == host.node_id and request.term == host.term:
-            self._gathered.append((sender, request))
+            for lease in request.renew:
+                self.lessor.postpone_expiry(lease)
+            self._batched_requests.append((sender, request))
             self._start_round()
 
     def on_reply(self, reply: LeaseReply) -> None:
-        """Pass a reply of the leader on to the callers."""
+        """Deliver the leader's reply to the waiting callers."""
         for waiter, time_left in self._requests.take_answered(reply):
             self._host.resolve(waiter, time_left)
 
     # While leading.
 
     def _start_round(self) -> None:
-        """Start a round of heartbeats for the gathered requests, unless it is too early (see `GATHER_TICKS`). When the
-        round has ended, reply to them."""
-        requests = self._gathered
-        is_time = self._last_renewed_one or self._ticks - self._round_tick >= GATHER_TICKS
-        if not requests or not (is_time or any(request.query for _, request in requests)):
+        """Start a heartbeat round for the batched requests, and reply to them when it completes.
+
+        Do nothing if the previous round started too recently (see `BATCH_INTERVAL_TICKS`).
+        """
+        requests = self._batched_requests
+        may_start_round = self._last_round_was_single or self._ticks - self._round_tick >= BATCH_INTERVAL_TICKS
+        if not requests or not (may_start_round or any(request.query for _, request in requests)):
             return
-        self._gathered = []
+        self._batched_requests = []
         self._round_tick = self._ticks
-        self._last_renewed_one = False
+        self._last_round_was_single = False
 
         def reply_to_all() -> None:
-            self._last_renewed_one = sum(len(request.renew) for _, request in requests) == 1
+            self._last_round_was_single = sum(len(request.renew) for _, request in requests) == 1
             for sender, request in requests:
                 self._reply_to(sender, request)
             self._start_round()
@@ -222,32 +231,35 @@ class LeaseManager:
         self._host.read_barrier(reply_to_all)
 
     def _reply_to(self, sender: NodeId, request: LeaseRequest) -> None:
-        """Renew the leases in a request and reply. A round of heartbeats that began after the request arrived has
-        confirmed the leader. Replies repeat the request's `context`, by which the sender recognizes them."""
+        """Renew the leases in a request and reply, echoing the request's id (`context`).
+
+        Call this only after leadership was confirmed by a heartbeat round that started after the request arrived.
+        """
         lessor = self.lessor
         if lessor.term != request.term or self._host.term != request.term:
-            return  # this node's leadership in the term of the request has ended, and the sender will ask again
-        answers = [lessor.time_left(lease) for lease in request.query]
-        to_clear: dict[int, int] = {}  # lease -> number of its checkpoint
+            return  # leadership was lost; the sender will retry
+        answers = [lessor.time_left(lease) for lease in request.query]  # `query`: the leases whose TTL was asked for
+        checkpoints_to_clear: dict[int, int] = {}  # lease -> sequence number of its checkpoint
         for lease in request.renew:
             time_left = lessor.renew(lease)
             checkpoint = lessor.checkpoint_to_clear(lease)
             if checkpoint:
-                to_clear[lease] = checkpoint
+                checkpoints_to_clear[lease] = checkpoint
             else:
                 answers.append(time_left)
         if answers:
             self._send(sender, LeaseReply(request.term, request.context, tuple(answers)))
-        if to_clear:
+        if checkpoints_to_clear:
 
-            def cleared(result: Result | None) -> None:
+            def on_cleared(result: Result | None) -> None:
                 if lessor.term == request.term and result is not None and not isinstance(result, Refusal):
-                    lessor.checkpoints_cleared(to_clear)
+                    lessor.checkpoints_cleared(checkpoints_to_clear)
                     self._send(
-                        sender, LeaseReply(request.term, request.context, tuple(map(lessor.time_left, to_clear)))
+                        sender,
+                        LeaseReply(request.term, request.context, tuple(map(lessor.time_left, checkpoints_to_clear))),
                     )
 
-            self._propose_checkpoints([(lease, 0) for lease in to_clear], cleared)
+            self._propose_checkpoints([(lease, 0) for lease in checkpoints_to_clear], on_cleared)
 
     def _send(self, receiver: NodeId, reply: LeaseReply) -> None:
         if receiver == self._host.node_id:
@@ -259,7 +271,7 @@ class LeaseManager:
         """Propose checkpoints.
 
         Args:
-            leases: ids, each with the milliseconds left; 0 clears the checkpoint of the lease.
+            leases: (lease id, remaining milliseconds) pairs. A remaining time of 0 clears the lease's checkpoint.
             then: see `LeaseHost.submit_as_leader`.
         """
         payload = LeaseCheckpoints(
@@ -268,7 +280,7 @@ class LeaseManager:
         ).SerializeToString(deterministic=True)
         self._host.submit_as_leader(CommandKind.LEASE_CHECKPOINT, payload, then)
 
-    def _expiry_done(self, term: int, result: Result | None, leases: list[int], sessions: list[int]) -> None:
-        """Try again later if a proposal to end leases or sessions was refused, or its outcome is unknown."""
+    def _on_expiry_result(self, term: int, result: Result | None, leases: list[int], sessions: list[int]) -> None:
+        """Schedule a retry if an expiry proposal was rejected or its outcome is unknown."""
         if self.lessor.term == term and (result is None or isinstance(result, Refusal)):
             self.lessor.expiry_failed(leases, sessions)

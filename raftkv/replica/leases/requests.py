@@ -1,12 +1,10 @@
-"""Sends clients' requests about leases to the leader, which alone knows how much time leases have left.
+"""Batches lease keepalives and TTL queries for the leader, which is the only node that tracks lease deadlines.
 
-At most one request is under way at a time. All keepalives that arrive meanwhile share the next one, so the number of
-messages and of heartbeat rounds does not grow with the number of keepalives. If the leader is lost before it replies,
-the leases go into a request to its successor.
+At most one request is in flight at a time. All keepalives that arrive meanwhile share the next request. They
+therefore also share the heartbeat round with which the leader confirms its leadership.
 
-    waiting --leader known, no request under way--> sent --reply--> answered
-       ^                                             |
-       +--------leader or stream lost, timeout-------+
+A lease is *waiting* until a leader is known and no request is in flight. The lease is then *sent*. It goes back to
+waiting if the request times out, the leader changes, or the stream to the leader breaks.
 """
 
 from __future__ import annotations
@@ -18,29 +16,33 @@ from raftkv.raft.types import NodeId
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 
 REQUEST_LEASES_MAX = 1_000
-"""Leases in one request; the others wait for the next one. The leader needs a few milliseconds to renew this many."""
+"""Maximum number of leases per request. The leader needs a few milliseconds to renew this many."""
+TIMED_OUT_REQUESTS_MAX = 16
+"""Late replies are accepted for this many timed-out requests. Keepalives then succeed even if an overloaded leader
+answers every request late."""
 CONTEXT_BITS = 63
-"""The size of `LeaseRequest.context`, the number of a request; it wraps around."""
+"""The width of the request id, `LeaseRequest.context`. The id wraps around."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseRequest:
-    """Asks the leader of `term` to renew some leases, and to say how much time others have left."""
+    """Asks the leader of `term` to renew leases or report their remaining TTL."""
 
     term: int
     context: int
-    """Identifies the request in its replies. The sender never uses it again, not even after a restart."""
+    """The request id. The sender never reuses an id, even after a restart."""
     renew: tuple[int, ...]
     """Leases to renew."""
     query: tuple[int, ...]
-    """Leases whose time left is asked for."""
+    """Leases whose remaining TTL is requested."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseReply:
     """The leader's reply about the leases of a request.
 
-    If the leader must first clear the checkpoints of some leases, those leases follow in a second reply.
+    One request can get two replies. Some leases have a *checkpoint*: a record of their remaining TTL in the log. The
+    leader must clear the checkpoint before it acknowledges a renewal, so these leases are reported in a second reply.
     """
 
     term: int
@@ -59,27 +61,28 @@ class _LeaseWaiters:
 
 
 class PendingLeaseRequests:
-    """The callers of one node that wait for answers about leases."""
+    """Tracks the callers on this node that are waiting for answers about leases."""
 
     def __init__(self, first_context: int, retry_ticks: int, is_abandoned: Callable[[object], bool]) -> None:
         """
         Args:
-            first_context: the contexts of requests are counted up from here. They must not meet those that earlier
-                processes of this node have used, so take a random number.
-            retry_ticks: a request without a reply for this long is given up, and its leases go into the next one.
-            is_abandoned: returns whether the caller behind a waiter has gone.
+            first_context: the starting value for request ids. Use a random number, so that the ids do not collide with
+                ids from before a restart.
+            retry_ticks: the timeout after which the leases of an unanswered request are retried.
+            is_abandoned: takes a waiter (see `add`) and returns whether its caller has stopped waiting.
         """
         self._context = first_context
         self._retry_ticks = retry_ticks
         self._is_abandoned = is_abandoned
-        self._waiting: dict[int, _LeaseWaiters] = {}  # by lease: for the next request
-        self._sent: dict[int, _LeaseWaiters] = {}  # by lease: in the request under way; a lease may be in both
-        self._sent_to: tuple[NodeId, int] = (0, 0)  # the leader that got this request, and its term
+        self._waiting: dict[int, _LeaseWaiters] = {}  # lease id -> callers waiting for the next request
+        self._sent: dict[int, _LeaseWaiters] = {}  # leases in flight; a lease may also be in `_waiting`
+        self._sent_to: tuple[NodeId, int] = (0, 0)  # (leader, term) of the in-flight request
         self._sent_tick = 0  # the tick at which the request was sent
+        self._timed_out: dict[int, dict[int, list[object]]] = {}  # request id -> lease id -> waiters; oldest first
 
     def __len__(self) -> int:
-        """How many callers wait, including those that have gone and are not forgotten yet."""
-        return sum(len(asked.waiters) for leases in (self._waiting, self._sent) for asked in leases.values())
+        """Return the number of waiters, including abandoned waiters that are not purged yet."""
+        return sum(len(callers.waiters) for leases in (self._waiting, self._sent) for callers in leases.values())
 
     @property
     def idle(self) -> bool:
@@ -87,32 +90,38 @@ class PendingLeaseRequests:
         return not (self._waiting or self._sent)
 
     def add(self, lease: int, waiter: object, *, renew: bool) -> None:
-        """Ask about a lease with the next request.
+        """Add a lease to the next request.
 
         Args:
             lease: id of the lease.
-            waiter: stands for the caller; `take_answered` returns it with the answer.
+            waiter: an opaque object that identifies the caller; `take_answered` returns it with the answer.
             renew: renew the lease; otherwise only ask how much time it has left.
         """
-        waiting = self._waiting.get(lease)
-        if waiting is None:
-            waiting = self._waiting[lease] = _LeaseWaiters()
-        waiting.renew |= renew  # if one caller renews the lease, those that only ask for the time left get the new time
-        waiting.waiters.append(waiter)
+        queued_callers = self._waiting.get(lease)
+        if queued_callers is None:
+            queued_callers = self._waiting[lease] = _LeaseWaiters()
+        queued_callers.renew |= renew  # if any caller renews the lease, callers that only query it see the renewed TTL
+        queued_callers.waiters.append(waiter)
 
     def next_request(self, leader: NodeId, term: int, tick: int) -> LeaseRequest | None:
-        """The request to send to the leader now, or None."""
-        if self._sent and (self._sent_to != (leader, term) or tick - self._sent_tick > self._retry_ticks):
+        """Return the request to send to the leader now, or None."""
+        if self._sent_to != (leader, term):
+            self._timed_out.clear()
+            self.retry()
+        elif self._sent and tick - self._sent_tick > self._retry_ticks:
+            self._timed_out[self._context] = {lease: list(callers.waiters) for lease, callers in self._sent.items()}
+            if len(self._timed_out) > TIMED_OUT_REQUESTS_MAX:
+                del self._timed_out[next(iter(self._timed_out))]
             self.retry()
         if self._sent or not self._waiting or not leader:
             return None
         renew: list[int] = []
         query: list[int] = []
         for lease in list(self._waiting)[:REQUEST_LEASES_MAX]:
-            waiting = self._waiting.pop(lease)
-            if self._is_wanted(waiting):
-                self._sent[lease] = waiting
-                (renew if waiting.renew else query).append(lease)
+            queued_callers = self._waiting.pop(lease)
+            if self._prune_waiters(queued_callers):
+                self._sent[lease] = queued_callers
+                (renew if queued_callers.renew else query).append(lease)
         if not self._sent:
             return None
         self._context = (self._context + 1) % (1 << CONTEXT_BITS)
@@ -121,34 +130,53 @@ class PendingLeaseRequests:
         return LeaseRequest(term, self._context, tuple(renew), tuple(query))
 
     def retry(self) -> None:
-        """Give up the request under way, which may be lost. Its leases go into the next request."""
-        for lease, sent in self._sent.items():
-            waiting = self._waiting.get(lease)
-            if waiting is None:
-                self._waiting[lease] = sent
+        """Cancel the in-flight request, which may have been lost, and requeue its leases."""
+        for lease, sent_callers in self._sent.items():
+            queued_callers = self._waiting.get(lease)
+            if queued_callers is None:
+                self._waiting[lease] = sent_callers
             else:
-                waiting.renew |= sent.renew
-                waiting.waiters[:0] = sent.waiters
+                queued_callers.renew |= sent_callers.renew
+                queued_callers.waiters[:0] = sent_callers.waiters
         self._sent.clear()
 
     def forget_abandoned(self) -> None:
-        """Forget waiters whose caller has gone. While no leader replies, nothing else removes them."""
+        """Drop abandoned waiters. Otherwise they would accumulate while no leader replies."""
         for leases in (self._waiting, self._sent):
-            for unwanted in [lease for lease, asked in leases.items() if not self._is_wanted(asked)]:
-                del leases[unwanted]
+            for abandoned_lease in [lease for lease, callers in leases.items() if not self._prune_waiters(callers)]:
+                del leases[abandoned_lease]
+        if self.idle:
+            self._timed_out.clear()
 
-    def _is_wanted(self, asked: _LeaseWaiters) -> bool:
-        """Remove the waiters whose caller has gone; returns whether others are left."""
-        asked.waiters = [waiter for waiter in asked.waiters if not self._is_abandoned(waiter)]
-        return bool(asked.waiters)
+    def _prune_waiters(self, callers: _LeaseWaiters) -> bool:
+        """Remove abandoned waiters from `callers`. Return whether any waiters remain."""
+        callers.waiters = [waiter for waiter in callers.waiters if not self._is_abandoned(waiter)]
+        return bool(callers.waiters)
 
     def take_answered(self, reply: LeaseReply) -> list[tuple[object, LeaseTimeLeft]]:
         """Remove and return the waiters that a reply answers, each with its answer."""
         if reply.context != self._context:
-            return []
-        answered: list[tuple[object, LeaseTimeLeft]] = []
+            return self._take_answered_late(reply)
+        answers: list[tuple[object, LeaseTimeLeft]] = []
         for time_left in reply.leases:
-            sent = self._sent.pop(time_left.lease, None)
-            if sent is not None:
-                answered.extend([(waiter, time_left) for waiter in sent.waiters])
-        return answered
+            sent_callers = self._sent.pop(time_left.lease, None)
+            if sent_callers is not None:
+                answers.extend([(waiter, time_left) for waiter in sent_callers.waiters])
+        return answers
+
+    def _take_answered_late(self, reply: LeaseReply) -> list[tuple[object, LeaseTimeLeft]]:
+        """Like `take_answered`, but for the reply to a timed-out request.
+
+        Callers that arrived after that request was sent keep waiting, because the reply may be older than their call.
+        """
+        waiters_by_lease = self._timed_out.get(reply.context, {})
+        answers: list[tuple[object, LeaseTimeLeft]] = []
+        for time_left in reply.leases:
+            answered_ids = {id(waiter) for waiter in waiters_by_lease.get(time_left.lease, ())}
+            for leases in (self._sent, self._waiting):
+                if (callers := leases.get(time_left.lease)) is not None:
+                    answers += [(waiter, time_left) for waiter in callers.waiters if id(waiter) in answered_ids]
+                    callers.waiters = [waiter for waiter in callers.waiters if id(waiter) not in answered_ids]
+                    if not callers.waiters:
+                        del leases[time_left.lease]
+        return answers

@@ -1,9 +1,14 @@
-"""Finds out who makes a call, and checks its rights against this node's state.
+"""Identifies the caller of a gRPC call, and checks the caller's permissions.
 
-    token, or else the certificate's common name --> Caller --> reads:  checked here, against the state that is read
-                                                            --> writes: carry the identity, and are checked when applied
+The caller is identified by its token or, without a token, by the common name in its client certificate.
 
-A stream keeps the caller with which it began, even after the token's time to live.
+The *auth revision* counts changes to users and roles. A caller's *identity* packs the user id and the auth revision at
+login into bytes. A certificate needs no login, so its identity has the placeholder revision `WITHOUT_LOGIN`.
+
+This module checks each read against the state being read. A write carries the identity through the Raft log, and the
+state machine checks permissions at apply time. An open stream stays logged in even after its token has expired.
+
+A *read barrier* waits until this node has applied everything that the cluster has committed so far.
 """
 
 from __future__ import annotations
@@ -24,32 +29,33 @@ from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.rights import ALL_RIGHTS, Rights
 
 _AS_USER = CommandKind.AS_USER
-_ALSO_FROM_NODES = (CommandKind.COMPACT, CommandKind.ALARM)
-"""The state machine applies these without a user, so a node that lags must not believe that authentication is off."""
+_KINDS_ALLOWED_WITHOUT_USER = (CommandKind.COMPACT, CommandKind.ALARM)
+"""Nodes propose these commands themselves, so the state machine accepts them without a user. An anonymous client could
+exploit that on a lagging node. `Caller.propose` therefore uses a read barrier to confirm that authentication is off."""
 
 
-class Needs(enum.Enum):
-    """Who may begin a call while authentication is on. The method itself checks the rights on keys."""
+class RequiredLogin(enum.Enum):
+    """The login that a method requires while authentication is enabled. The method checks key permissions itself."""
 
-    NOTHING = enum.auto()
-    USER = enum.auto()
+    NONE = enum.auto()
+    ANY_USER = enum.auto()
     ROOT = enum.auto()
 
 
 def refused(node: NodeApi, code: RefusalCode) -> Refused:
-    """The error for a request that this node refuses as the state machine would."""
+    """Return the same error that the state machine (`node.machine`) produces for `code`."""
     return Refused(Refusal(code, node.machine.revision, node.machine.compact_revision))
 
 
 def token_of(context: Context) -> str | None:
-    """The token of a call. gRPC clients send the first header, HTTP clients the second."""
+    """Return the token of a call. gRPC clients send the `token` header, and HTTP clients send `authorization`."""
     return context.header("token") or context.header("authorization")
 
 
 class Caller:
-    """Who makes a call. Its methods raise `Refused` if it is no user, or lacks the right."""
+    """The client behind a call. The checks raise `Refused` if the client is not a valid user or lacks a permission."""
 
-    __slots__ = ("_has_token", "_identity", "_node", "common_name", "host", "is_ahead")
+    __slots__ = ("_has_token", "_identity", "_node", "common_name", "has_newer_token", "host")
 
     def __init__(
         self,
@@ -60,16 +66,16 @@ class Caller:
         has_token: bool = False,
     ) -> None:
         self._node = node
-        self.host = host
+        self.host = host  # the client's IP address
         self._identity = identity  # from a valid token
         self.common_name = common_name
         self._has_token = has_token
-        self.is_ahead = False
-        """Whether the token is newer than this node's state."""
+        self.has_newer_token = False
+        """Whether the token names an auth revision that this node has not applied yet."""
 
     @classmethod
     def of_node(cls, node: NodeApi) -> Caller:
-        """The node itself, which has all rights."""
+        """Return a caller that represents the node itself and has all permissions."""
         return cls(node, identity=NODE_IDENTITY)
 
     def _find_identity(self) -> bytes | None:
@@ -78,25 +84,25 @@ class Caller:
         user = self._node.machine.auth.users.get(self.common_name)
         return None if user is None else IDENTITY.pack(user.id, WITHOUT_LOGIN)
 
-    def _unknown(self) -> Refused:
+    def _unidentified_error(self) -> Refused:
         if self._has_token:
             return refused(self._node, RefusalCode.INVALID_AUTH_TOKEN)
         return refused(self._node, RefusalCode.PERMISSION_DENIED if self.common_name else RefusalCode.USER_NAME_EMPTY)
 
     def rights(self) -> Rights:
-        """The caller's present rights."""
+        """Return the caller's current permissions."""
         auth = self._node.machine.auth
         if not auth.enabled:
             return ALL_RIGHTS
         identity = self._find_identity()
         rights = auth.rights_of(identity) if identity else None
         if rights is None:
-            raise self._unknown()
+            raise self._unidentified_error()
         return rights
 
     @property
     def account(self) -> int | str:
-        """Whose rate limit applies: the user's id, or without a user, the address."""
+        """The key for rate limits: the user id, or the IP address if there is no user."""
         identity = self._find_identity() if self._node.machine.auth.enabled else None
         return int(IDENTITY.unpack(identity)[0]) if identity else self.host
 
@@ -115,10 +121,11 @@ class Caller:
         self.require(self.rights().allow_txn(request, self._node.machine.lease_is_within))
 
     def check_renewal(self, lease: int) -> None:
+        """Require write permission for all keys that are attached to the lease."""
         self.require(self._node.machine.lease_is_within(lease, self.rights().write))
 
     async def confirm(self, check: Callable[[], object], deadline: float | None) -> None:
-        """Run a check. If it fails, catch up and run it again: the right may just have been granted at another node."""
+        """Run `check`. If it fails, this node may lack a recent grant, so retry after a read barrier."""
         try:
             check()
         except Refused:
@@ -127,34 +134,36 @@ class Caller:
             check()
 
     def command(self, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:
-        """The command that has this one applied with the caller's rights."""
+        """Wrap a command with the caller's identity, so that the state machine checks the caller's permissions."""
         machine = self._node.machine
         identity = self._identity or self._find_identity()
-        # Also while authentication seems off: it may be on when the command is applied.
+        # Wrap the command even while authentication is disabled, because it may be enabled before the command is
+        # applied. Skip the wrapper if the cluster has never had restrictions (users, roles or quotas). Such a cluster
+        # may have members whose raftkv version cannot decode the wrapper.
         if identity and machine.has_had_restrictions:
             return _AS_USER, encode_as_user(identity, kind, payload)
         if machine.auth.enabled:
-            raise self._unknown()
+            raise self._unidentified_error()
         return kind, payload
 
     async def propose(self, kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
-        """As `NodeApi.propose`, with the caller's rights."""
-        if kind in _ALSO_FROM_NODES and not self._node.machine.auth.enabled:
+        """Propose a command with the caller's permissions, and return its result."""
+        if kind in _KINDS_ALLOWED_WITHOUT_USER and not self._node.machine.auth.enabled:
             await self._node.read_barrier(deadline)
         return await self._node.propose(*self.command(kind, payload), deadline)
 
 
 class Access:
-    """The callers of one node."""
+    """Creates the `Caller` for each call, and notifies open calls when permissions change."""
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
         self.tokens = Tokens(node.cluster_id, node.config.auth_token_ttl, load_jwt_settings(node.config.auth_token))
         self._revision = node.machine.auth.revision  # as of the last `on_applied`
-        self._rechecks: dict[Callable[[], None], None] = {}
+        self._rechecks: dict[Callable[[], None], None] = {}  # an ordered set
 
     def caller(self, context: Context) -> Caller:
-        """The caller, by this node's state. Never raises: an invalid token gives a caller that fails each check."""
+        """Identify the caller from this node's state. An invalid token yields a caller that fails every check."""
         node = self._node
         token = token_of(context)
         if not token:
@@ -163,28 +172,28 @@ class Access:
             identity = self.tokens.identity_of(token.removeprefix("Bearer "), node.machine.auth)
         except NewerThanState:
             caller = Caller(node, context.peer_host, has_token=True)
-            caller.is_ahead = True
+            caller.has_newer_token = True
             return caller
         return Caller(node, context.peer_host, identity, has_token=True)
 
-    async def admit(self, context: Context, needs: Needs, deadline: float | None) -> Caller:
-        """The caller, if it may begin the call. A node that lags behind the caller's token catches up first.
+    async def admit(self, context: Context, needs: RequiredLogin, deadline: float | None) -> Caller:
+        """Return the caller if it satisfies `needs`. If the token is newer than this node's state, catch up first.
 
         Raises:
-            Refused: the caller is no user, or not root.
+            Refused: the caller is not a valid user, or is not root although `needs` requires that.
             RequestError: this node could not catch up.
         """
         caller = self.caller(context)
-        if caller.is_ahead:
+        if caller.has_newer_token:
             await self._node.read_barrier(deadline)
             caller = self.caller(context)
-        if needs is not Needs.NOTHING:
-            await caller.confirm(caller.check_root if needs is Needs.ROOT else caller.rights, deadline)
+        if needs is not RequiredLogin.NONE:
+            await caller.confirm(caller.check_root if needs is RequiredLogin.ROOT else caller.rights, deadline)
         return caller
 
     @contextlib.contextmanager
     def rechecking(self, recheck: Callable[[], None]) -> Iterator[None]:
-        """During the block, call `recheck` whenever users or roles have changed. It must not raise."""
+        """During the block, call `recheck` whenever users or roles have changed. `recheck` must not raise."""
         self._rechecks[recheck] = None
         try:
             yield
@@ -192,7 +201,7 @@ class Access:
             del self._rechecks[recheck]
 
     def on_applied(self) -> None:
-        """Call this after each apply, before watches get its changes."""
+        """Run the rechecks if permissions have changed. Call this after each apply, before watches receive events."""
         revision = self._node.machine.auth.revision
         if revision != self._revision:
             self._revision = revision

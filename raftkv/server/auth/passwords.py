@@ -1,11 +1,9 @@
-"""Hashes and checks passwords with bcrypt, in one thread beside the event loop, and limits wrong guesses.
+"""Hashes and checks passwords with bcrypt, in a worker thread.
 
-One check takes a core some 60 ms, so fifty a second would take three cores. Therefore:
+One check takes about 60 ms of CPU time, so fifty checks per second would occupy three cores. Therefore the result of
+each check is cached, whether the password was correct or not. Wrong guesses that miss the cache are rate-limited.
 
-- The outcome of each check is remembered. Clients that repeat a password, right or wrong, cost one check together.
-- An address gets few wrong guesses for each user. Beyond them it is refused even with the right password, because
-  otherwise a remembered outcome would let it guess without limit.
-- An address gets few wrong guesses for all users together. Beyond them it gets only remembered outcomes.
+A `LoginAttempt` holds the client's address and the user's stored password hash.
 """
 
 from __future__ import annotations
@@ -19,105 +17,118 @@ import secrets
 
 import bcrypt
 
-from raftkv.server.errors import InvalidField, TooManyRequests
-from raftkv.server.limits import RETRY_AFTER_S
-from raftkv.server.token_buckets import TokenBuckets
+from raftkv.server.auth.guess_limits import GuessLimits, LoginAttempt, reject_if_delayed
+from raftkv.server.errors import InvalidField
 
 PASSWORD_BYTES_MAX = 72
-"""bcrypt uses no more of a password."""
-GUESSES_PER_S = 0.1
-USER_GUESSES = 10
-ADDRESS_GUESSES = 30
-"""How many wrong passwords an address may try at once, for one user and for all. Then `GUESSES_PER_S` applies."""
-WAITING_MAX = 1_000
-"""How many checks may wait for the thread."""
-OUTCOMES_MAX = 10_000
-_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
+"""bcrypt ignores any further bytes of a password."""
+PENDING_CHECKS_MAX = 1_000
+"""How many checks may wait for the worker thread."""
+CACHED_RESULTS_MAX = 10_000
+REPEATED_FAILURE_BATCH_S = 0.25
+"""Logins that repeat a wrong password proceed in batches, at this interval."""
+_BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 
 
 class Passwords:
-    """The password checks of one node."""
+    """The password checks of one node. Token buckets limit the guesses and the failed bcrypt checks."""
 
     def __init__(self, cost: int) -> None:
         self._cost = cost
         self._thread = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-passwords")
-        self._turn = asyncio.Lock()  # held while the thread checks a password
-        self._checks: dict[bytes, asyncio.Task[bool]] = {}  # those that wait or run; keys as in `_outcomes`
-        self._by_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES)
-        self._by_address = TokenBuckets(GUESSES_PER_S, ADDRESS_GUESSES)
-        self._outcomes: dict[bytes, bool] = {}  # by a keyed digest of hash and password; the oldest first
+        self._bcrypt_lock = asyncio.Lock()  # held while the thread checks a password
+        self._limits = GuessLimits()
+        self._pending_checks: dict[bytes, asyncio.Task[bool]] = {}  # by `_digest`
+        self._cached_results: dict[bytes, bool] = {}  # whether a password is correct, by `_digest`; oldest first
         self._digest_key = secrets.token_bytes(32)
 
     def close(self) -> None:
-        """End the checks and the thread."""
-        for task in self._checks.values():
+        """Cancel the pending checks and stop the worker thread."""
+        for task in self._pending_checks.values():
             task.cancel()
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def hash(self, password: str, hashed: str) -> bytes:
-        """The hash to store: that of `password`, or else `hashed`, which is a hash in base64, as in etcd.
+        """Return the hash to store for `password`. Instead of a password, `hashed` may supply a hash in base64.
 
         Raises:
-            InvalidField: the password is too long, or `hashed` is no hash.
+            InvalidField: the password is too long, or `hashed` is not a bcrypt hash.
         """
         if hashed and not password:
             return _decode_hash(hashed)
         raw = password.encode()
         if len(raw) > PASSWORD_BYTES_MAX:
-            raise InvalidField("password", f"it has more than {PASSWORD_BYTES_MAX} bytes, the most that bcrypt uses")
+            raise InvalidField("password", f"it is longer than bcrypt's limit of {PASSWORD_BYTES_MAX} bytes")
         return await asyncio.wrap_future(self._thread.submit(bcrypt.hashpw, raw, bcrypt.gensalt(self._cost)))
 
-    def admit(self, host: str, password_hash: bytes) -> None:
-        """Refuse a login if its address has no guess left for the user with this hash.
+    async def throttle(self, attempt: LoginAttempt, password: str) -> None:
+        """Reject or delay a login before the node looks up the user with a linearizable read.
+
+        That read uses CPU time on every node. A password that is cached as wrong still needs the read, because the
+        user's password may just have changed at another node. Such logins sleep until the next multiple of
+        `REPEATED_FAILURE_BATCH_S`, so that they share one read.
 
         Raises:
-            TooManyRequests
+            TooManyRequests: the client has no guesses left for this user.
         """
-        _refuse_for(self._by_user.wait_s((host, password_hash)))
+        self._limits.admit_guess(attempt)
+        if self._cached_results.get(self._digest(attempt, password.encode())) is False:
+            elapsed_s = asyncio.get_running_loop().time() % REPEATED_FAILURE_BATCH_S
+            await asyncio.sleep(REPEATED_FAILURE_BATCH_S - elapsed_s)
 
-    async def check(self, host: str, password: str, password_hash: bytes) -> bool:
-        """Whether the password is right. The hash is empty if the user does not exist or has no password.
+    async def check(self, attempt: LoginAttempt, password: str) -> bool:
+        """Return whether the password is correct.
 
         Raises:
             TooManyRequests: the password was not checked.
         """
-        self.admit(host, password_hash)
-        raw, guesser = password.encode(), (host, password_hash)
-        if not password_hash or len(raw) > PASSWORD_BYTES_MAX:
-            self._by_user.take(guesser)
+        self._limits.admit_guess(attempt)
+        raw = password.encode()
+        if not attempt.password_hash or len(raw) > PASSWORD_BYTES_MAX:
+            self._limits.charge_guess(attempt)
             return False
-        digest = hmac.digest(self._digest_key, password_hash + raw, "sha256")
-        if digest in self._outcomes:
-            return self._outcomes[digest]
-        if digest not in self._checks:
-            # The guess counts at once: an answer that takes long already shows that it is not the remembered password.
-            self._by_user.take(guesser)
-            _refuse_for(self._by_address.wait_s(host) or (1.0 if len(self._checks) >= WAITING_MAX else 0.0))
-            task = self._checks[digest] = asyncio.create_task(self._check_in_turn(host, raw, password_hash, digest))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # all callers may have left
-        # The check goes on if its callers leave. Otherwise they could keep the thread busy without being counted.
-        return await asyncio.shield(self._checks[digest])
+        digest = self._digest(attempt, raw)
+        is_correct = self._cached_results.get(digest)
+        if is_correct is None:
+            task = self._pending_checks.get(digest) or self._start_check(attempt, raw, digest)
+            # Without the shield, clients that cancel their calls could keep the thread busy without being charged.
+            is_correct = await asyncio.shield(task)
+        if is_correct:
+            self._limits.record_success(attempt)
+        return is_correct
 
-    async def _check_in_turn(self, host: str, raw: bytes, password_hash: bytes, digest: bytes) -> bool:
+    def _digest(self, attempt: LoginAttempt, password: bytes) -> bytes:
+        """Return the cache key for a check. It is an HMAC, so that the cache holds no passwords."""
+        return hmac.digest(self._digest_key, attempt.password_hash + password, "sha256")
+
+    def _start_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> asyncio.Task[bool]:
+        # Charge the guess even if it is rejected below. The cache accepts a known correct password immediately, so even
+        # a rejection or a delay reveals a wrong guess.
+        self._limits.charge_guess(attempt)
+        self._limits.admit_bcrypt(attempt)
+        # If too many checks are waiting, raise TooManyRequests with a retry delay of 1 s.
+        reject_if_delayed(1.0 if len(self._pending_checks) >= PENDING_CHECKS_MAX else 0.0)
+        task = self._pending_checks[digest] = asyncio.create_task(self._run_check(attempt, password, digest))
+        # Retrieve the exception, or asyncio would log it when all callers have been cancelled.
+        task.add_done_callback(lambda _: task.cancelled() or task.exception())
+        return task
+
+    async def _run_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> bool:
         try:
-            async with self._turn:
-                _refuse_for(self._by_address.wait_s(host))
-                is_right = await asyncio.wrap_future(self._thread.submit(bcrypt.checkpw, raw, password_hash))
+            async with self._bcrypt_lock:
+                self._limits.admit_bcrypt(attempt)  # other checks may have used up the tokens meanwhile
+                future = self._thread.submit(bcrypt.checkpw, password, attempt.password_hash)
+                is_correct = await asyncio.wrap_future(future)
         finally:
-            del self._checks[digest]
-        if is_right:
-            self._by_user.take((host, password_hash), -1)
+            del self._pending_checks[digest]
+        if is_correct:
+            self._limits.charge_guess(attempt, tokens=-1)  # refund the guess
         else:
-            self._by_address.take(host)
-        if len(self._outcomes) >= OUTCOMES_MAX:
-            del self._outcomes[next(iter(self._outcomes))]
-        self._outcomes[digest] = is_right
-        return is_right
-
-
-def _refuse_for(wait_s: float) -> None:
-    if wait_s:
-        raise TooManyRequests("logins", max(wait_s, RETRY_AFTER_S))
+            self._limits.record_failure(attempt)
+        if len(self._cached_results) >= CACHED_RESULTS_MAX:
+            del self._cached_results[next(iter(self._cached_results))]
+        self._cached_results[digest] = is_correct
+        return is_correct
 
 
 def _decode_hash(hashed: str) -> bytes:
@@ -125,6 +136,6 @@ def _decode_hash(hashed: str) -> bytes:
         decoded = base64.b64decode(hashed, validate=True)
     except ValueError:
         decoded = b""
-    if not _HASH.fullmatch(decoded):
+    if not _BCRYPT_HASH.fullmatch(decoded):
         raise InvalidField("hashedPassword", "it must be a bcrypt hash of cost 4 to 16, in base64")
     return decoded

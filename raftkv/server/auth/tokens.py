@@ -1,10 +1,13 @@
-"""Issues and verifies tokens. A token is signed, so every node accepts it, and a login writes nothing.
+"""Issues and verifies auth tokens. Tokens are signed, so any node can verify them and they need not be stored.
 
-    simple   <cluster>.<user id>.<auth revision>.<time of the login>.<signature>, signed with the user's token key.
-             As in etcd, it expires at a node when that node has not seen it for its time to live.
+A token contains the *auth revision*, which counts changes to users and roles. There are two formats:
+
+    simple   <cluster>.<user id>.<auth revision>.<time of the login>.<signature>, signed with a per-user secret.
+             As in etcd, each use restarts the token's TTL, but only at the node that receives the token.
     JWT      etcd's claims `username`, `revision` and `exp`, and the cluster as `aud`. It expires at `exp`.
 
-A verified token yields an identity. `AuthState.rights_of` says whether that has ended since.
+Verifying a token yields an *identity*: the user id and the auth revision at login. `AuthState.rights_of` checks
+whether the identity was revoked later.
 """
 
 from __future__ import annotations
@@ -20,9 +23,9 @@ from raftkv._pb.state_pb2 import StoredUser
 from raftkv.server.jwt_settings import JwtSettings
 from raftkv.state.auth import IDENTITY, AuthState
 
-VERIFIED_MAX = 20_000
-"""A node remembers this many tokens. It verifies any other again, and counts its time to live from the login."""
-_SIMPLE = re.compile(r"([0-9a-f]{1,16}\.){4}[0-9a-f]{32}")
+CACHED_TOKENS_MAX = 20_000
+"""The size of the cache of verified tokens. After eviction, a token's TTL counts from the login, not the last use."""
+_SIMPLE_TOKEN = re.compile(r"([0-9a-f]{1,16}\.){4}[0-9a-f]{32}")
 
 
 class NewerThanState(Exception):
@@ -30,9 +33,9 @@ class NewerThanState(Exception):
 
 
 @dataclass(slots=True)
-class _Verified:
+class _VerifiedToken:
     identity: bytes
-    expires: float
+    expires_at: float
 
 
 class Tokens:
@@ -46,10 +49,10 @@ class Tokens:
         self._ttl_s = jwt.ttl_s if jwt and jwt.ttl_s else ttl_s
         self._jwt = jwt
         self._clock = clock
-        self._verified: dict[str, _Verified] = {}
+        self._cache: dict[str, _VerifiedToken] = {}
 
     def issue(self, user: StoredUser, revision: int) -> str:
-        """A token for a user whose password was right at this auth revision."""
+        """Return a token for a user whose password was correct at this auth revision."""
         now = math.ceil(self._clock())
         if self._jwt is None:
             body = f"{self._audience}.{user.id:x}.{revision:x}.{now:x}"
@@ -60,35 +63,35 @@ class Tokens:
         return jwt.encode(claims, self._jwt.signing_key, self._jwt.method)
 
     def identity_of(self, token: str, auth: AuthState) -> bytes | None:
-        """The identity in a token; None if the token is invalid or has expired.
+        """Return the identity in a token, or None if the token is invalid or has expired.
 
         Raises:
-            NewerThanState: the answer may be different when this node has caught up.
+            NewerThanState: this node must catch up before it can verify the token.
         """
-        verified = self._verified.get(token)
+        verified = self._cache.get(token)
         if verified is None:
             verified = self._verify_jwt(token, auth, self._jwt) if self._jwt else self._verify_simple(token, auth)
             if verified is None:
                 return None
-            self._remember(token, verified)
+            self._add_to_cache(token, verified)
         now = self._clock()
-        if now >= verified.expires:
+        if now >= verified.expires_at:
             return None
         if self._jwt is None:
-            verified.expires = now + self._ttl_s
+            verified.expires_at = now + self._ttl_s
         return verified.identity
 
-    def _remember(self, token: str, verified: _Verified) -> None:
-        if len(self._verified) >= VERIFIED_MAX:
-            by_expiry = sorted(self._verified.items(), key=lambda item: item[1].expires)
-            self._verified = dict(by_expiry[VERIFIED_MAX // 2 :])
-        self._verified[token] = verified
+    def _add_to_cache(self, token: str, verified: _VerifiedToken) -> None:
+        if len(self._cache) >= CACHED_TOKENS_MAX:
+            by_expiry = sorted(self._cache.items(), key=lambda item: item[1].expires_at)
+            self._cache = dict(by_expiry[CACHED_TOKENS_MAX // 2 :])
+        self._cache[token] = verified
 
-    def _verify_simple(self, token: str, auth: AuthState) -> _Verified | None:
-        if not _SIMPLE.fullmatch(token):
+    def _verify_simple(self, token: str, auth: AuthState) -> _VerifiedToken | None:
+        if not _SIMPLE_TOKEN.fullmatch(token):
             return None
         body, _, signature = token.rpartition(".")
-        cluster_id, user_id, revision, issued = [int(part, 16) for part in body.split(".")]
+        cluster_id, user_id, revision, issued_at = [int(part, 16) for part in body.split(".")]
         if cluster_id != self._cluster_id:
             return None
         if revision > auth.revision:
@@ -96,9 +99,9 @@ class Tokens:
         user = auth.users_by_id.get(user_id)
         if user is None or not user.token_key or not hmac.compare_digest(signature, _signature(user, body)):
             return None
-        return _Verified(IDENTITY.pack(user_id, revision), issued + self._ttl_s)
+        return _VerifiedToken(IDENTITY.pack(user_id, revision), issued_at + self._ttl_s)
 
-    def _verify_jwt(self, token: str, auth: AuthState, settings: JwtSettings) -> _Verified | None:
+    def _verify_jwt(self, token: str, auth: AuthState, settings: JwtSettings) -> _VerifiedToken | None:
         import jwt
 
         try:
@@ -110,7 +113,7 @@ class Tokens:
             return None
         if revision > auth.revision:
             raise NewerThanState
-        return None if user is None or revision < 0 else _Verified(IDENTITY.pack(user.id, revision), expires)
+        return None if user is None or revision < 0 else _VerifiedToken(IDENTITY.pack(user.id, revision), expires)
 
 
 def _signature(user: StoredUser, body: str) -> str:

@@ -1,10 +1,13 @@
 """Compacts the Raft log: removes entries that the state on disk already contains.
 
-A compaction begins after every `snapshot_entries` entries or `snapshot_log_bytes` bytes. First the state is synced to
-disk, then the log is compacted up to the index that the state had. The last entries stay for followers that lag a
-little, so that they need no snapshot. A follower that gets a snapshot also needs the entries written meanwhile. They
-stay as well, unless they take so much space that another snapshot would be cheaper. The space of removed entries is
-given back to the file system in amounts of some megabytes.
+A compaction starts after every `snapshot_entries` entries or `snapshot_log_bytes` bytes. It syncs the state to disk and
+then removes the applied entries from the log, with two exceptions.
+
+First, the most recent entries are kept, so that a slightly lagging follower can catch up without a snapshot. Second,
+while a follower is receiving a snapshot, the entries after that snapshot are kept, because the follower will need them
+next. Those entries are kept only until sending a newer snapshot would be cheaper.
+
+The disk space of removed entries is reclaimed a few megabytes at a time.
 """
 
 from __future__ import annotations
@@ -20,18 +23,21 @@ from raftkv.raft.types import Index, SnapshotMeta
 from raftkv.replica.effects import Apply
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.tasks import Spawn, in_thread
+from raftkv.server.tasks import Spawn, to_thread_uncancellable
 
 MARK_BYTES = 1 << 20
-"""A mark is set after about this many applied bytes. The marks tell how many bytes the log has after an index."""
+"""The approximate distance between *marks*. A mark is a pair (log index, total bytes applied up to that index). Marks
+are used to estimate how many bytes of log follow an index."""
 PAUSE_S = 0.2
-"""Space is given back in parts with this pause between them: LevelDB has its own work to do."""
+"""The pause between two steps of reclaiming disk space, which leaves LevelDB time for its other work."""
 KEPT_LOG_FACTOR = 8
-"""Followers that get a snapshot need the entries after it. For them, the log keeps up to this many times
-`snapshot_log_bytes`, or up to the size of the state if that is more."""
+"""Limits the log kept for followers that are receiving a snapshot.
+
+The limit in bytes is max(KEPT_LOG_FACTOR * snapshot_log_bytes, size of the state).
+"""
 
 WriteLog = Callable[[Callable[[], None]], asyncio.Future[None]]
-"""Has the disk thread run a function; the future is done when the function has returned."""
+"""Runs a function on the thread that writes the Raft log, and returns a future for its completion."""
 
 
 class LogCompaction:
@@ -48,14 +54,13 @@ class LogCompaction:
     ) -> None:
         """
         Args:
-            config: says when to compact.
-            storage: this node's log and state.
-            raft: told of each compaction.
-            compactable_to: asks which entries are needed by followers that get a snapshot. Its argument is the index up
-                to which this class wants to compact. It returns the last index that these followers do not need; None
-                if there are no such followers.
-            write_log: runs a function on the disk thread, between two writes of the log.
-            spawn: starts the compactions.
+            config: provides the compaction thresholds.
+            storage: provides `log` (the Raft log), `machine` (the state machine) and `state` (the machine's database).
+            raft: is notified of each compaction.
+            compactable_to: takes the desired compaction index. It returns the highest index that is safe to remove
+                while followers are receiving a snapshot, or None if no follower is receiving one.
+            write_log: runs a function between two writes of the log.
+            spawn: starts a background task.
         """
         self._config = config
         self._storage = storage
@@ -63,25 +68,25 @@ class LogCompaction:
         self._compactable_to = compactable_to
         self._write_log = write_log
         self._spawn = spawn
-        self._applied_bytes = 0  # since the start
-        self._marks: deque[tuple[Index, int]] = deque([(0, 0)])  # (index, applied bytes up to it), about every MiB
-        self._target = storage.log.first_index() - 1
-        """The index up to which the last compaction wanted to go. It may have left entries that followers need."""
-        self._target_bytes = 0  # the applied bytes up to about that index
+        self._applied_bytes = 0  # the total size of the entries applied since the node started
+        self._marks: deque[tuple[Index, int]] = deque([(0, 0)])
+        self._target_index = storage.log.first_index() - 1
+        """The index that the last compaction aimed for. Followers may have forced it to stop earlier."""
+        self._target_bytes = 0  # the approximate value of `_applied_bytes` at `_target_index`
         self._is_running = False
         self._freed_bytes: int | None = None
-        """The applied bytes up to the last index whose space was given back; None if that is not known."""
+        """How many bytes of entries had been removed when disk space was last reclaimed. None if unknown."""
 
     def applied(self, applies: Sequence[Apply]) -> None:
-        """Count entries that were applied, and compact when it is time."""
+        """Count newly applied entries (one per `Apply`), and start a compaction if one is due."""
         for apply in applies:
             self._applied_bytes += len(apply.entry.data)
-        last = applies[-1].entry.index
+        last_index = applies[-1].entry.index
         if self._applied_bytes - self._marks[-1][1] >= MARK_BYTES:
-            self._marks.append((last, self._applied_bytes))
+            self._marks.append((last_index, self._applied_bytes))
         config = self._config
         is_due = (
-            last - self._target >= config.snapshot_entries + config.snapshot_catchup_entries
+            last_index - self._target_index >= config.snapshot_entries + config.snapshot_catchup_entries
             or self._applied_bytes - self._target_bytes >= config.snapshot_log_bytes
         )
         if is_due and not self._is_running:
@@ -89,8 +94,8 @@ class LogCompaction:
             self._spawn(self._compact(), "compaction")
 
     def installed(self, index: Index) -> None:
-        """A received snapshot has replaced the log up to `index`."""
-        self._target = index
+        """Reset the counters after a received snapshot has replaced the log up to `index`."""
+        self._target_index = index
         self._marks = deque([(index, self._applied_bytes)])
         self._target_bytes = self._applied_bytes
         self._freed_bytes = None
@@ -98,25 +103,27 @@ class LogCompaction:
     async def _compact(self) -> None:
         storage, config = self._storage, self._config
         try:
-            machine, applied = storage.machine, storage.machine.applied_index
+            machine, applied_index = storage.machine, storage.machine.applied_index
             state_bytes = await asyncio.to_thread(self._sync_state)
             if storage.machine is not machine:
-                return  # a snapshot was installed meanwhile, and the log begins after it
-            # The last `snapshot_catchup_entries` stay, but not more of them than fit in half of `snapshot_log_bytes`.
-            marked, self._target_bytes = self._mark_before_last(config.snapshot_log_bytes // 2)
-            self._target = target = max(applied - config.snapshot_catchup_entries, min(marked, applied))
+                return  # a received snapshot has compacted the log meanwhile
+            # Keep the last `snapshot_catchup_entries` entries. Keep fewer if they exceed `snapshot_log_bytes / 2`.
+            mark_index, self._target_bytes = self._oldest_mark_within(config.snapshot_log_bytes // 2)
+            self._target_index = target = max(
+                applied_index - config.snapshot_catchup_entries, min(mark_index, applied_index)
+            )
             compactable_to = self._compactable_to(target)
             if compactable_to is None:
                 index = target
             else:
                 kept_bytes = max(KEPT_LOG_FACTOR * config.snapshot_log_bytes, state_bytes)
-                index = min(target, max(compactable_to, self._mark_before_last(kept_bytes)[0]))
+                index = min(target, max(compactable_to, self._oldest_mark_within(kept_bytes)[0]))
             if index >= storage.log.first_index():
                 meta = SnapshotMeta(index, storage.log.term(index), self._raft.conf_at(index))
                 await self._write_log(lambda: storage.log.compact(meta))
                 self._raft.compacted(index)
                 structlog.get_logger().info(
-                    "compacted", index=index, applied=applied, kept_for_followers=target - index
+                    "compacted", index=index, applied=applied_index, kept_for_followers=target - index
                 )
                 while len(self._marks) > 1 and self._marks[1][0] <= index:
                     self._marks.popleft()
@@ -125,21 +132,24 @@ class LogCompaction:
             self._is_running = False
 
     async def _free_space(self, removed_bytes: int) -> None:
-        """Give space back to the file system if enough was removed since the last time."""
+        """Reclaim disk space if enough of the log has been removed since space was last reclaimed.
+
+        `removed_bytes` is the approximate size of all entries removed so far.
+        """
         if self._freed_bytes is None or removed_bytes - self._freed_bytes >= self._config.snapshot_log_bytes // 4:
             self._freed_bytes = removed_bytes
-            while await in_thread(self._storage.log.give_back):  # noqa: ASYNC110 - a pause between parts, no polling
+            while await to_thread_uncancellable(self._storage.log.reclaim_space):  # noqa: ASYNC110 - this paces work; it does not poll
                 await asyncio.sleep(PAUSE_S)
 
     def _sync_state(self) -> int:
-        """Make the state durable; returns its size in bytes."""
+        """Make the state durable, and return its size in bytes."""
         state = self._storage.state
         state.sync()
         try:
             return state.size_bytes()
-        except FileNotFoundError:  # a snapshot has replaced it
+        except FileNotFoundError:  # a snapshot has replaced the state directory
             return 0
 
-    def _mark_before_last(self, bytes_max: int) -> tuple[Index, int]:
-        """The first mark that is followed by at most `bytes_max` applied bytes; the last mark if there is none."""
+    def _oldest_mark_within(self, bytes_max: int) -> tuple[Index, int]:
+        """Return the oldest mark within the last `bytes_max` applied bytes, or the newest mark if there is none."""
         return next((mark for mark in self._marks if self._applied_bytes - mark[1] <= bytes_max), self._marks[-1])

@@ -1,14 +1,14 @@
-"""Writes the Raft log: in a thread, or on the event loop if a change of threads would cost more than the write.
+"""`RaftLogWriter`, which writes the Raft log either in a dedicated *disk thread* or directly on the event loop.
 
-A `Persist` is one write that the replica requests: hard state, entries, or a received snapshot. The loop hands it over
-and continues. All writes that gather during one fsync go into the next synced batch (group commit). The loop is told of
-completed writes in order.
+A `Persist` is a numbered write request that contains hard state, entries or a received snapshot. Normally the event
+loop queues it for the thread with `persist`. All writes that are queued during one fsync form the next batch (group
+commit), and completions are reported to the loop in order.
 
-    a small write, none in progress, the disk fast recently  -> made at once on the loop (`can_write_now`, `write`)
-    any other                                                -> handed to the thread (`persist`)
+On a fast disk, switching threads costs more than a small write. So if the thread is idle and recent writes were fast,
+the loop performs a small write itself; see `can_write_now` and `write`.
 
-A failed write is fatal (rule Z1 in docs/invariants.md): the log is not used again, no request is answered, and
-`on_fatal` ends the process. The log is closed only after the thread has ended.
+A failed write is fatal (the fail-stop rule, Z1 in docs/invariants.md). The log is not used again, no more responses are
+sent, and `on_fatal` terminates the process. The log is closed only after the thread has exited.
 """
 
 from __future__ import annotations
@@ -29,43 +29,44 @@ from raftkv.storage.log_store import LogStore
 
 T = TypeVar("T")
 
-QUICK_S = 0.0005
-"""While writes take less than this on average, the loop makes them itself. A write by the thread needs two changes of
-threads, which cost about as much. One slow write raises the average so far that the thread makes the next ones."""
+FAST_WRITE_S = 0.0005
+"""The loop writes directly only while the average write is faster than this. The value is roughly the cost of switching
+to the thread and back. A single slow write raises the average enough to move later writes to the thread."""
 AVERAGE_WEIGHT = 1 / 8
 """The weight of the latest write in the moving average."""
 STALL_S = 0.1
-"""A write that takes longer is a stall. During a stall on the loop, a leader is silent for almost as long as its
-followers tolerate."""
+"""A write that takes longer than this is a stall. A stall on a leader's event loop delays heartbeats and risks an
+election."""
 AFTER_STALL_S = 60.0
-"""After a stall, the thread makes all writes for this long."""
+"""After a stall, all writes go through the thread for this long."""
 LATE_FACTOR = 3
-"""A write is late when it takes this many times the average."""
+"""A write is *late* once it exceeds the average duration by this factor. The health check uses late writes to detect a
+stalled disk."""
 SMALL_BYTES = 64 << 10
-"""The thread makes all writes with more bytes of commands than this."""
+"""A write with more entry data than this always goes through the thread."""
 
 
 @dataclass(frozen=True, slots=True)
-class _Install:
-    """The job of `RaftLogWriter.install`."""
+class _InstallJob:
+    """A job that switches to a received snapshot. See `RaftLogWriter.install`."""
 
     persist: Persist
     state_name: str
 
 
 @dataclass(frozen=True, slots=True)
-class _Run:
-    """The job of `RaftLogWriter.run`."""
+class _CallJob:
+    """A function to call in the disk thread."""
 
     call: Callable[[], None]
 
 
-_Job = Persist | _Install | _Run | None
-"""What the thread does next; None ends it."""
+_Job = Persist | _InstallJob | _CallJob | None
+"""An item in the thread's queue. None makes the thread exit."""
 
 
 class RaftLogWriter:
-    """Makes all writes to the log."""
+    """Performs all writes to the Raft log."""
 
     def __init__(
         self,
@@ -77,34 +78,35 @@ class RaftLogWriter:
     ) -> None:
         """
         Args:
-            log: the log; used only here while the thread runs.
+            log: the Raft log on disk. Only this writer uses it while the thread runs.
             loop: the node's event loop.
             on_persisted: called on the loop with the number of the last `Persist` that is durable.
             on_fatal: called in the thread when a write has failed.
-            durations: gets the time of each synced write.
+            durations: records the duration of each synced write.
         """
         self._durations = durations
         self._log = log
         self._loop = loop
         self._on_persisted = on_persisted
         self._on_fatal = on_fatal
-        self._unfinished = 0  # jobs that were handed over, and not reported to the loop as finished
-        self._average_s = QUICK_S  # time of a synced write; the disk is not known to be fast yet
+        self._unfinished_jobs = 0  # queued jobs whose completion has not yet been reported to the loop
+        # The average write duration. The initial value sends the first write to the thread.
+        self._average_s = FAST_WRITE_S
         self._thread_only_until = 0.0
-        self._slowest_s = 0.0  # time of the slowest write since the last `take_slowest`
+        self._slowest_s = 0.0  # the duration of the slowest write since the last `take_slowest`
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
-        self._thread = threading.Thread(target=self._work, name="raftkv-disk", daemon=True)
+        self._thread = threading.Thread(target=self._process_jobs, name="raftkv-disk", daemon=True)
         self.busy_since: float | None = None
-        """When the current write began, by the monotonic clock; None while idle."""
+        """The monotonic time at which the current write started, or None while idle."""
 
     @property
     def late_since(self) -> float | None:
-        """From when on the current write is late, by the monotonic clock; None while idle. It may be in the future."""
-        began = self.busy_since
-        return None if began is None else began + LATE_FACTOR * self._average_s
+        """The monotonic time, possibly in the future, at which the current write becomes late. None while idle."""
+        started_at = self.busy_since
+        return None if started_at is None else started_at + LATE_FACTOR * self._average_s
 
     def take_slowest(self) -> float:
-        """How many seconds the slowest write since the last call of this method took."""
+        """Return the duration in seconds of the slowest write since the previous call."""
         slowest_s, self._slowest_s = self._slowest_s, 0.0
         return slowest_s
 
@@ -113,11 +115,11 @@ class RaftLogWriter:
         self._thread.start()
 
     def can_write_now(self, persist: Persist) -> bool:
-        """Whether the loop should make this write with `write`. Otherwise use `persist` or `install`."""
+        """Return whether the caller should write directly with `write`, instead of queuing the write for the thread."""
         return (
-            not self._unfinished
-            and persist.install is None
-            and self._average_s < QUICK_S
+            not self._unfinished_jobs
+            and persist.install is None  # no snapshot to install
+            and self._average_s < FAST_WRITE_S
             and time.perf_counter() >= self._thread_only_until
             and sum([len(entry.data) for entry in persist.entries]) <= SMALL_BYTES
         )
@@ -133,118 +135,123 @@ class RaftLogWriter:
         self.busy_since = None
 
     def persist(self, persist: Persist) -> None:
-        """Have the thread write hard state and entries; `on_persisted` is called when they are durable."""
-        self._hand_over(persist)
+        """Queue hard state and entries for the thread. `on_persisted` is called when they are durable."""
+        self._enqueue(persist)
 
     def install(self, persist: Persist, state_name: str) -> None:
-        """Have the thread make a received snapshot the current state, in one batch with the log's new beginning.
+        """Queue a job that atomically switches to a received snapshot and makes the log start after it.
 
         Args:
-            persist: names the snapshot, and has hard state and entries to write with it.
-            state_name: the directory of the received state.
+            persist: the snapshot's metadata, and any hard state and entries to write with it.
+            state_name: the name of the directory that holds the snapshot's data.
         """
-        self._hand_over(_Install(persist, state_name))
+        self._enqueue(_InstallJob(persist, state_name))
 
-    def _hand_over(self, job: _Job) -> None:
-        self._unfinished += 1
+    def _enqueue(self, job: _Job) -> None:
+        self._unfinished_jobs += 1
         self._jobs.put(job)
 
     def run(self, call: Callable[[], T]) -> asyncio.Future[T]:
-        """Have the thread do other work on the log, such as compaction, between two writes."""
+        """Run `call` in the thread between two writes. This is for other work on the log, such as compaction."""
         future: asyncio.Future[T] = self._loop.create_future()
 
         def run() -> None:
             result = call()
-            self._post(lambda: finish(result))
+            self._complete_job(lambda: finish(result))
 
         def finish(result: T) -> None:
-            self._unfinished -= 1
+            self._unfinished_jobs -= 1
             if not future.done():
                 future.set_result(result)
 
-        self._hand_over(_Run(run))
+        self._enqueue(_CallJob(run))
         return future
 
     def close(self) -> None:
-        """Finish all jobs, end the thread, and close the log."""
+        """Finish all jobs, stop the thread, and close the log."""
         self._jobs.put(None)
         self._thread.join()
         self._log.close()
 
-    # In the thread.
+    # The methods below run in the disk thread. Only `_write` can also run on the event loop.
 
-    def _work(self) -> None:
+    def _process_jobs(self) -> None:
         try:
             while (job := self._jobs.get()) is not None:
                 self.busy_since = time.monotonic()
                 if isinstance(job, Persist):
-                    group, job = self._take_group(job)
-                    self._write(group)
-                    self._report(group[-1].number, len(group))
-                if isinstance(job, _Install):
+                    batch, job = self._dequeue_batch(job)
+                    self._write(batch)
+                    self._report_persisted(batch[-1].number, len(batch))
+                    if job is None:
+                        return
+                    if isinstance(job, Persist):
+                        continue
+                    self.busy_since = time.monotonic()
+                if isinstance(job, _InstallJob):
                     self._install(job)
-                elif isinstance(job, _Run):
+                else:
                     job.call()
-                elif job is None:
-                    return
-                self.busy_since = None
         except BaseException as fault:  # noqa: BLE001 - after any error here the node must not continue
             self._on_fatal(fault)
 
-    def _take_group(self, first: Persist) -> tuple[list[Persist], _Job]:
-        """Take further queued writes, up to the first job of another kind.
+    def _dequeue_batch(self, first: Persist) -> tuple[list[Persist], _Job]:
+        """Dequeue consecutive writes until the queue is empty or a different kind of job comes up.
 
         Returns:
-            All writes, beginning with `first`, and the last job taken: the one of another kind, or the last write.
+            (batch, last job dequeued). The batch starts with `first`. If the last job is not a write, the caller must
+            run that job after the batch.
         """
-        group = [first]
+        batch = [first]
         while True:
             try:
                 job = self._jobs.get_nowait()
             except queue.Empty:
-                return group, group[-1]
+                return batch, batch[-1]
             if not isinstance(job, Persist):
-                return group, job
-            group.append(job)
+                return batch, job
+            batch.append(job)
 
-    def _write(self, group: list[Persist]) -> None:
-        """Write all of `group` as one synced batch."""
+    def _write(self, batch: list[Persist]) -> None:
+        """Write all of `batch` with a single fsync."""
         hard_state: HardState | None = None
         entries: list[Entry] = []
-        for persist in group:
+        for persist in batch:
             hard_state = persist.hard_state or hard_state
             if persist.entries:
-                # Later entries may replace the end of those that are not written yet.
+                # A later write may overwrite conflicting entries from earlier in the batch.
                 while entries and entries[-1].index >= persist.entries[0].index:
                     entries.pop()
                 entries.extend(persist.entries)
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         self._log.append(hard_state, entries)
-        took_s = time.perf_counter() - began
-        self._durations.observe(took_s)
-        if took_s > self._slowest_s:
-            self._slowest_s = took_s
-        self._average_s += (took_s - self._average_s) * AVERAGE_WEIGHT
-        if took_s > STALL_S:
-            self._thread_only_until = began + took_s + AFTER_STALL_S
+        duration_s = time.perf_counter() - started_at
+        self._durations.observe(duration_s)
+        if duration_s > self._slowest_s:
+            self._slowest_s = duration_s
+        self._average_s += (duration_s - self._average_s) * AVERAGE_WEIGHT
+        if duration_s > STALL_S:
+            self._thread_only_until = started_at + duration_s + AFTER_STALL_S
 
-    def _install(self, job: _Install) -> None:
+    def _install(self, job: _InstallJob) -> None:
         meta = job.persist.install
-        assert meta is not None, "an install names its snapshot"
+        assert meta is not None, "an install job must include the snapshot's metadata"
         self._log.install(meta, job.persist.hard_state, job.state_name)
         if job.persist.entries:
             self._log.append(job.persist.hard_state, job.persist.entries)
-        self._report(job.persist.number, 1)
+        self._report_persisted(job.persist.number, 1)
 
-    def _report(self, number: int, jobs: int) -> None:
-        """Tell the loop that these jobs are finished, up to the `Persist` with this number."""
+    def _report_persisted(self, persist_number: int, job_count: int) -> None:
+        """Notify the loop that `job_count` jobs have finished and that writes up to `persist_number` are durable."""
 
         def finish() -> None:
-            self._unfinished -= jobs
-            self._on_persisted(number)
+            self._unfinished_jobs -= job_count
+            self._on_persisted(persist_number)
 
-        self._post(finish)
+        self._complete_job(finish)
 
-    def _post(self, call: Callable[[], object]) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop has ended: the process is stopping
-            self._loop.call_soon_threadsafe(call)
+    def _complete_job(self, on_completed: Callable[[], object]) -> None:
+        """Run `on_completed` on the loop. Mark the thread as idle first, because the loop may start a write at once."""
+        self.busy_since = None
+        with contextlib.suppress(RuntimeError):  # the loop is closed because the process is stopping
+            self._loop.call_soon_threadsafe(on_completed)

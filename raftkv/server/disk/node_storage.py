@@ -1,12 +1,12 @@
-"""Opens what one node has on its disk: the log, the current state, and the node's identity.
+"""`NodeStorage`, which opens a node's data directory: the Raft log, the current state, and the node's identity.
 
-    DIR/log/            the Raft log, written with sync by the disk thread
-    DIR/state-<n>/      the state machine, written without sync by the event loop; the log names the current one
+    DIR/log/            the Raft log, written with sync by a background thread
+    DIR/state-<n>/      the state machine, written without sync by the event loop; the log records the current <n>
     DIR/snapshots/      snapshots to be sent to followers, as files
     DIR/incoming/       partly received snapshots
 
-After a crash the state may lag behind the log, which is then replayed. The state is never ahead of the log, because
-entries are applied only when they are durable there.
+After a crash the state may lag behind the log. The missing entries are then applied again. The state is never ahead of
+the log, because entries are applied only when they are durable there.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.config import NodeConfig, address_of, founding_conf, has_port, member_id
-from raftkv.server.logs.exceptions import place_of, text_of
+from raftkv.server.logs.exceptions import location_of, text_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.state.keys import CURRENT
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.storage import store_identity
 from raftkv.storage.data_dir import make_private, remove_leftovers, remove_node
-from raftkv.storage.errors import DAMAGED_WAY_OUT, NodeFatal, StoreDamaged
+from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged
 from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import knows_members, watermark_path
 from raftkv.storage.log_store import LogStore
@@ -41,7 +41,7 @@ EXIT_FATAL = 70
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What a node that joins a running cluster has learned from it."""
+    """The ids and the member list that a node receives when it joins a running cluster."""
 
     cluster_id: int
     node_id: NodeId
@@ -50,12 +50,13 @@ class Joined:
 
 
 def must_join(config: NodeConfig) -> bool:
-    """Whether the node is to join a running cluster, and has not joined yet.
+    """Return whether the node is configured to join a running cluster and has not joined it yet.
 
     Raises:
         StoreUnusable: its data directory cannot be opened.
     """
     path = config.data_dir / "log"
+    # Every LevelDB database has a file named CURRENT. A node has joined once its log records a membership.
     return bool(config.join or config.initial_cluster_state == "existing") and not (
         (path / "CURRENT").exists() and knows_members(path)
     )
@@ -67,143 +68,156 @@ class NodeStorage:
     def __init__(self, config: NodeConfig, joined: Joined | None = None) -> None:
         """Open the data directory, or create it on the first start.
 
-        The directory records its node and cluster. Until the node has taken part in a cluster, another value of
-        `--initial-cluster` replaces the record, so a wrong value can be corrected. Later, the setting has no effect.
+        The directory records the ids of its node and cluster. These ids are derived from `--initial-cluster`. They can
+        change with that setting until the node first takes part in a cluster.
 
         Args:
             config: the node's settings.
-            joined: the running cluster that the node has joined, if it does not form a new one.
+            joined: the result of joining a running cluster, if the node has just joined one.
         Raises:
-            StoreDamaged, StoreForeign, StoreLocked: with the file, the fault and what to do about it.
+            StoreDamaged: the directory is corrupt.
+            StoreForeign: the directory belongs to another node.
+            StoreLocked: the directory is in use.
+
+        Each error message gives the file, the problem and the remedy.
         """
         self._config = config
         self.directory: Path = config.data_dir
         self.recreated = False
-        """The directory belonged to a cluster that was never formed, so it was emptied and created again."""
+        """True if the directory was wiped because it belonged to a cluster that never finished bootstrapping."""
         # The members with which this node was started: id to (name, peer address).
-        self._members: dict[NodeId, tuple[str, str]] = {
+        self._startup_members: dict[NodeId, tuple[str, str]] = {
             member_id(name, address, config.initial_cluster_token): (name, address)
             for name, address in config.initial_cluster.items()
         }
-        wanted = Identity(cluster_id=config.cluster_id, node_id=config.member_id, name=config.name)
+        expected_identity = Identity(cluster_id=config.cluster_id, node_id=config.member_id, name=config.name)
         if joined is not None:
-            self._members = dict(joined.members)
-            wanted = Identity(cluster_id=joined.cluster_id, node_id=joined.node_id, name=config.name)
+            self._startup_members = dict(joined.members)
+            expected_identity = Identity(cluster_id=joined.cluster_id, node_id=joined.node_id, name=config.name)
         make_private(self.directory)
-        self.log = self._open_log(wanted, joins=joined is not None)
+        self.log = self._open_log(expected_identity, has_just_joined=joined is not None)
         self.identity = self.log.identity
         if joined is None and self.log.last_index() == 0 and not self.log.snapshot().conf.voters:
+            # This is a new cluster, so record its initial membership.
             self.log.bootstrap(founding_conf(config.initial_cluster, config.initial_cluster_token))
-        # The watermark is a file beside the log. It shows whether the log has lost its end.
+        # The watermark is a file next to the log. It names the log's owner, and shows whether the log was truncated.
         watermark = watermark_path(self.directory / "log")
         is_new = self.log.boots == 1  # the log was opened for the first time
-        claimed = store_identity.claim(self.directory, watermark, new=is_new)  # reads the identity, or creates it
-        self.store = claimed.store
-        """The identity of this data directory; see `raftkv.storage.store_identity`."""
-        self.copied = claimed.copied
-        """The directory was found to be a copy of another store, so it was given a new identity."""
-        remove_leftovers(self.directory, self.log.state_name)
+        claim = store_identity.claim(self.directory, watermark, new=is_new)  # reads or creates the directory's id
+        self.store = claim.store
+        """The unique id of this data directory. It lets the cluster detect a replaced disk."""
+        self.copied = claim.copied
+        """True if the directory turned out to be a copy of another one and was therefore given a new id."""
+        remove_leftovers(self.directory, self.log.state_name)  # deletes all state directories but the current one
         self.state = self._open_state(create=True)
-        self._retired: list[StateStore] = []  # states that a snapshot has replaced, not closed yet
+        self._retired_states: list[StateStore] = []  # replaced states that are still open
         self.machine = StateMachine(self.state)
         self._check_state()
 
-    def _open_log(self, wanted: Identity, *, joins: bool) -> LogStore:
+    def _open_log(self, expected_identity: Identity, *, has_just_joined: bool) -> LogStore:
         """Open the log, or create it.
 
-        A new log replaces an existing one if the settings name another cluster, and the old cluster was never formed.
+        An existing log may belong to a different cluster than the settings describe. Such a log is discarded only if
+        its cluster never finished bootstrapping.
 
         Args:
-            wanted: the node and cluster in the settings, or those that the node has joined.
-            joins: whether the node has just joined a running cluster.
+            expected_identity: the node and cluster ids, derived from the settings or assigned when the node joined.
+            has_just_joined: whether the node has just joined a running cluster.
         """
         path = self.directory / "log"
         owner = Watermark.owner(watermark_path(path))  # the log's cluster and node; None on the first start
         if owner is None:
-            return LogStore.open(path, wanted, create=True)
+            return LogStore.open(path, expected_identity, create=True)
         cluster_id, node_id = owner
-        log = LogStore.open(path, replace(wanted, cluster_id=cluster_id, node_id=node_id), create=True)
-        meta = log.snapshot()
-        # A membership has founders until the cluster is formed.
+        log = LogStore.open(path, replace(expected_identity, cluster_id=cluster_id, node_id=node_id), create=True)
+        meta = log.snapshot()  # the index and the membership just before the log's first entry
+        # `founders` is non-empty only while a new cluster is bootstrapping.
         was_formed = log.last_index() > meta.index or (meta.index > 0 and not meta.conf.founders)
-        if owner == (wanted.cluster_id, wanted.node_id) or was_formed or (joins and meta.conf.voters):
+        if (
+            owner == (expected_identity.cluster_id, expected_identity.node_id)
+            or was_formed
+            or (has_just_joined and meta.conf.voters)
+        ):
             return log
         log.close()
-        if meta.index:  # the log is from a backup that was restored for another cluster: `open` raises an error
-            return LogStore.open(path, wanted, create=True)
+        if meta.index:  # The log holds another cluster's restored backup. Keep it; `open` reports the id mismatch.
+            return LogStore.open(path, expected_identity, create=True)
         self.recreated = True
         remove_node(self.directory)
-        return LogStore.open(path, wanted, create=True)
+        return LogStore.open(path, expected_identity, create=True)
 
     def renew_store(self) -> Store:
-        """Give this store a new identity, because it lacks entries that it had acknowledged."""
+        """Give this directory a new id. Call this if the directory has lost entries that the node had acknowledged."""
         self.store = store_identity.renew(self.directory, watermark_path(self.directory / "log"), self.store)
         return self.store
 
     def _open_state(self, *, create: bool) -> StateStore:
-        # The records of current keys have a filter, because keys are often looked up before they exist.
+        # Each live key has a `CURRENT` record. A Bloom filter over these records speeds up lookups of missing keys.
         return StateStore.open(self.directory / self.log.state_name, create=create, filtered=CURRENT)
 
     def _check_state(self) -> None:
-        """Refuse a state that does not fit the log: one of them was lost, or replaced by an older copy."""
+        """Raise if the applied index is outside the log. That happens if the state or log was lost or rolled back."""
         applied, first, last = self.machine.applied_index, self.log.first_index(), self.log.last_index()
         if not first - 1 <= applied <= last:
             raise StoreDamaged(
                 self.state.path,
-                f"the state is as of log index {applied}, the log has {first} to {last}",
-                DAMAGED_WAY_OUT,
+                f"the state is at log index {applied}, but the log has entries {first} to {last}",
+                DAMAGED_STORE_ADVICE,
             )
 
     @property
     def repaired(self) -> list[str]:
-        """What was repaired on opening, after the process was killed or the power failed; for the log."""
+        """Descriptions of the repairs that were made on opening, after a crash or a power failure."""
         return [text for text in (self.log.repaired, self.state.repaired) if text]
 
     def check_membership(self, conf: ConfState) -> None:
-        """Compare the membership that Raft found in the log with the one in the state, at the same index.
+        """Compare the state's membership with `conf`, the log's membership at the same index.
 
         Raises:
             StoreDamaged: they differ.
         """
         if self.machine.conf and conf_from_wire(raft_pb2.ConfState.FromString(self.machine.conf)) != conf:
-            raise StoreDamaged(self.state.path, "the state has another membership than the log", DAMAGED_WAY_OUT)
+            raise StoreDamaged(self.state.path, "the state's membership differs from the log's", DAMAGED_STORE_ADVICE)
 
     def peer_addresses(self, conf: ConfState) -> Mapping[NodeId, Sequence[str]]:
-        """Where each member of `conf` may listen for peers: at the addresses that it published, or at the address that
-        this node was started with for the member's name.
+        """Return the candidate peer addresses of each member of `conf`.
 
-        The latter brings the cluster up again after all addresses have changed.
+        A member's published addresses come first. Its address from the startup list (normally `--initial-cluster`)
+        comes last. That list lets the members find each other after all of them have moved.
         """
-        by_name = dict(self._members.values())
-        members = conf.members() or tuple(self._members)  # without a membership yet: the cluster that this node joins
-        found = {}
+        startup_address_by_name = dict(self._startup_members.values())
+        members = conf.members() or tuple(self._startup_members)  # `conf` is still empty on a node that has just joined
+        attributes_by_node = self.machine.members  # each member's published name and URLs
+        addresses_by_node = {}
         for node in members:
             addresses = []
-            published = self.machine.members.get(node)
-            if published is not None:
-                addresses = [address_of(url) for url in published.peer_urls]
-                if published.name in by_name:
-                    addresses.append(by_name[published.name])
-            elif node in self._members:
-                addresses = [self._members[node][1]]
-            found[node] = tuple(dict.fromkeys(filter(has_port, addresses)))  # older versions stored malformed URLs
-        return found
+            attributes = attributes_by_node.get(node)
+            if attributes is not None:
+                addresses = [address_of(url) for url in attributes.peer_urls]
+                if attributes.name in startup_address_by_name:
+                    addresses.append(startup_address_by_name[attributes.name])
+            elif node in self._startup_members:
+                addresses = [self._startup_members[node][1]]
+            # Skip addresses without a valid port, which older raftkv versions may have stored.
+            addresses_by_node[node] = tuple(dict.fromkeys(filter(has_port, addresses)))
+        return addresses_by_node
 
     def name_of(self, node: NodeId) -> str:
-        """The name of a member; empty if it is not known."""
-        published = self.machine.members.get(node)
-        if published is not None and published.name:
-            return published.name
-        return self._members[node][0] if node in self._members else ""
+        """Return the name of a member, or "" if it is unknown."""
+        attributes = self.machine.members.get(node)
+        if attributes is not None and attributes.name:
+            return attributes.name
+        return self._startup_members[node][0] if node in self._startup_members else ""
 
     def apply(self, applies: Sequence[Apply], conf: ConfState | None) -> Sequence[Sequence[Sequence[Result]]]:
         """Apply entries in one write of the state.
 
         Args:
             applies: the entries.
-            conf: the membership after them, if they change it.
+            conf: the new membership if the entries change it, otherwise None.
         Returns:
-            The results, by entry, group (see `Apply.groups`) and command.
+            The results, indexed as [entry][group][command]. An entry holds groups of commands, and each group comes
+            from one node.
         """
         return self.machine.apply_many(
             [(apply.entry.index, apply.entry.term, apply.groups) for apply in applies],
@@ -212,24 +226,24 @@ class NodeStorage:
 
     def switch_state(self) -> StateMachine:
         """Open the state of a snapshot that was just installed. `drop_retired` closes the old state."""
-        self._retired.append(self.state)
+        self._retired_states.append(self.state)
         self.state = self._open_state(create=False)
         self.machine = StateMachine(self.state)
         return self.machine
 
     def drop_retired(self) -> None:
-        """Close replaced states. If threads still read views of a state, it is closed after its last view."""
-        for state in self._retired:
+        """Close the states that snapshots have replaced. A state stays open until its last reader has finished."""
+        for state in self._retired_states:
             state.retire()
-        self._retired.clear()
+        self._retired_states.clear()
 
     def close(self) -> None:
         """Close the states. `RaftLogWriter` closes the log."""
-        for state in (*self._retired, self.state):
+        for state in (*self._retired_states, self.state):
             state.close()
 
     def exit_fatal(self, fault: BaseException) -> None:
-        """End the process at once, with one line that says why; see rule Z1 in docs/invariants.md.
+        """Print a one-line reason and exit the process immediately (the fail-stop rule, Z1 in docs/invariants.md).
 
         Callable from any thread.
         """
@@ -237,16 +251,16 @@ class NodeStorage:
 
 
 def with_node_name(text: str, name: str) -> str:
-    """An error text in which `member replace NAME` has the node's real name."""
+    """If the error message `text` suggests the command `member replace NAME`, fill in the node's name."""
     return text.replace("member replace NAME", f"member replace {name}")
 
 
 def exit_fatal(fault: BaseException, name: str) -> None:
-    """As `NodeStorage.exit_fatal`, for a node whose data directory may not be open."""
+    """Like `NodeStorage.exit_fatal`, but usable before the data directory is open. `name` is the node's name."""
     kind = "storage failed" if isinstance(fault, NodeFatal) else "unexpected error"
-    place = "" if isinstance(fault, NodeFatal) else f" at {place_of(fault)}"
+    location = "" if isinstance(fault, NodeFatal) else f" at {location_of(fault)}"
     text = with_node_name(text_of(fault), name)
     try:
-        os.write(sys.stderr.fileno(), f"raftkv: fatal: {kind}: {type(fault).__name__}{place}: {text}\n".encode())
-    finally:  # writing to stderr may fail too, if it is a file on the disk that fails
+        os.write(sys.stderr.fileno(), f"raftkv: fatal: {kind}: {type(fault).__name__}{location}: {text}\n".encode())
+    finally:  # the write may fail too, if stderr is a file on the failing disk
         os._exit(EXIT_FATAL)

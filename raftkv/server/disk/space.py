@@ -1,14 +1,17 @@
-"""Keeps the state within its quota, and the disk from filling up.
+"""Keeps the *state* (the state machine's data) within its quota, and keeps the disk from filling up.
 
-    state near its quota, or a write that does not fit -> compact old revisions, as often as that helps
-    --auto-compaction-retention                        -> compact old revisions, as the leader
-    much of the disk space is dead                     -> have LevelDB rewrite its tables, in a thread
+Space is reclaimed in three stages:
 
-*Dead* disk space holds records that were deleted or replaced, and that LevelDB has not freed yet. A compaction only
-names a revision. Afterwards, the node *sweeps*: step by step, it deletes the older revisions from the state.
+    1. A *compaction*, an ordinary command in the Raft log, declares the history before some revision obsolete.
+    2. Each node then *sweeps*: it deletes the obsolete revisions from its state in small steps.
+    3. Deleted and overwritten records remain on disk as *dead* space. Once it accumulates, a thread makes LevelDB
+       rewrite its tables.
 
-Without `--auto-compaction-retention`, history is kept until the state comes near its quota. Then the older half of the
-history is compacted, again and again until there is room. All compactions are ordinary commands in the log.
+A compaction is proposed when the state approaches its quota, when a write would exceed the quota, and on the schedule
+set by `--auto-compaction-retention`.
+
+Without `--auto-compaction-retention`, all history is kept until the state approaches its quota. The older half of the
+history is then compacted repeatedly, until enough space is free.
 """
 
 from __future__ import annotations
@@ -35,28 +38,28 @@ from raftkv.state.results import Refusal, RefusalCode, Result
 from raftkv.state.size import count_steps
 
 NEAR_QUOTA: Final = 7 / 8
-"""From this part of the quota on, the leader makes room early, so that writes need not wait for it."""
-ROOM_STEP: Final = 1 / 32
-"""When the leader makes room early, it frees this part of the quota. It does so again once the state has grown by the
-same amount."""
+"""The fraction of the quota at which the leader starts to compact early, so that writes do not have to wait."""
+EARLY_COMPACTION_STEP: Final = 1 / 32
+"""The fraction of the quota that an early compaction frees. The state must regrow this much before the next one."""
 REVISIONS_KEPT: Final = 1000
-"""The latest revisions are compacted only if a write would be refused otherwise, because current watches and
-transactions need them."""
+"""An early compaction keeps this many recent revisions, because running watches and transactions need them. These
+revisions are compacted only if a write would otherwise be rejected."""
 DEAD_MIN_BYTES: Final = 32 << 20
-"""LevelDB's logs and tables of recent writes take up to about this much. They look like dead space, but are not."""
+"""Dead space below this size is ignored. LevelDB's files for recent writes can inflate the estimate of dead space by
+about this much."""
 RESERVE_BYTES: Final = 128 << 20
-"""If the disk has less free space than this, the node refuses writes. On a small disk, the limit is a quarter of the
-disk. LevelDB needs this space to merge tables, because it removes the old ones only afterwards."""
+"""The node rejects writes if free disk space falls below this amount or a quarter of the disk, whichever is smaller.
+LevelDB needs the reserve to merge tables, because it deletes the old tables only after writing the new ones."""
 CHECK_EVERY_S: Final = 1.0
 """How often the node checks whether LevelDB should rewrite its tables."""
 SWEEP_CHANGES: Final = 100
-"""How many changes of keys one step of a sweep looks at. Nothing else runs during a step."""
+"""The number of key changes that one sweep step processes. A step blocks the event loop."""
 COUNT_PAUSE_S: Final = 0.002
-"""Pause between two steps of counting the size of a state, so that the event loop is not slowed down."""
+"""The thread that measures the state pauses this long between steps, to let the event loop run."""
 
 
 class Space:
-    """Looks after the space of one node. Use it on the event loop."""
+    """Manages the quota and the disk space of one node. Use it only on the event loop."""
 
     def __init__(
         self,
@@ -69,67 +72,72 @@ class Space:
     ) -> None:
         """
         Args:
-            config: has the quota and what history to keep.
-            storage: the state, and where it lies.
-            leads: whether this node is the leader.
-            propose: has a command committed and applied.
-            submit_as_leader: the same, but only while this node leads in its present term.
+            config: provides the quota and the retention settings.
+            storage: the node's state and data directory.
+            leads: returns whether this node is the leader.
+            propose: takes (kind, payload, deadline), proposes that command, and waits until it is applied.
+            submit_as_leader: proposes a command that is valid only during this node's current term as leader.
             spawn: starts background tasks.
         """
         self._storage = storage
-        self._leads = leads
+        self._is_leader = leads
         self._propose = propose
         self._submit_as_leader = submit_as_leader
         self._spawn = spawn
         self._tick_s = config.tick_ms / 1000
-        self._quota = config.quota_backend_bytes
+        self._quota_bytes = config.quota_backend_bytes
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
         self._auto_compaction = None if retention is None else AutoCompaction(retention, time.monotonic())
-        self._room_lock = asyncio.Lock()  # held by `make_room`
-        self._next_check = 0.0  # when to check the tables again, by the monotonic clock
-        self._retry_bytes = 0  # the leader makes room early again once the state has this size
-        self._dead_bytes = 0  # dead space that was left after the last rewriting of tables
-        self._counted: StateMachine | None = None  # the state whose size is being counted, or was counted last
-        self._thread = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-space")
+        self._compaction_lock = asyncio.Lock()  # held by `make_room`
+        self._next_table_check_at = 0.0  # monotonic time
+        self._next_early_compaction_bytes = 0  # the state size at which the leader compacts early again
+        self._dead_bytes_after_rewrite = 0
+        self._measured_machine: StateMachine | None = None  # the last state for which a size measurement was started
+        self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-space")
         self._is_compacting = self._is_rewriting = self._is_closing = False
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
         self.disk_is_full = False
-        """So little space is left on the disk that a write might fail, which would end the node."""
+        """True if disk space is so low that a write might fail. A failed write terminates the node."""
 
     def close(self) -> None:
-        """Wait for the thread, because LevelDB must not be closed while the thread reads.
+        """Wait for the thread that measures the state, because LevelDB must not be closed while that thread reads.
 
         Call this after the node's tasks have ended.
         """
         self._is_closing = True
-        self._thread.shutdown(wait=True)
+        self._executor.shutdown(wait=True)
 
     def used_bytes(self) -> int:
-        """The size of the state without dead disk space. Until that size is known, the size of the files."""
+        """Return the size of the state without dead space. If that size is unknown, return the size on disk."""
         size = self._storage.machine.size
         return size.bytes if size.known else self._disk_bytes
 
     def work(self) -> None:
-        """Start what is due; called about ten times a second."""
+        """Start any compaction, measurement or check that is due. Call this about ten times a second."""
         machine = self._storage.machine
-        if not machine.size.known and self._counted is not machine:
-            self._counted = machine
-            self._count(machine)
-        leads = self._leads()
+        if not machine.size.known and self._measured_machine is not machine:
+            self._measured_machine = machine
+            self._start_measuring_size(machine)
+        is_leader = self._is_leader()
         now = time.monotonic()
         if self._auto_compaction is not None and not self._is_compacting:
-            revision = self._auto_compaction.work(now, machine.revision, leads=leads)
+            revision = self._auto_compaction.work(now, machine.revision, leads=is_leader)
             if revision is not None:
-                self._compact(self._auto_compaction, revision)
+                self._start_auto_compaction(self._auto_compaction, revision)
         size = machine.size
-        if size.bytes < NEAR_QUOTA * self._quota:
-            self._retry_bytes = 0
-        elif leads and size.known and size.bytes >= self._retry_bytes and not self._room_lock.locked():
-            self._spawn(self._make_room_early(), "make-room")
-        with contextlib.suppress(OSError):  # perhaps the directory is gone: the next write will report that
+        if size.bytes < NEAR_QUOTA * self._quota_bytes:
+            self._next_early_compaction_bytes = 0
+        elif (
+            is_leader
+            and size.known
+            and size.bytes >= self._next_early_compaction_bytes
+            and not self._compaction_lock.locked()
+        ):
+            self._spawn(self._compact_early(), "make-room")
+        with contextlib.suppress(OSError):  # if the directory has disappeared, the next write will report it
             self._check_disk()
-            if now >= self._next_check:
-                self._next_check = now + CHECK_EVERY_S
+            if now >= self._next_table_check_at:
+                self._next_table_check_at = now + CHECK_EVERY_S
                 self._check_tables()
 
     async def make_room(self, limit: int, keep: int = 1) -> None:
@@ -137,14 +145,14 @@ class Space:
 
         Args:
             limit: in bytes.
-            keep: how many revisions stay in any case.
+            keep: the minimum number of recent revisions to keep.
         Raises:
             RequestError: the cluster does not commit the compaction.
         """
-        before = None
-        async with self._room_lock:
+        initial_bytes = None
+        async with self._compaction_lock:
             while True:
-                await self._sweep()
+                await self._finish_sweep()
                 machine = self._storage.machine
                 if not machine.size.known:
                     await asyncio.sleep(COUNT_PAUSE_S * 10)
@@ -152,29 +160,30 @@ class Space:
                 revision = self._next_target(machine, keep)
                 if machine.size.bytes < limit or revision <= max(machine.compact_revision, 0):
                     break
-                before = before or machine.size.bytes
+                initial_bytes = initial_bytes or machine.size.bytes
                 request = CompactionRequest(revision=revision).SerializeToString()
                 result = await self._propose(CommandKind.COMPACT, request, None)
+                # The refusal "already compacted" is harmless.
                 if isinstance(result, Refusal) and result.code is not RefusalCode.COMPACTED:
                     break
-        if before is not None:
+        if initial_bytes is not None:
             structlog.get_logger().info(
                 "history_dropped",
                 revision=machine.compact_revision,
-                before=before,
+                before=initial_bytes,
                 size=machine.size.bytes,
-                quota=self._quota,
+                quota=self._quota_bytes,
             )
 
     def _next_target(self, machine: StateMachine, keep: int) -> int:
-        """The next revision to compact to. If nothing may be compacted, not above the present compact revision."""
+        """Return the next revision to compact to. A result <= `machine.compact_revision` means that there is none."""
         if self._auto_compaction is not None:
             return min(self._auto_compaction.compactable(time.monotonic(), machine.revision), machine.revision - keep)
         first, last = max(machine.compact_revision, 1), machine.revision - keep
         return (first + last + 1) // 2 if first < last else 0
 
-    async def _sweep(self) -> None:
-        """Finish the sweep now, because a write waits for the space. Usually the node sweeps in the background."""
+    async def _finish_sweep(self) -> None:
+        """Finish the sweep now instead of in the background, because a write is waiting for the space."""
         while self._storage.machine.sweeping:
             try:
                 self._storage.machine.sweep(SWEEP_CHANGES)
@@ -182,15 +191,15 @@ class Space:
                 self._storage.exit_fatal(fault)
             await asyncio.sleep(0)
 
-    async def _make_room_early(self) -> None:
-        step = int(self._quota * ROOM_STEP)
+    async def _compact_early(self) -> None:
+        step_bytes = int(self._quota_bytes * EARLY_COMPACTION_STEP)
         try:
-            await self.make_room(int(self._quota * NEAR_QUOTA) - step, REVISIONS_KEPT)
+            await self.make_room(int(self._quota_bytes * NEAR_QUOTA) - step_bytes, REVISIONS_KEPT)
         except RequestError:
             return  # `work` tries again
-        self._retry_bytes = self.used_bytes() + step
+        self._next_early_compaction_bytes = self.used_bytes() + step_bytes
 
-    def _compact(self, auto: AutoCompaction, revision: int) -> None:
+    def _start_auto_compaction(self, schedule: AutoCompaction, revision: int) -> None:
         request = CompactionRequest(revision=revision).SerializeToString()
         future = self._submit_as_leader(CommandKind.COMPACT, request)
         structlog.get_logger().info("auto_compaction", revision=revision)
@@ -202,18 +211,21 @@ class Space:
                 return
             result = done.result()
             if not isinstance(result, Refusal) or result.code is RefusalCode.COMPACTED:
-                auto.done(time.monotonic(), revision)
+                schedule.done(time.monotonic(), revision)
 
         future.add_done_callback(on_done)
 
-    def _count(self, machine: StateMachine) -> None:
-        """Count the size of a state that has no valid record of its size, for example one by an older version."""
-        view = self._storage.state.view()
-        set_counted_size = machine.size.begin_count()
+    def _start_measuring_size(self, machine: StateMachine) -> None:
+        """Measure the size of the state in a thread.
+
+        A state normally records its own size, but older raftkv versions did not maintain that record.
+        """
+        view = self._storage.state.view()  # a read-only snapshot of the database
+        set_counted_size = machine.size.begin_count()  # this callback also adds any growth since `view` was taken
 
         def count() -> int | None:
             try:
-                steps = count_steps(view)
+                steps = count_steps(view)  # a generator that yields between steps and returns the size
                 while not self._is_closing and self._storage.machine is machine:
                     try:
                         next(steps)
@@ -225,16 +237,16 @@ class Space:
             finally:
                 view.close()
 
-        async def wait() -> None:
+        async def count_in_thread() -> None:
             try:
-                size = await asyncio.wrap_future(self._thread.submit(count))
+                size = await asyncio.wrap_future(self._executor.submit(count))
             except Exception as fault:  # noqa: BLE001 - the state could not be read
                 self._storage.exit_fatal(fault)
                 return
             if size is not None:
                 set_counted_size(size)
 
-        self._spawn(wait(), "count-state")
+        self._spawn(count_in_thread(), "count-state")
 
     def _check_disk(self) -> None:
         directory = self._storage.directory
@@ -245,19 +257,19 @@ class Space:
                 "disk_nearly_full",
                 free=usage.free,
                 directory=str(directory),
-                detail="writes that come to this node are refused",
+                detail="this node is rejecting writes",
                 way_out="free some space on this disk, then run `raftkv alarm disarm`",
             )
         self.disk_is_full = is_full
 
     def _check_tables(self) -> None:
-        """Have the tables rewritten if enough of their space is dead."""
+        """Start rewriting the tables if they contain enough dead space."""
         self._disk_bytes = self._storage.state.size_bytes()
         machine = self._storage.machine
         if self._is_rewriting or machine.sweeping or not machine.size.known or self.disk_is_full:
             return
         dead_bytes = self._disk_bytes - machine.size.bytes
-        if dead_bytes - self._dead_bytes > max(DEAD_MIN_BYTES, self._quota // 8):
+        if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, self._quota_bytes // 8):
             self._is_rewriting = True
             self._spawn(self._rewrite_tables(), "rewrite-tables")
 
@@ -265,16 +277,16 @@ class Space:
         storage = self._storage
         try:
             await self.defragment()
-            self._dead_bytes = max(0, storage.state.size_bytes() - storage.machine.size.bytes)
+            self._dead_bytes_after_rewrite = max(0, storage.state.size_bytes() - storage.machine.size.bytes)
         except Exception as fault:  # noqa: BLE001 - the state could not be written
             storage.exit_fatal(fault)
         finally:
             self._is_rewriting = False
 
     async def defragment(self) -> None:
-        """Rewrite the state's tables without what was compacted or deleted, in a thread."""
+        """Rewrite the state's LevelDB tables in a thread to reclaim their dead space."""
         storage = self._storage
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
-        # `store_cuts` divides the keys into ranges, which are rewritten one after another.
-        await asyncio.to_thread(storage.state.compact, storage.machine.store_cuts())
+        # Rewrite one key range at a time.
+        await asyncio.to_thread(storage.state.compact, storage.machine.store_split_keys())

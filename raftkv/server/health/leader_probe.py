@@ -1,7 +1,7 @@
-"""Looks for proof that the leader's process is gone, so that an election need not wait for the election timeout.
+"""Detects that the leader's process has exited, so that an election can start without waiting for the timeout.
 
-A stream that breaks is the first sign. Then this node connects to the leader's port. If the connection is refused, no
-process listens there any longer: even a frozen process accepts connections.
+When a stream to or from the leader breaks, this node tries to connect to the leader's peer port. A refused connection
+shows that the process has exited. If the process were merely frozen, the kernel would still accept the connection.
 """
 
 from __future__ import annotations
@@ -19,18 +19,22 @@ from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import Peers
 from raftkv.server.tasks import Spawn
 
-CONNECTIONS_MAX = 4
+RETRY_PAUSES_S = (0.0, 0.005, 0.01, 0.0)
+"""The pause after each connection that was reset. A reset usually means that the listening socket has just closed, so
+the first retry is immediate. The last pause is 0 because no attempt follows it."""
+CONNECTIONS_MAX = len(RETRY_PAUSES_S)
 """A probe opens at most this many connections, one after another."""
 PROBE_MAX_S = 0.1
-"""A probe ends without proof after this time. Then the election timeout decides."""
-RETRY_S = 0.005
-"""The pause before the next connection or the next look at the stream."""
-# Errors of an address that this node cannot use, for example because it has no IPv6. Its stream used another address.
-_NO_ROUTE = (errno.ENETUNREACH, errno.EADDRNOTAVAIL)
+"""A probe gives up after this time, leaving failure detection to the election timeout."""
+STREAM_POLL_S = 0.001
+"""The pause between checks of whether the leader's stream has closed."""
+# These errors mean that this node cannot use an IP address, for example because it lacks IPv6. The stream to the leader
+# cannot have used that address, so the probe skips it.
+_NO_ROUTE_ERRNOS = (errno.ENETUNREACH, errno.EADDRNOTAVAIL)
 
 
 class LeaderProbe:
-    """Probes the leader's port when there is a sign that the leader has gone; at most one probe at a time."""
+    """Probes the leader's port when the leader may have exited. At most one probe runs at a time."""
 
     def __init__(
         self,
@@ -43,12 +47,12 @@ class LeaderProbe:
     ) -> None:
         """
         Args:
-            raft: says who leads.
-            peers: this node's streams to the others.
-            incoming: the others' streams to this node.
-            spawn: starts the probe.
+            raft: provides the id of the current leader.
+            peers: the outgoing streams to other nodes.
+            incoming: the incoming streams from other nodes.
+            spawn: starts a background task.
             is_stopping: whether this node is stopping; if so, it does not probe.
-            on_gone: called with the leader's id once its process is proved to be gone.
+            on_gone: called with the leader's id once its process is known to have exited.
         """
         self._raft = raft
         self._peers = peers
@@ -59,10 +63,10 @@ class LeaderProbe:
         self._is_probing = False
 
     def suspect(self, peer: NodeId) -> None:
-        """Probe `peer` if it is the leader: a stream to or from it broke, or another node no longer hears it.
+        """Probe `peer` if it is the leader. Call this when a stream breaks or another node loses contact with `peer`.
 
-        While this node's own stream to the leader works, the leader is alive and no probe is made. A needless
-        connection might be refused by a firewall that limits new ones, which looks as if the process were gone.
+        The probe is skipped while this node's own stream to the leader is connected. A firewall that rate-limits new
+        connections might refuse the unnecessary probe, which would make a live leader appear dead.
         """
         leader = self._raft.leader
         if peer != leader or leader in (0, self._raft.node_id) or self._peers.is_connected(leader):
@@ -85,10 +89,10 @@ class LeaderProbe:
 
 
 async def is_process_gone(address: str, has_stream: Callable[[], bool]) -> bool:
-    """Whether the process at `address` is proved to be gone: its port refuses connections, and its stream is closed.
+    """Return True if the process at `address` has exited: its port refuses connections and its stream is closed.
 
-    Usually one connection is enough. A living process keeps it open until the time is up. A dying one resets it, and
-    soon refuses the next.
+    One connection is usually enough. A live process keeps the connection open until the probe times out. A process that
+    is exiting resets the connection, and a later attempt is then refused.
 
     Args:
         address: where the process listened for peers.
@@ -97,41 +101,42 @@ async def is_process_gone(address: str, has_stream: Callable[[], bool]) -> bool:
     host, _, port = address.rpartition(":")
     try:
         async with asyncio.timeout(PROBE_MAX_S):
-            for _ in range(CONNECTIONS_MAX):
+            for pause_s in RETRY_PAUSES_S:
                 if await _is_refused(host, int(port)):
-                    # A firewall may refuse new connections to a living process, whose open stream goes on working.
-                    while has_stream():  # noqa: ASYNC110 - a few times at most
-                        await asyncio.sleep(RETRY_S)
+                    # The refusal might come from a firewall. A live process would keep its existing stream open, so
+                    # wait for that stream to close too.
+                    while has_stream():  # noqa: ASYNC110 - the timeout ends it
+                        await asyncio.sleep(STREAM_POLL_S)
                     return True
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(pause_s)
     except TimeoutError:
-        pass  # the process is alive, frozen or cut off: only time can tell
+        pass  # inconclusive: the process may be alive, frozen or partitioned away
     return False
 
 
 async def _is_refused(host: str, port: int) -> bool:
-    """Whether all addresses of `host` refuse a new connection. The process may listen at only one of them.
+    """Return whether every usable IP address of `host` refuses connections. The process may listen on any of them.
 
-    False if a connection is closed or reset. Does not return while a connection stays open.
+    If a connection is accepted, wait until it is closed or reset, and then return False.
     """
     is_refused = False
     try:
         for ip in await addresses_of(host):
             try:
-                await _connect(ip, port)
+                await _connect_and_wait_for_close(ip, port)
             except ConnectionRefusedError:
                 is_refused = True
             except OSError as fault:
-                if fault.errno not in _NO_ROUTE:
+                if fault.errno not in _NO_ROUTE_ERRNOS:
                     raise
             else:
                 return False
     except OSError:
-        return False  # reset: a dying process closes its sockets one by one, and the listening one may be the last
+        return False  # an exiting process may reset connections before it closes its listening socket
     return is_refused
 
 
-async def _connect(ip: str, port: int) -> None:
+async def _connect_and_wait_for_close(ip: str, port: int) -> None:
     """Open a connection, and wait until the other side closes it."""
     reader, writer = await asyncio.open_connection(ip, port)
     try:

@@ -1,12 +1,14 @@
-"""Tests whether requests through this node are answered, with a linearizable read of its own about once a second.
+"""Checks that this node can really serve requests, by issuing a linearizable read about once a second.
 
-A node that hears its leader may still fail to reach it, and a node that reaches its leader may never get the entries it
-lacks. Both look healthy from the inside, yet every request times out. Only an answered read proves that requests are
-answered.
+A node may receive the leader's heartbeats but be unable to send to the leader. Or it may reach the leader but never
+receive its missing entries. In both cases the node appears healthy, yet every request times out. Only a completed read
+proves that neither problem exists. The probe repeats these steps:
 
-    idle --PAUSE_S--> read sent --the leader returns a read index--> index known --it is applied here--> idle
+1. Pause for `PAUSE_S`, and then start a read.
+2. Wait until the leader returns a read index.
+3. Wait until this node has applied the log up to that index.
 
-Time in which this process did not run, for example because it was suspended, does not count as waiting.
+The probe does not count time during which this process was suspended or stalled.
 """
 
 from __future__ import annotations
@@ -23,10 +25,10 @@ PAUSE_S: Final = 1.0
 """The pause between two reads."""
 SILENCE_S: Final = 2.0
 SILENCE_ELECTIONS: Final = 5
-"""A read has failed when it makes no progress for `SILENCE_S` and for this many election timeouts."""
-COUNTED_MAX_S: Final = 0.2
-"""From one update to the next, at most this much time counts as waiting. If updates are rare, twice their interval
-counts. More time can only pass if the process did not run."""
+"""The probe reports a problem after max(SILENCE_S, SILENCE_ELECTIONS * election timeout) seconds without progress."""
+UPDATE_GAP_MAX_S: Final = 0.2
+"""A long gap between two `update` calls means that the process was not running. So each gap counts as at most
+max(UPDATE_GAP_MAX_S, 2 * update interval) seconds of waiting."""
 
 # The values of `ReadProbe.reason`.
 UNREACHABLE: Final = "leader unreachable"
@@ -35,77 +37,79 @@ BEHIND: Final = "not catching up"
 
 
 class ReadProbe:
-    """Sends the reads, and is itself their `Waiter`: the object that is told the result."""
+    """Issues the probe reads. The probe is also their `Waiter`, a future-like object that receives the result."""
 
     def __init__(
         self, config: NodeConfig, node_id: NodeId, read: Callable[[Waiter], None], update_interval_s: float
     ) -> None:
         """
         Args:
-            config: for the time limits.
+            config: provides the election and request timeouts.
             node_id: this node.
             read: starts a linearizable read; the waiter gets its result.
             update_interval_s: how often `update` is called.
         """
         self._node_id = node_id
-        self._read = read
-        self._counted_max_s = max(COUNTED_MAX_S, 2 * update_interval_s)
-        self._silence_max_s = max(SILENCE_S, SILENCE_ELECTIONS * config.election_ms / 1000)
-        # A read that takes longer than this has failed, even if it makes progress.
-        self._read_max_s = max(self._silence_max_s, config.request_timeout_s)
-        self._updated = time.monotonic()
+        self._start_read = read
+        self._update_gap_max_s = max(UPDATE_GAP_MAX_S, 2 * update_interval_s)
+        self._stall_timeout_s = max(SILENCE_S, SILENCE_ELECTIONS * config.election_ms / 1000)
+        # A read that takes longer than this is reported as a problem, even if it makes progress.
+        self._read_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
+        self._updated_at = time.monotonic()
         self._is_reading = False
-        self._elapsed_s = 0.0  # since the read began, or since the last one ended
+        self._elapsed_s = 0.0  # the duration of the current read or pause
         self._stalled_s = 0.0  # since the read last made progress
-        self._progress: tuple[NodeId, Index] = (0, 0)  # the leader, and the applied index once the read index is known
+        # (leader, applied index). A change of either counts as progress. The tuple holds index -1 until the read
+        # index is known, because applying entries cannot help the read before then.
+        self._progress: tuple[NodeId, Index] = (0, 0)
         self.reason = ""
-        """Why requests get no answers; empty while they do."""
+        """The reason why requests are not completing, or "" if they are."""
 
     def update(self, leader: NodeId, applied: Index, awaited: Index) -> None:
-        """Set `reason` if the present read takes too long. If there is no read, start one when it is time.
+        """Start a read if one is due, or set `reason` if the read in flight is taking too long.
 
         Args:
             leader: the leader that this node knows, or 0.
             applied: the index up to which this node has applied the log.
-            awaited: the index that must be applied before the read is answered; 0 while it is not known.
+            awaited: the read index of the read in flight, or 0 if the leader has not returned it yet.
         """
         now = time.monotonic()
-        waited_s = min(now - self._updated, self._counted_max_s)
-        self._updated = now
+        waited_s = min(now - self._updated_at, self._update_gap_max_s)
+        self._updated_at = now
         self._elapsed_s += waited_s
         self._stalled_s += waited_s
         if not self._is_reading:
             if self._elapsed_s >= PAUSE_S:
                 self._is_reading = True
                 self._elapsed_s = self._stalled_s = 0.0
-                self._read(self)
+                self._start_read(self)
             return
         if not leader:
-            self._elapsed_s = self._stalled_s = 0.0  # `ServingStatus` reports a missing leader itself
+            self._elapsed_s = self._stalled_s = 0.0  # a missing leader is reported separately, by `ServingStatus`
             return
         progress = (leader, applied if awaited else -1)
         if progress != self._progress:
             self._progress = progress
             self._stalled_s = 0.0
-        if awaited and (self._stalled_s >= self._silence_max_s or self._elapsed_s >= self._read_max_s):
+        if awaited and (self._stalled_s >= self._stall_timeout_s or self._elapsed_s >= self._read_timeout_s):
             self.reason = BEHIND
-        elif not awaited and self._stalled_s >= self._silence_max_s:
+        elif not awaited and self._stalled_s >= self._stall_timeout_s:
             self.reason = NO_QUORUM if leader == self._node_id else UNREACHABLE
 
     # The methods of a `Waiter`.
 
     def done(self) -> bool:
-        """The probe always waits for its read."""
+        """Return False, because the probe never gives up on its read."""
         return False
 
     def set_result(self, _: object, /) -> None:
-        """The read was answered, so other requests are too."""
+        """Record that the read has completed, which shows that the node can serve requests."""
         self._is_reading = False
         self._elapsed_s = self._stalled_s = 0.0
         self.reason = ""
 
     def set_exception(self, _: Exception, /) -> None:
-        """Never called: a read without a time limit does not fail."""
+        """Do nothing. This is never called, because the read has no deadline and cannot fail."""
 
     def cancel(self) -> None:
-        """Never called: nothing abandons this read."""
+        """Do nothing. This is never called, because the read is never abandoned."""

@@ -1,14 +1,15 @@
-"""The health service, grpc.health.v1, with a true status for each service.
+"""The standard gRPC health service (grpc.health.v1), with a separate status for each of the node's services.
 
-    ""                                             SERVING while the process runs: its liveness
-    KV, Lease, Watch and most others               SERVING unless `ServingStatus` has a reason against it
-    Maintenance, Auth                              SERVING until the node stops: Maintenance works without a quorum
+    "" (liveness)                      SERVING until the node stops
+    KV, Lease, Watch and most others   SERVING unless the node reports a problem, such as "no leader"
+    Maintenance, Auth                  SERVING until the node stops, because Maintenance works without a quorum
 
 Most services have two names here, one in raftkv's own package and one in etcd's.
 
-When the node stops, every watcher gets the last status, and its stream ends. So the server need not wait for watchers.
+A *watcher* is a caller of this service's `Watch` method. A stopping node sends the final status and closes the streams,
+so watchers do not delay the shutdown.
 
-The gRPC library's own servicer for asyncio is not used, because it forgets all watchers of a service when one leaves.
+gRPC's own asyncio servicer is not used, because it drops all watchers of a service when any of them disconnects.
 """
 
 from __future__ import annotations
@@ -23,9 +24,8 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from raftkv.rpc.methods import Context, MethodServer
 
-STOPPING = "stopping"  # a reason not to serve; once it is set, the reasons do not change
-LIVENESS = ""  # the service name in a request for the health of the whole process
-# Services by what they need to work; see above.
+STOPPING = "stopping"  # the reason for NOT_SERVING during shutdown
+LIVENESS = ""  # the service name that stands for the whole process
 NEEDS_A_HEALTHY_NODE = (
     *("raftkv.v1.KV", "etcdserverpb.KV"),
     *("raftkv.v1.Lease", "etcdserverpb.Lease"),
@@ -41,7 +41,7 @@ NEEDS_A_PROCESS = (
     *("raftkv.v1.Auth", "etcdserverpb.Auth"),
 )
 WATCHERS_MAX = 10_000
-"""This many calls of `Watch` may be open at a time; further ones are refused."""
+"""The maximum number of concurrent watchers. Further ones are rejected."""
 
 
 class HealthService(health_pb2_grpc.HealthServicer):
@@ -49,12 +49,12 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     def __init__(self) -> None:
         self._reasons: frozenset[str] = frozenset(("starting",))
-        self._changed = asyncio.Event()  # set at the next change, and then replaced by a new event
-        self._watchers = 0
+        self._change_event = asyncio.Event()  # set at the next change, and then replaced by a new event
+        self._watcher_count = 0
 
     @property
     def reasons(self) -> frozenset[str]:
-        """Why this node does not serve; empty while it does."""
+        """The reasons why this node is not serving. Empty if it is serving."""
         return self._reasons
 
     def register(self, server: MethodServer) -> None:
@@ -62,49 +62,49 @@ class HealthService(health_pb2_grpc.HealthServicer):
         health_pb2_grpc.add_HealthServicer_to_server(self, cast("grpc.aio.Server", server))
 
     def update(self, reasons: frozenset[str]) -> None:
-        """The reasons not to serve have changed. After "stopping", they do not change again."""
+        """Set the reasons for not serving, and notify the watchers. Updates after "stopping" are ignored."""
         if reasons == self._reasons or STOPPING in self._reasons:
             return
         self._reasons = reasons
-        changed, self._changed = self._changed, asyncio.Event()
-        changed.set()
+        change_event, self._change_event = self._change_event, asyncio.Event()
+        change_event.set()
 
     def status(self, service: str) -> int | None:
-        """The status of a service; None if there is no such service."""
+        """Return the status of a service, or None if there is no such service."""
         if service in NEEDS_A_HEALTHY_NODE:
-            serves = not self._reasons
+            is_serving = not self._reasons
         elif service in NEEDS_A_PROCESS or service == LIVENESS:
-            serves = STOPPING not in self._reasons
+            is_serving = STOPPING not in self._reasons
         else:
             return None
-        return HealthCheckResponse.SERVING if serves else HealthCheckResponse.NOT_SERVING
+        return HealthCheckResponse.SERVING if is_serving else HealthCheckResponse.NOT_SERVING
 
     async def Check(self, request: HealthCheckRequest, context: Context) -> HealthCheckResponse:
-        """The status now."""
+        """Return the current status of the requested service."""
         status = self.status(request.service)
         if status is None:
-            await context.abort(grpc.StatusCode.NOT_FOUND, f"raftkv: no service {request.service!r}")
+            await context.abort(grpc.StatusCode.NOT_FOUND, f"raftkv: unknown service {request.service!r}")
         return HealthCheckResponse(status=status)
 
     async def Watch(self, request: HealthCheckRequest, context: Context) -> AsyncGenerator[HealthCheckResponse, None]:
-        """The status now, and again each time it changes, until the node stops."""
-        if self._watchers >= WATCHERS_MAX:
+        """Yield the current status and then every change, until the node stops."""
+        if self._watcher_count >= WATCHERS_MAX:
             await context.abort(
-                grpc.StatusCode.RESOURCE_EXHAUSTED, f"raftkv: {WATCHERS_MAX} watchers of health are the most"
+                grpc.StatusCode.RESOURCE_EXHAUSTED, f"raftkv: too many health watchers; the limit is {WATCHERS_MAX}"
             )
-        self._watchers += 1
+        self._watcher_count += 1
         try:
-            sent: int | None = None
+            last_sent_status: int | None = None
             while True:
-                changed = self._changed  # taken first, so that no change is missed after the status is read
+                change_event = self._change_event  # fetch the event before the status, so that no change is missed
                 status = self.status(request.service)
                 if status is None:
                     status = HealthCheckResponse.SERVICE_UNKNOWN
-                if status != sent:
-                    sent = status
+                if status != last_sent_status:
+                    last_sent_status = status
                     yield HealthCheckResponse(status=status)
                 if STOPPING in self._reasons:
                     await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: server stopped")
-                await changed.wait()
+                await change_event.wait()
         finally:
-            self._watchers -= 1
+            self._watcher_count -= 1

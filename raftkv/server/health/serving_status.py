@@ -1,4 +1,4 @@
-"""Whether a node serves, and if not, why: the reasons that the health service reports."""
+"""Determines whether a node is serving requests, and gives the health service the reasons if it is not."""
 
 from __future__ import annotations
 
@@ -12,22 +12,21 @@ from raftkv.raft.types import NodeId
 from raftkv.server.health.service import STOPPING
 
 DISK_STALLED_S = 1.0
-"""A node reports "disk stalled" after a write to the disk has been late for this long. A write is late once it takes
-several times the average; see `RaftLogWriter.late_since`."""
-ELECTION_SHARE = 0.5
-"""A node that has lost its leader reports it after this part of the election timeout. A normal election is over by
-then."""
+"""A node reports "disk stalled" when a disk write overruns its allowed time by this much. The allowed time is several
+times the average write duration; see `RaftLogWriter.late_since`."""
+NO_LEADER_GRACE_FRACTION = 0.5
+"""A node reports "no leader" after this fraction of the election timeout. A normal election finishes sooner."""
 
 
 class ServingStatus:
-    """Why this node does not serve."""
+    """Tracks the reasons why this node is not serving."""
 
     def __init__(self, election_s: float) -> None:
         """
         Args:
             election_s: the election timeout.
         """
-        self._leaderless_max_s = election_s * ELECTION_SHARE
+        self._leaderless_max_s = election_s * NO_LEADER_GRACE_FRACTION
         self._leaderless_since = time.monotonic()  # inf while there is a leader
         self._had_leader = False
         self.on_change: Callable[[frozenset[str]], None] = lambda reasons: None
@@ -49,11 +48,12 @@ class ServingStatus:
 
         Args:
             leader: the leader that this node knows, or 0.
-            disk_late_since: see `RaftLogWriter.late_since`.
+            disk_late_since: the monotonic time at which the current disk write overruns its allowed time, or None if
+                the disk is idle.
             stopping: whether the node is stopping.
             restoring: whether the state lags far behind the log, or is being replaced.
-            not_counted: why this node's votes do not count, or that its state is wrong; empty if neither is so.
-            unanswered: why requests through this node get no answers; empty while they do. See `read_probe`.
+            not_counted: the reason to report if this node's votes do not count or its state is corrupt, otherwise "".
+            unanswered: the reason to report if the periodic test read is failing (see `read_probe`), otherwise "".
         """
         reasons = {reason for reason in (not_counted, unanswered) if reason}
         if stopping:
@@ -71,14 +71,14 @@ class ServingStatus:
 
     @property
     def leaderless_s(self) -> float:
-        """For how long this node has known no leader, counted from its start at first; 0 while it knows one."""
+        """Seconds since this node lost its leader, or since startup if it never had one. 0 if it has a leader."""
         return max(0.0, time.monotonic() - self._leaderless_since)
 
     def _lacks_leader(self, leader: NodeId) -> bool:
-        """Whether to report "no leader".
+        """Return whether to report "no leader".
 
-        When a leader is lost, this waits until a normal election would be over, because meanwhile requests just wait. A
-        node that has known no leader since its start reports it at once.
+        A normal election merely delays requests, so a lost leader is reported only after a grace period. Startup has no
+        grace period.
         """
         if leader:
             self._leaderless_since = math.inf

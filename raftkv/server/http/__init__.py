@@ -1,11 +1,11 @@
-"""Plain HTTP on the port for clients.
+"""The HTTP/1.1 endpoints that share the client port with gRPC. The modules are:
 
-ports         puts all of this on the ports of a node
-connection    one HTTP/1.1 connection, by h11, and the request in progress on it
-router        which path goes where; CORS
+ports         attaches the endpoints to a node's ports
+connection    the server side of one HTTP/1.1 connection, built on h11
+router        dispatches requests by path, and enforces CORS
 probes        /version, /health, /livez, /readyz
 metrics       /metrics
-gateway       etcd's JSON gateway under /v3/: a request becomes a call of a gRPC handler
-routes        the gateway's paths and their methods
-json_codec    between JSON and protobuf
+gateway       etcd's JSON gateway under /v3/, which translates HTTP requests into gRPC calls
+routes        maps the gateway's paths to gRPC methods
+json_codec    converts between JSON and protobuf
 """

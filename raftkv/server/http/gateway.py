@@ -1,7 +1,9 @@
-"""etcd's JSON gateway. An HTTP request becomes a `Call` of the same handler that serves gRPC.
+"""An etcd-compatible JSON gateway, which translates each HTTP request into a `Call` to the regular gRPC handler.
 
-So both protocols have the same checks, limits, errors and metrics. A stream has one JSON value for each message, and
-each is a chunk of its own, because some clients parse chunk by chunk.
+Both protocols therefore share the same checks, limits, errors and metrics. In a stream, each message is one JSON value.
+Each response message is sent as a separate HTTP chunk, because some clients parse chunk by chunk.
+
+A `Call` holds the state of one gRPC call. Its final status, `call.ended`, is a `CallStatus` exception.
 """
 
 from __future__ import annotations
@@ -21,24 +23,28 @@ from raftkv.rpc.call import PREFIX_BYTES, Call, CallStatus
 from raftkv.rpc.headers import percent_encoded
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.http import json_codec
-from raftkv.server.http.connection import JSON, HttpConnection, Request
+from raftkv.server.http.connection import JSON, HttpConnection, HttpRequest
 from raftkv.server.http.json_codec import IncompleteJson, InvalidJson
-from raftkv.server.http.routes import Route
+from raftkv.server.http.routes import GatewayRoute  # a gRPC method, with its request and response classes
 
 SMALL_BYTES: Final = 16 << 10
-"""A larger message is converted in a thread: with many keys that takes seconds, and the node would fall silent."""
+"""Larger messages are converted in a thread. Converting many keys takes seconds, and would block the event loop."""
 BULK_BYTES: Final = 256 << 10
-"""Larger responses have a thread of their own, so that others do not wait for them."""
+"""Responses above this size use a second thread, so that they do not delay the conversion of smaller responses."""
 VALUES_MAX: Final = 20_000
-"""The most JSON values in a request, unless transactions may be longer. Parsing holds the interpreter's lock, and comes
-before a caller's rights and rates are known."""
-VALUES_PER_OPERATION: Final = 32
+"""The maximum number of JSON values in a request. A large `txn_ops_max` raises this limit.
+
+Parsing holds the GIL, and happens before permissions and rate limits are checked. Without this limit, any client could
+stall the node.
+"""
+VALUES_PER_OPERATION: Final = 32  # the JSON values allowed for each operation of a transaction
 ATTEMPTS_MAX: Final = 16
-"""How often one message of a stream is parsed while it arrives. A real one has few closing braces."""
-BODY_S: Final = 30.0
-"""From its first byte, one request message may take this long to arrive."""
-_METADATA: Final = "grpc-metadata-"  # a header with this prefix is gRPC metadata
-_STATUSES: Final = {
+"""The maximum number of failed attempts to parse a partly received stream message. Only a new closing brace triggers
+an attempt, and a legitimate message has few braces."""
+BODY_TIMEOUT_S: Final = 30.0
+"""The timeout for receiving one request message, counted from its first byte."""
+_METADATA_PREFIX: Final = "grpc-metadata-"  # a header with this prefix is gRPC metadata
+_HTTP_STATUSES: Final = {
     StatusCode.CANCELLED: HTTPStatus.REQUEST_TIMEOUT,
     StatusCode.INVALID_ARGUMENT: HTTPStatus.BAD_REQUEST,
     StatusCode.DEADLINE_EXCEEDED: HTTPStatus.GATEWAY_TIMEOUT,
@@ -56,7 +62,7 @@ _STATUSES: Final = {
 
 
 class Gateway:
-    """Reads the requests of all gateway calls of one node."""
+    """Serves a node's JSON API requests, and owns the threads and the buffer budget that they share."""
 
     def __init__(
         self, serve: Callable[[Call], None], message_bytes_max: int, buffered_bytes_max: int, txn_ops_max: int
@@ -65,117 +71,133 @@ class Gateway:
         Args:
             serve: runs the gRPC handler of a call.
             message_bytes_max: the longest request, as protobuf. As JSON it may be twice as long.
-            buffered_bytes_max: how much of large requests may be arriving at a time, over all connections.
-            txn_ops_max: the most operations in a transaction.
+            buffered_bytes_max: the total buffer budget for partly received requests, across all connections.
+            txn_ops_max: the maximum number of operations in a transaction.
         """
         self._serve = serve
         self.message_bytes_max = message_bytes_max
         self._json_bytes_max = 2 * message_bytes_max
-        self._room = max(buffered_bytes_max, self._json_bytes_max)
+        self._free_buffer_bytes = max(buffered_bytes_max, self._json_bytes_max)
         self._values_max = max(VALUES_MAX, VALUES_PER_OPERATION * txn_ops_max)
-        self._parser, self._renderer, self._bulk_renderer = (ThreadPoolExecutor(1, "raftkv-json") for _ in range(3))
+        self._parse_executor, self._render_executor, self._bulk_render_executor = (
+            ThreadPoolExecutor(1, "raftkv-json") for _ in range(3)
+        )
 
     def close(self) -> None:
-        """End the threads."""
-        for thread in (self._parser, self._renderer, self._bulk_renderer):
-            thread.shutdown(wait=False, cancel_futures=True)
+        """Shut down the conversion threads."""
+        for executor in (self._parse_executor, self._render_executor, self._bulk_render_executor):
+            executor.shutdown(wait=False, cancel_futures=True)
 
-    def render_in_thread(self, message: bytes, route: Route) -> asyncio.Future[bytes]:
-        """A response as JSON."""
-        thread = self._bulk_renderer if len(message) > BULK_BYTES else self._renderer
-        return asyncio.wrap_future(thread.submit(json_codec.render, message, route.response))
+    def render_in_thread(self, message: bytes, route: GatewayRoute) -> asyncio.Future[bytes]:
+        """Convert a serialized response to JSON in a thread."""
+        executor = self._bulk_render_executor if len(message) > BULK_BYTES else self._render_executor
+        return asyncio.wrap_future(executor.submit(json_codec.render, message, route.response))
 
-    async def answer(self, connection: HttpConnection, request: Request, route: Route) -> None:
-        """Begin the call, and pass it the request's body. The call may go on after this returns."""
-        connection.ends_with_input = route.may_wait_for_ever
+    async def answer(self, connection: HttpConnection, request: HttpRequest, route: GatewayRoute) -> None:
+        """Start the gRPC call and feed it the request body. The call may continue after this method returns."""
+        # If the call might never finish by itself, abort it when the client closes its sending side.
+        connection.abort_on_half_close = route.may_wait_forever
         carrier = connection.listener = _HttpCarrier(self, connection, route, _metadata(route, request.headers))
         try:
-            if route.takes_stream:
+            if route.client_streaming:
                 self._serve(carrier.call)
-                await self._pass_stream(connection, carrier, route)
+                await self._forward_request_stream(connection, carrier, route)
             else:
                 self._check_size(int(request.headers.get("content-length", 0)))
-                carrier.pass_on(await self._read_whole(connection, route))
+                carrier.deliver_request(await self._read_unary_request(connection, route))
                 self._serve(carrier.call)
         except InvalidJson as fault:
             carrier.refuse(CallStatus(StatusCode.INVALID_ARGUMENT, str(fault)))
         except TimeoutError:
-            carrier.refuse(CallStatus(StatusCode.CANCELLED, f"raftkv: a request took more than {BODY_S:g} s to arrive"))
-        except CallStatus as refused:
-            carrier.refuse(refused)
+            carrier.refuse(
+                CallStatus(StatusCode.CANCELLED, f"raftkv: a request took more than {BODY_TIMEOUT_S:g} s to arrive")
+            )
+        except CallStatus as error_status:
+            carrier.refuse(error_status)
         else:
-            carrier.call.remote_closed = True
+            carrier.call.remote_closed = True  # the client will send no more requests
             carrier.call.wake()
 
-    async def _read_whole(self, connection: HttpConnection, route: Route) -> bytes:
+    async def _read_unary_request(self, connection: HttpConnection, route: GatewayRoute) -> bytes:
         body = bytearray()
         try:
-            async with asyncio.timeout(BODY_S):
+            async with asyncio.timeout(BODY_TIMEOUT_S):
                 while part := await connection.read():
-                    self._take_room(len(body), len(part))
+                    self._reserve_buffer(len(body), len(part))
                     body += part
             message, _ = await self._parse(json_codec.text_of(bytes(body)).strip() or "{}", route)
             return message
         finally:
-            self._room += len(body)
+            self._free_buffer_bytes += len(body)
 
-    async def _pass_stream(self, connection: HttpConnection, carrier: _HttpCarrier, route: Route) -> None:
-        """Pass each message as soon as it is complete and the handler has read the one before."""
-        decoder = codecs.getincrementaldecoder("utf-8-sig")("replace")  # these requests have no text fields
-        text, unread, has_more, attempts = "", b"", True, 0
-        tried = 0  # the length at which the message was last found incomplete
-        deadline = None  # for the rest of a message that has begun
+    async def _forward_request_stream(
+        self, connection: HttpConnection, carrier: _HttpCarrier, route: GatewayRoute
+    ) -> None:
+        """Deliver each complete request message once the handler has consumed the previous one."""
+        # Replacing invalid UTF-8 cannot corrupt any data, because streaming requests have no string fields.
+        decoder = codecs.getincrementaldecoder("utf-8-sig")("replace")
+        text, pending_bytes, has_more, attempts = "", b"", True, 0
+        incomplete_length = 0  # `text[:incomplete_length]` contains no complete message
+        deadline = None  # set while a message is partly received
         try:
             while has_more:
                 async with asyncio.timeout_at(deadline):
-                    unread = unread or await connection.read()
-                part, unread = unread[: SMALL_BYTES // 2], unread[SMALL_BYTES // 2 :]  # `text` holds few messages
-                has_more, more = bool(part), decoder.decode(part)
-                more = more if text else more.lstrip()
-                self._take_room(len(text), len(more))
-                text += more
-                # Base64 has no braces. So a long message is not parsed again for each part of it.
-                while text and (not has_more or "}" in text[tried:]):
+                    pending_bytes = pending_bytes or await connection.read()
+                # Decode in small slices, so that `text` never holds many messages.
+                part, pending_bytes = pending_bytes[: SMALL_BYTES // 2], pending_bytes[SMALL_BYTES // 2 :]
+                has_more, new_text = bool(part), decoder.decode(part)
+                new_text = new_text if text else new_text.lstrip()
+                self._reserve_buffer(len(text), len(new_text))
+                text += new_text
+                # Only try to parse after a new closing brace. Base64 contains no braces, so a long value does not cause
+                # a new attempt for every slice.
+                while text and (not has_more or "}" in text[incomplete_length:]):
                     try:
-                        message, rest = await self._parse(text, route)
+                        message, remaining_text = await self._parse(text, route)
                     except IncompleteJson:
                         attempts += 1
                         if not has_more or attempts > ATTEMPTS_MAX:
                             raise
                         break
-                    self._room += len(text) - len(rest)
-                    text, tried, attempts, deadline = rest, 0, 0, None
-                    carrier.pass_on(message)
-                    await carrier.wait_read()
-                tried = len(text)
+                    self._free_buffer_bytes += len(text) - len(remaining_text)
+                    text, incomplete_length, attempts, deadline = remaining_text, 0, 0, None
+                    carrier.deliver_request(message)
+                    await carrier.wait_until_consumed()
+                incomplete_length = len(text)
                 if text and deadline is None:
-                    deadline = asyncio.get_running_loop().time() + BODY_S
+                    deadline = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
         finally:
-            self._room += len(text)
+            self._free_buffer_bytes += len(text)
 
     def _check_size(self, size: int) -> None:
         if size > self._json_bytes_max:
             text = f"grpc: received message larger than max ({size} vs. {self._json_bytes_max} bytes of JSON)"
             raise CallStatus(StatusCode.RESOURCE_EXHAUSTED, text)
 
-    def _take_room(self, held: int, more: int) -> None:
-        """Count `more` bytes for a request that has `held` already. A small request is never refused."""
-        self._check_size(held + more)
-        if more > self._room and held + more > SMALL_BYTES:
+    def _reserve_buffer(self, reserved_bytes: int, additional_bytes: int) -> None:
+        """Reserve more of the buffer budget for a request, or raise CallStatus. Small requests always succeed."""
+        self._check_size(reserved_bytes + additional_bytes)
+        if additional_bytes > self._free_buffer_bytes and reserved_bytes + additional_bytes > SMALL_BYTES:
             text = "etcdserver: too many requests"
-            raise CallStatus(StatusCode.RESOURCE_EXHAUSTED, text, ((RETRY_AFTER_TRAILER, "1000"),))
-        self._room -= more
+            raise CallStatus(StatusCode.RESOURCE_EXHAUSTED, text, ((RETRY_AFTER_TRAILER, "1000"),))  # milliseconds
+        self._free_buffer_bytes -= additional_bytes
 
-    async def _parse(self, text: str, route: Route) -> tuple[bytes, str]:
+    async def _parse(self, text: str, route: GatewayRoute) -> tuple[bytes, str]:
+        """Return the first JSON value in `text` as a serialized request, and the remaining text."""
         if len(text) <= SMALL_BYTES:
             return json_codec.parse(text, route.request)
+        # Estimate the number of values without parsing, by counting commas and opening brackets.
         if sum(map(text.count, ",{[")) > self._values_max:
             raise InvalidJson(f"the request has more than {self._values_max} JSON values")
-        return await asyncio.wrap_future(self._parser.submit(json_codec.parse, text, route.request))
+        return await asyncio.wrap_future(self._parse_executor.submit(json_codec.parse, text, route.request))
 
 
-def _metadata(route: Route, headers: Mapping[str, str]) -> dict[str, str]:
-    metadata = {name.removeprefix(_METADATA): value for name, value in headers.items() if name.startswith(_METADATA)}
+def _metadata(route: GatewayRoute, headers: Mapping[str, str]) -> dict[str, str]:
+    metadata = {
+        name.removeprefix(_METADATA_PREFIX): value
+        for name, value in headers.items()
+        if name.startswith(_METADATA_PREFIX)
+    }
     metadata.update(
         {name: headers[name] for name in ("authorization", "grpc-timeout", "traceparent") if name in headers}
     )
@@ -184,16 +206,20 @@ def _metadata(route: Route, headers: Mapping[str, str]) -> dict[str, str]:
 
 
 class _HttpCarrier:
-    """Carries one call over HTTP/1.1: the `Carrier` of the call, and the `Listener` of the connection."""
+    """Transports one gRPC `Call` over an HTTP/1.1 connection.
+
+    This class is both the call's `Carrier` and the connection's `ResponseListener`.
+    `call.unsent` buffers the handler's responses as length-prefixed protobuf messages.
+    """
 
     __slots__ = (
         "_connection",
+        "_consumed_waiter",
         "_gateway",
-        "_has_begun",
-        "_is_over",
-        "_read",
-        "_rendering",
+        "_render_future",
+        "_response_finished",
         "_route",
+        "_stream_started",
         "arrivals",
         "call",
         "common_name",
@@ -201,128 +227,139 @@ class _HttpCarrier:
         "peer_name",
     )
 
-    def __init__(self, gateway: Gateway, connection: HttpConnection, route: Route, metadata: Mapping[str, str]) -> None:
+    def __init__(
+        self, gateway: Gateway, connection: HttpConnection, route: GatewayRoute, metadata: Mapping[str, str]
+    ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
-        self.arrivals = 0
+        self.arrivals = 0  # a counter that the `Carrier` interface requires; unused for HTTP/1.1
         self.peer_name, self.common_name = connection.peer_name, connection.common_name
-        self.call = Call(self, 0, metadata, 0)
+        self.call = Call(self, 0, metadata, 0)  # HTTP/1.1 has no stream id and no flow-control window
         self._gateway = gateway
         self._connection = connection
         self._route = route
-        self._has_begun = False  # whether the head of a stream's answer is sent
-        self._is_over = False  # whether the answer is complete or given up; the connection may have another by now
-        self._read: asyncio.Future[None] | None = None  # `wait_read` waits for it
-        self._rendering: asyncio.Future[bytes] | None = None  # the first unsent message, while the thread has it
+        self._stream_started = False  # whether the headers of a streaming response have been sent
+        self._response_finished = False  # once true, the connection may already be serving another request
+        self._consumed_waiter: asyncio.Future[None] | None = None  # awaited by `wait_until_consumed`
+        self._render_future: asyncio.Future[bytes] | None = None  # set while a thread converts the next response
 
     # Requests.
 
-    def pass_on(self, message: bytes) -> None:
-        """Give the call a request. Raises CallStatus if it is too large."""
+    def deliver_request(self, message: bytes) -> None:
+        """Deliver a serialized request to the call. Raise CallStatus if it is too large."""
+        # Add gRPC's length prefix. The second argument is the size for flow control.
         self.call.received(len(message).to_bytes(PREFIX_BYTES) + message, PREFIX_BYTES + len(message))
 
-    async def wait_read(self) -> None:
+    async def wait_until_consumed(self) -> None:
         """Wait until the handler has read all requests."""
-        if self.call.unacked_bytes:
-            self._read = asyncio.get_running_loop().create_future()
-            await self._read
-            self._read = None
+        if self.call.unacked_bytes:  # delivered, but not read by the handler yet
+            self._consumed_waiter = asyncio.get_running_loop().create_future()
+            await self._consumed_waiter
+            self._consumed_waiter = None
 
     def acknowledge(self, call: Call) -> None:
+        """Record that the handler has consumed all delivered requests."""
         call.unacked_bytes = 0
-        if self._read is not None and not self._read.done():
-            self._read.set_result(None)
+        if self._consumed_waiter is not None and not self._consumed_waiter.done():
+            self._consumed_waiter.set_result(None)
 
     def refuse(self, ended: CallStatus) -> None:
-        """End the handler, and answer with an error."""
+        """Terminate the call with the status `ended`, and send that status to the client."""
         self._end_call(ended)
         self.send_pending(self.call)
 
     # Responses.
 
+    def send_response(self, call: Call, response: bytes) -> bool:
+        """Decline to send headers, message and status in one step. The call then sends them separately."""
+        return False
+
     def send_headers(self, call: Call) -> None:
-        """Nothing yet: the HTTP status depends on whether a message or an error comes first."""
+        """Do nothing, because the HTTP status depends on whether a message or an error comes first."""
 
     def flush(self) -> None:
-        """Nothing waits for a flush."""
+        """Do nothing, because writes are not batched."""
 
     def send_status(self, call: Call, ended: CallStatus) -> None:
         self.refuse(ended)
 
     def send_pending(self, call: Call) -> None:
-        while call.unsent and not (self._is_over or self._connection.is_paused):
-            end = PREFIX_BYTES + int.from_bytes(call.unsent[:PREFIX_BYTES])
-            if (text := self._rendered(end)) is None:
+        """Send as many buffered responses as possible, followed by the final status if the call has finished."""
+        # The connection is paused while its write buffer is full.
+        while call.unsent and not (self._response_finished or self._connection.is_paused):
+            message_end = PREFIX_BYTES + int.from_bytes(call.unsent[:PREFIX_BYTES])
+            if (text := self._render_next_message(message_end)) is None:
                 return
-            del call.unsent[:end]
+            del call.unsent[:message_end]
             self._write(text)
-        if call.ended is not None and not call.unsent and not self._is_over:
+        if call.ended is not None and not call.unsent and not self._response_finished:
             self._write_end(call.ended)
 
     def on_writable(self) -> None:
         self.send_pending(self.call)
         self.call.wake()
 
-    def _rendered(self, end: int) -> bytes | None:
-        """The first unsent message, which ends at `end`, as JSON; None until the thread has made that."""
-        if self._rendering is None:
-            message = bytes(self.call.unsent[PREFIX_BYTES:end])
-            if end <= SMALL_BYTES:
+    def _render_next_message(self, message_end: int) -> bytes | None:
+        """Return the first message in `call.unsent` as JSON, or None while a thread is still converting it."""
+        if self._render_future is None:
+            message = bytes(self.call.unsent[PREFIX_BYTES:message_end])
+            if message_end <= SMALL_BYTES:
                 return json_codec.render(message, self._route.response)
-            self._rendering = self._gateway.render_in_thread(message, self._route)
-            self._rendering.add_done_callback(lambda _: self.on_writable())
-        if not self._rendering.done():
+            self._render_future = self._gateway.render_in_thread(message, self._route)
+            self._render_future.add_done_callback(lambda _: self.on_writable())
+        if not self._render_future.done():
             return None
-        done, self._rendering = self._rendering, None
-        return done.result()
+        future, self._render_future = self._render_future, None
+        return future.result()
 
     def _write(self, text: bytes) -> None:
-        if not self._route.gives_stream:
-            self._is_over = True
+        if not self._route.server_streaming:
+            self._response_finished = True
             self._connection.respond(HTTPStatus.OK, text, JSON)
             return
-        if not self._has_begun:
-            self._has_begun = True
+        if not self._stream_started:
+            self._stream_started = True
             self._connection.begin_stream(JSON)
         self._connection.write(b'{"result":%b}\n' % text)
 
-    def _write_end(self, ended: CallStatus) -> None:
-        self._is_over = True
-        if not self._has_begun:
-            respond_with_status(self._connection, ended, is_stream=self._route.gives_stream)
+    def _write_end(self, call_status: CallStatus) -> None:
+        self._response_finished = True
+        if not self._stream_started:
+            respond_with_status(self._connection, call_status, is_stream=self._route.server_streaming)
             return
-        if ended.code is not StatusCode.OK:
-            self._connection.write(_stream_error(ended))
-        self._connection.end_answer()
+        if call_status.code is not StatusCode.OK:
+            self._connection.write(_stream_error(call_status))
+        self._connection.end_response()
 
-    # The end of the call.
+    # Terminating the call.
 
     def reset(self, call: Call) -> None:
-        if not self._is_over:
-            self._connection.abort("the call was broken off")
+        if not self._response_finished:
+            self._connection.abort("the call was aborted")
         self.on_gone()
 
     def on_gone(self) -> None:
-        self._is_over = True
+        """Cancel the call, because the client has disconnected or the request was aborted."""
+        self._response_finished = True
         self.call.unsent.clear()
-        if self._rendering is not None:
-            self._rendering.cancel()
-        self._end_call(CallStatus(StatusCode.CANCELLED, "it was broken off by the other side"))
+        if self._render_future is not None:
+            self._render_future.cancel()
+        self._end_call(CallStatus(StatusCode.CANCELLED, "the call was cancelled by the client"))
 
-    def _end_call(self, ended: CallStatus) -> None:
+    def _end_call(self, call_status: CallStatus) -> None:
         call = self.call
         if call.ended is None:
-            call.ended = ended.with_traceback(None)  # its frames hold the request's body
+            call.ended = call_status.with_traceback(None)  # the traceback would keep the request body in memory
             call.wake()
             if call.on_end is not None:
                 call.on_end()
 
 
 def respond_with_status(connection: HttpConnection, ended: CallStatus, *, is_stream: bool = False) -> None:
-    """Answer a call that has ended without a message."""
+    """Send the HTTP response for a call that finished with the status `ended` before producing any message."""
     if ended.code is StatusCode.OK:
         connection.respond(HTTPStatus.OK, b"", JSON)
         return
-    # As in etcd, a stream whose request cannot be read has the error of a unary call.
+    # An error without trailers is a parse error. As in etcd, it uses the unary format even on a stream.
     if is_stream and ended.trailers:
         body = _stream_error(ended)
     else:
@@ -331,21 +368,21 @@ def respond_with_status(connection: HttpConnection, ended: CallStatus, *, is_str
     headers = [(f"Grpc-Trailer-{name}", percent_encoded(value).strip()) for name, value in trailers.items()]
     if RETRY_AFTER_TRAILER in trailers:
         headers.append(("Retry-After", str(math.ceil(int(trailers[RETRY_AFTER_TRAILER]) / 1000))))
-    connection.respond(_status(ended), body, JSON, headers)
+    connection.respond(_http_status(ended), body, JSON, headers)
 
 
-def _stream_error(ended: CallStatus) -> bytes:
-    """etcd 3.6 names the gRPC status `code`, and earlier versions `grpc_code`."""
-    code, status = ended.code.value[0], _status(ended)
+def _stream_error(call_status: CallStatus) -> bytes:
+    """Return a stream's error as JSON, with the gRPC code in both `code` (etcd 3.6) and `grpc_code` (older etcd)."""
+    code, status = call_status.code.value[0], _http_status(call_status)
     error = {
         "grpc_code": code,
         "http_code": status,
-        "message": ended.reason,
+        "message": call_status.reason,
         "http_status": status.phrase,
         "code": code,
     }
     return orjson.dumps({"error": error}) + b"\n"
 
 
-def _status(ended: CallStatus) -> HTTPStatus:
-    return _STATUSES.get(ended.code, HTTPStatus.INTERNAL_SERVER_ERROR)
+def _http_status(call_status: CallStatus) -> HTTPStatus:
+    return _HTTP_STATUSES.get(call_status.code, HTTPStatus.INTERNAL_SERVER_ERROR)

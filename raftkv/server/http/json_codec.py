@@ -1,8 +1,8 @@
-"""Between the JSON of the gateway and the bytes of protobuf, by protobuf's own mapping.
+"""Converts between the HTTP gateway's JSON and serialized protobuf, using the standard protobuf JSON mapping.
 
-Python's implementation of that mapping guesses where etcd refuses: it skips letters that are no base64, and takes an
-unknown name of an enum for its first value. A mistyped request would then write another key, or compare in another way.
-So requests are checked here first. An error names the field and never quotes its content, which may be a secret.
+Python's implementation of the mapping accepts input that etcd rejects. It skips invalid base64 characters, and treats
+an unknown enum name as the enum's first value. A typo could then write the wrong key or use the wrong comparison, so
+this module validates requests first. Error messages name the field but never quote its value, which may be secret.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ DEPTH_MAX: Final = 90
 """How deep messages may be nested; protobuf itself stops at 100."""
 _NOT_BASE64: Final = re.compile(r"[^A-Za-z0-9+/_-]")
 _INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
-_RANGES: Final = {
+_INTEGER_RANGES: Final = {
     FieldDescriptor.CPPTYPE_INT32: range(-(1 << 31), 1 << 31),
     FieldDescriptor.CPPTYPE_ENUM: range(-(1 << 31), 1 << 31),
     FieldDescriptor.CPPTYPE_UINT32: range(1 << 32),
@@ -33,15 +33,15 @@ _DECODER: Final = json.JSONDecoder()
 
 
 class InvalidJson(Exception):
-    """The text is no request. The message says why."""
+    """The text is not a valid request. The exception message gives the reason."""
 
 
 class IncompleteJson(InvalidJson):
-    """The text may become a request when more of it arrives."""
+    """The text is truncated, and may become valid when more data arrives."""
 
 
 def text_of(body: bytes) -> str:
-    """A body as text. It may come from a file with a byte-order mark, or in UTF-16."""
+    """Decode a request body. The body may come from a file, so accept UTF-16 and a byte-order mark."""
     try:
         return as_utf8(body).decode()
     except ValueError:
@@ -49,10 +49,11 @@ def text_of(body: bytes) -> str:
 
 
 def parse(text: str, kind: type[Message]) -> tuple[bytes, str]:
-    """The first JSON value of `text` as the bytes of a request, and the text after it.
+    """Parse the first JSON value in `text` as a message of type `kind`. Return (serialized message, remaining text).
 
     Raises:
-        InvalidJson, IncompleteJson: see there.
+        IncompleteJson: the value is truncated.
+        InvalidJson: the value is not a valid request.
     """
     text = text.lstrip()
     try:
@@ -60,78 +61,88 @@ def parse(text: str, kind: type[Message]) -> tuple[bytes, str]:
     except json.JSONDecodeError as fault:
         if fault.pos == len(text) or fault.msg.startswith("Unterminated"):
             raise IncompleteJson("unexpected EOF") from None
-        error = InvalidJson if "}" in text[fault.pos :] else IncompleteJson  # it may end in the middle of `true`
-        raise error(f"invalid JSON at character {fault.pos}: {fault.msg}") from None
+        # If no closing brace follows the error, the text may merely be incomplete, as in `{"prev_kv": tr`.
+        error_class = InvalidJson if "}" in text[fault.pos :] else IncompleteJson
+        raise error_class(f"invalid JSON at character {fault.pos}: {fault.msg}") from None
     except (ValueError, RecursionError):
-        raise InvalidJson("invalid JSON: a number is too long, or values are nested too deep") from None
-    checked = {} if value is None else _checked_message(value, kind.DESCRIPTOR, "", 0)
+        raise InvalidJson("invalid JSON: a number is too long, or values are nested too deeply") from None
+    valid_fields = {} if value is None else _validate_message(value, kind.DESCRIPTOR, "", 0)
     try:
-        return json_format.ParseDict(checked, kind()).SerializeToString(), text[end:].lstrip()
-    except json_format.ParseError as fault:  # such as two fields of which only one may be given
+        return json_format.ParseDict(valid_fields, kind()).SerializeToString(), text[end:].lstrip()
+    except json_format.ParseError as fault:  # for example, two fields of the same oneof are set
         raise InvalidJson(str(fault)) from None
 
 
 def render(raw: bytes, kind: type[Message]) -> bytes:
-    """The bytes of a response as JSON."""
+    """Convert a serialized response of type `kind` to JSON."""
     fields = json_format.MessageToDict(kind.FromString(raw), preserving_proto_field_name=True)
-    for name in ("leader", "steps"):  # they are for the SDK, and etcd's header lacks them
+    # etcd lacks these header fields, and only raftkv's SDK uses them.
+    for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
     return orjson.dumps(fields)
 
 
-def _checked_message(value: object, message: Any, path: str, depth: int) -> dict[str, object]:
-    """The fields of `value` that the descriptor `message` knows. Others are ignored, as in etcd."""
+def _validate_message(value: object, descriptor: Any, path: str, depth: int) -> dict[str, object]:
+    """Validate and return the fields of `value`. Unknown fields are ignored, as in etcd."""
     if not isinstance(value, dict):
         raise InvalidJson(f"{path or 'the request'} must be a JSON object")
     if depth > DEPTH_MAX:
-        raise InvalidJson(f"messages are nested more than {DEPTH_MAX} deep")
-    checked: dict[str, object] = {}
-    for field in message.fields:
-        given = value.get(field.name, value.get(field.json_name))
-        if given is None:
+        raise InvalidJson(f"messages are nested more than {DEPTH_MAX} levels deep")
+    valid_fields: dict[str, object] = {}
+    for field in descriptor.fields:
+        field_value = value.get(field.name, value.get(field.json_name))
+        if field_value is None:
             continue
         name = f"{path}.{field.name}" if path else field.name
         if not field.is_repeated:
-            checked[field.name] = _checked(given, field, name, depth)
-        elif isinstance(given, list):
-            checked[field.name] = [_checked(each, field, f"{name}[{at}]", depth) for at, each in enumerate(given)]
+            valid_fields[field.name] = _validate_field(field_value, field, name, depth)
+        elif isinstance(field_value, list):
+            valid_fields[field.name] = [
+                _validate_field(item, field, f"{name}[{index}]", depth) for index, item in enumerate(field_value)
+            ]
         else:
             raise InvalidJson(f"{name} must be a JSON array")
-    return checked
+    return valid_fields
 
 
-def _checked(value: object, field: Any, name: str, depth: int) -> object:
+def _validate_field(value: object, field: Any, name: str, depth: int) -> object:
     if field.message_type is not None:
-        return _checked_message(value, field.message_type, name, depth + 1)
+        return _validate_message(value, field.message_type, name, depth + 1)
     if field.enum_type is not None and isinstance(value, str) and not _INTEGER.fullmatch(value):
         if value not in (names := list(field.enum_type.values_by_name)):
             raise InvalidJson(f"{name} must be one of {', '.join(names)}")
         return value
-    if field.cpp_type in _RANGES:
-        return _integer(value, _RANGES[field.cpp_type], name)
+    if field.cpp_type in _INTEGER_RANGES:
+        return _parse_integer(value, _INTEGER_RANGES[field.cpp_type], name)
     if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
         if not isinstance(value, bool):
             raise InvalidJson(f"{name} must be true or false")
         return value
     if not isinstance(value, str):
         raise InvalidJson(f"{name} must be a string")
-    return _base64(value, name) if field.type == FieldDescriptor.TYPE_BYTES else value
+    return _normalize_base64(value, name) if field.type == FieldDescriptor.TYPE_BYTES else value
 
 
-def _integer(value: object, allowed: range, name: str) -> int:
-    is_exact = isinstance(value, float) and value.is_integer() and abs(value) < 1 << 53
-    if isinstance(value, str | float) and (is_exact or _INTEGER.fullmatch(str(value))):
+def _parse_integer(value: object, valid_range: range, name: str) -> int:
+    is_exact_float = isinstance(value, float) and value.is_integer() and abs(value) < 1 << 53
+    if isinstance(value, str | float) and (is_exact_float or _INTEGER.fullmatch(str(value))):
         value = int(value)
-    if type(value) is not int or value not in allowed:
-        raise InvalidJson(f"{name} must be a whole number from {allowed.start} to {allowed.stop - 1}")
+    if type(value) is not int or value not in valid_range:
+        raise InvalidJson(f"{name} must be a whole number from {valid_range.start} to {valid_range.stop - 1}")
     return value
 
 
-def _base64(text: str, name: str) -> str:
-    """Either alphabet, with or without padding, and with line ends anywhere, as the program `base64` writes them."""
+def _normalize_base64(text: str, name: str) -> str:
+    """Validate base64 text, and return it without padding or line breaks.
+
+    Both the standard and the URL-safe alphabet are accepted, and padding is optional. Line breaks are allowed because
+    the `base64` command inserts them.
+    """
     text = text.replace("\n", "").replace("\r", "")
-    letters = text.removesuffix("=").removesuffix("=")
-    wrong = _NOT_BASE64.search(letters)
-    if wrong or len(letters) % 4 == 1 or (len(text) > len(letters) and len(text) % 4):
-        raise InvalidJson(f"illegal base64 data at input byte {wrong.start() if wrong else len(letters)} of {name}")
-    return letters
+    unpadded = text.removesuffix("=").removesuffix("=")
+    invalid_match = _NOT_BASE64.search(unpadded)
+    if invalid_match or len(unpadded) % 4 == 1 or (len(text) > len(unpadded) and len(text) % 4):
+        raise InvalidJson(
+            f"illegal base64 data at input byte {invalid_match.start() if invalid_match else len(unpadded)} of {name}"
+        )
+    return unpadded

@@ -1,6 +1,6 @@
-"""/metrics: a node's figures for Prometheus, under etcd's names where etcd has one. docs/metrics.md lists them.
+"""The Prometheus endpoint, /metrics. It uses etcd's metric names where they exist. docs/metrics.md lists all metrics.
 
-Everything is read when it is asked for, so a node that is never scraped only keeps its `Measures`.
+Values are collected at scrape time. Between scrapes, the node only updates its plain counters (`Measures`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from raftkv.raft.ready import EVENT_KINDS
 from raftkv.raft.types import Role
 from raftkv.rpc.server import Server
 from raftkv.server.grpc_errors import REFUSALS
-from raftkv.server.http.connection import HttpConnection, Request
+from raftkv.server.http.connection import HttpConnection, HttpRequest
 from raftkv.server.measures import Histogram
 from raftkv.server.runtime import Runtime
 from raftkv.server.services import Services
@@ -32,25 +32,26 @@ from raftkv.server.services.maintenance import ETCD_VERSION
 from raftkv.server.tls import NodeTls
 from raftkv.state.results import RefusalCode
 
-_BOUNDS: Final = (*map(str, Histogram.bounds), "+Inf")
+_BUCKET_BOUNDS: Final = (*map(str, Histogram.bounds), "+Inf")
 _METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 _CODE_NAMES: Final = {code: code.name.title().replace("_", "") for code in StatusCode} | {
     StatusCode.OK: "OK",
     StatusCode.CANCELLED: "Canceled",
 }
-"""As Go spells them."""
-_ALERTED: Final = (
+"""The names of the status codes as grpc-go spells them."""
+_ALERTING_CODES: Final = (
     StatusCode.UNAVAILABLE,
     StatusCode.DEADLINE_EXCEEDED,
     StatusCode.RESOURCE_EXHAUSTED,
     StatusCode.INTERNAL,
 )
-"""These series exist from the start. Prometheus sees no increase in the first value of a series."""
+"""Codes that alerts depend on. Their series start at 0, because Prometheus sees no increase when a new series
+appears with the value 1."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Scrape:
-    """The figures of one moment, in the form of a collector."""
+    """A Prometheus collector that yields already collected metrics, plus the standard process metrics."""
 
     families: Sequence[Metric]
 
@@ -67,12 +68,12 @@ class Metrics:
         self._services = services
         self._server = client_server
         self._tls = tls
-        self._encoding = asyncio.Lock()  # many scrapes at a time must not take many threads
+        self._encode_lock = asyncio.Lock()  # scrapes run one at a time, so they occupy at most one thread
 
-    async def answer(self, connection: HttpConnection, request: Request) -> None:
-        """Answer a scrape. The figures are read on the event loop, and written as text in a thread."""
+    async def answer(self, connection: HttpConnection, request: HttpRequest) -> None:
+        """Respond to a scrape. The values are collected on the event loop and encoded in a thread."""
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
-        async with self._encoding:
+        async with self._encode_lock:
             scrape = _Scrape([*self._consensus(), *self._state(), *self._network(), *self._calls(), *self._process()])
             text = await asyncio.to_thread(encode, scrape)
         connection.respond(HTTPStatus.OK, text, content_type)
@@ -81,45 +82,70 @@ class Metrics:
         runtime, measures, raft = self._runtime, self._runtime.measures, self._runtime.replica.raft
         status, tick_s = raft.status(), runtime.config.tick_ms / 1000
         yield _gauge("etcd_server_has_leader", "1 if this node knows a leader.", bool(runtime.leader))
-        yield _gauge("etcd_server_is_leader", "1 if this node leads.", runtime.leader == runtime.node_id)
+        yield _gauge("etcd_server_is_leader", "1 if this node is the leader.", runtime.leader == runtime.node_id)
         yield _gauge("etcd_server_is_learner", "1 if this node has no vote.", not status.conf.is_voter(status.id))
-        yield _counter("etcd_server_leader_changes_seen", "Leaders that this node has seen.", measures.leader_changes)
+        yield _counter("etcd_server_leader_changes_seen", "Leader changes seen by this node.", measures.leader_changes)
         yield _counter("etcd_server_proposals_committed", "The commit index.", status.commit)
         yield _counter("etcd_server_proposals_applied", "The applied index.", runtime.machine.applied_index)
-        yield _gauge("etcd_server_proposals_pending", "Writes that wait here.", runtime.requests.command_count)
-        yield _counter("etcd_server_proposals_failed", "Writes that got no result.", measures.writes_failed)
+        yield _gauge("etcd_server_proposals_pending", "Writes in flight on this node.", runtime.requests.command_count)
+        yield _counter(
+            "etcd_server_proposals_failed", "Writes that timed out or whose outcome is unknown.", measures.writes_failed
+        )
         yield _gauge("raftkv_term", "The term of this node.", status.term)
-        yield _gauge("raftkv_voters", "Members with a vote.", len(status.conf.voters))
-        yield _histogram("raftkv_failover_duration_seconds", "Time between two leaders.", measures.failovers)
-        patience = raft.learned_timeout.ticks or raft.election_timeout
-        silence = 0 if status.role is Role.LEADER else raft.election_elapsed
-        suspicion = min(1.0, silence / patience) if status.leader else 1.0
-        yield _gauge("raftkv_leader_suspicion_ratio", "The leader's silence, as a part of the timeout.", suspicion)
-        yield _gauge("raftkv_election_timeout_seconds", "The silence that this node tolerates.", patience * tick_s)
+        yield _gauge("raftkv_voters", "Number of voting members.", len(status.conf.voters))
+        yield _histogram(
+            "raftkv_failover_duration_seconds",
+            "Time from the old leader's last message until a new leader is known.",
+            measures.failovers,
+        )
+        # A follower adapts its election timeout to the gaps between heartbeats.
+        timeout_ticks = raft.learned_timeout.ticks or raft.election_timeout
+        silent_ticks = 0 if status.role is Role.LEADER else raft.election_elapsed
+        suspicion = min(1.0, silent_ticks / timeout_ticks) if status.leader else 1.0
+        yield _gauge(
+            "raftkv_leader_suspicion_ratio",
+            "Time since the leader's last message, as a fraction of the election timeout.",
+            suspicion,
+        )
+        yield _gauge("raftkv_election_timeout_seconds", "The current election timeout.", timeout_ticks * tick_s)
         events = {kind: measures.events[kind] for kind in sorted(EVENT_KINDS)}
-        yield _counter("raftkv_raft_events", "Events of consensus.", events, "kind")
-        lags = {f"{peer:x}": status.last - known.match for peer, known in status.progress.items()}
-        yield _gauge("raftkv_peer_lag_entries", "At the leader: entries that a peer lacks.", lags, "To")
+        yield _counter("raftkv_raft_events", "Raft events, such as campaigns and votes.", events, "kind")
+        lags = {f"{peer:x}": status.last - progress.match for peer, progress in status.progress.items()}
+        yield _gauge("raftkv_peer_lag_entries", "Log entries that a peer lacks (reported by the leader).", lags, "To")
         snapshots = {outcome: measures.snapshots[outcome] for outcome in ("sent", "failed", "installed")}
-        yield _counter("raftkv_snapshots", "Snapshots between nodes.", snapshots, "outcome")
+        yield _counter("raftkv_snapshots", "Snapshot transfers between nodes.", snapshots, "outcome")
 
     def _state(self) -> Iterator[Metric]:
         runtime, machine, status = self._runtime, self._runtime.machine, self._runtime.status()
         measures, watches = runtime.measures, self._services.watches
-        yield _gauge("etcd_server_quota_backend_bytes", "The largest state.", runtime.config.quota_backend_bytes)
-        yield _gauge("etcd_mvcc_db_total_size_in_bytes", "The state on disk.", status.state_bytes)
-        yield _gauge("etcd_mvcc_db_total_size_in_use_in_bytes", "The state in use.", status.state_bytes_in_use)
-        yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Synced writes of the log.", measures.fsyncs)
-        yield _histogram("etcd_disk_backend_commit_duration_seconds", "Applying a batch of entries.", measures.applies)
-        yield _gauge("etcd_debugging_mvcc_current_revision", "The revision.", machine.revision)
-        yield _gauge("etcd_debugging_mvcc_compact_revision", "The last compaction.", max(0, machine.compact_revision))
+        yield _gauge("etcd_server_quota_backend_bytes", "The storage quota.", runtime.config.quota_backend_bytes)
+        yield _gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk.", status.state_bytes)
+        yield _gauge(
+            "etcd_mvcc_db_total_size_in_use_in_bytes",
+            "Database size, excluding reclaimable space.",
+            status.state_bytes_in_use,
+        )
+        yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Time to write and fsync the log.", measures.fsyncs)
+        yield _histogram(
+            "etcd_disk_backend_commit_duration_seconds", "Time to apply a batch of entries.", measures.applies
+        )
+        yield _gauge("etcd_debugging_mvcc_current_revision", "The current revision.", machine.revision)
+        yield _gauge(
+            "etcd_debugging_mvcc_compact_revision",
+            "The revision of the last compaction.",
+            max(0, machine.compact_revision),
+        )
         yield _gauge("raftkv_watches", "Watches at this node.", len(watches))
-        yield _gauge("raftkv_watches_behind", "Watches that read history or wait for their client.", watches.behind)
+        yield _gauge(
+            "raftkv_watches_behind", "Watches that are catching up or blocked by a slow client.", watches.behind
+        )
         yield _gauge("raftkv_leases", "Leases in the cluster.", len(machine.leases))
-        yield _gauge("raftkv_sessions", "Sessions of exactly-once writes in the cluster.", len(machine.sessions))
-        armed = {kind for _, kind in machine.alarms}
-        alarms = {AlarmType.Name(kind): kind in armed for kind in (NOSPACE, CORRUPT)}
-        yield _gauge("raftkv_alarm", "1 while the alarm is armed.", alarms, "alarm")
+        yield _gauge(
+            "raftkv_sessions", "Client sessions in the cluster, used to deduplicate writes.", len(machine.sessions)
+        )
+        active_alarms = {kind for _, kind in machine.alarms}
+        alarms = {AlarmType.Name(kind): kind in active_alarms for kind in (NOSPACE, CORRUPT)}
+        yield _gauge("raftkv_alarm", "1 while the alarm is active.", alarms, "alarm")
 
     def _network(self) -> Iterator[Metric]:
         runtime, server = self._runtime, self._server
@@ -131,13 +157,17 @@ class Metrics:
         received = {peer: runtime.incoming.received_bytes.get(link.peer, 0) for peer, link in links.items()}
         yield _counter("etcd_network_peer_received_bytes", "Bytes of messages from a peer.", received, "From")
         dropped = {peer: link.measures.dropped for peer, link in links.items()}
-        yield _counter("etcd_network_peer_sent_failures", "Messages that found no stream to a peer.", dropped, "To")
-        trips = {peer: link.measures.round_trips for peer, link in links.items()}
-        yield _histogram("etcd_network_peer_round_trip_time_seconds", "Pings to a peer.", trips, "To")
+        yield _counter(
+            "etcd_network_peer_sent_failures", "Messages dropped because the peer was not connected.", dropped, "To"
+        )
+        round_trips = {peer: link.measures.round_trips for peer, link in links.items()}
+        yield _histogram("etcd_network_peer_round_trip_time_seconds", "Ping round-trip time.", round_trips, "To")
         yield _counter("etcd_network_client_grpc_sent_bytes", "Bytes to gRPC clients.", server.traffic.sent)
         yield _counter("etcd_network_client_grpc_received_bytes", "Bytes from gRPC clients.", server.traffic.received)
-        yield _gauge("raftkv_client_connections", "Open connections of clients.", server.connection_count)
-        yield _counter("raftkv_client_connections_refused", "Connections beyond the limit.", server.refused)
+        yield _gauge("raftkv_client_connections", "Open client connections.", server.connection_count)
+        yield _counter(
+            "raftkv_client_connections_refused", "Connections rejected because of the connection limit.", server.refused
+        )
 
     def _calls(self) -> Iterator[Metric]:
         methods = {counts.labels: counts for counts in self._services.counts.values()}
@@ -146,57 +176,83 @@ class Metrics:
         handled = {
             (*labels, _CODE_NAMES[code]): count
             for labels, counts in methods.items()
-            for code, count in {StatusCode.OK: counts.ok, **dict.fromkeys(_ALERTED, 0), **counts.failed}.items()
+            for code, count in {StatusCode.OK: counts.ok, **dict.fromkeys(_ALERTING_CODES, 0), **counts.failed}.items()
         }
         yield _counter("grpc_server_handled", "Calls that have ended.", handled, *_METHOD_LABELS, "grpc_code")
         durations = {labels: counts.durations for labels, counts in methods.items() if counts.durations.count}
-        yield _histogram("grpc_server_handling_seconds", "Unary calls.", durations, *_METHOD_LABELS)
-        waits = {"write": self._runtime.measures.writes, "read": self._runtime.measures.reads}
-        yield _histogram("raftkv_request_duration_seconds", "Time that requests wait for consensus.", waits, "kind")
+        yield _histogram("grpc_server_handling_seconds", "Duration of unary calls.", durations, *_METHOD_LABELS)
+        consensus_latencies = {"write": self._runtime.measures.writes, "read": self._runtime.measures.reads}
+        yield _histogram(
+            "raftkv_request_duration_seconds", "Time that requests wait for consensus.", consensus_latencies, "kind"
+        )
         reasons: Counter[str] = sum((counts.reasons for counts in methods.values()), Counter())
-        yield _counter("raftkv_request_errors", "Errors that callers got.", reasons, "reason")
-        fenced = reasons[REFUSALS[RefusalCode.GUARD_FAILED].name]
-        yield _counter("raftkv_fence_refusals", "Writes refused because their lock had moved on.", fenced)
-        yield _gauge("raftkv_lock_waiters", "Calls of Lock and Campaign that wait.", self._services.waiters.requests)
+        yield _counter("raftkv_request_errors", "Errors returned to clients.", reasons, "reason")
+        lock_lost_count = reasons[REFUSALS[RefusalCode.GUARD_FAILED].name]
+        yield _counter(
+            "raftkv_fence_refusals", "Writes rejected because the client had lost its lock.", lock_lost_count
+        )
+        yield _gauge("raftkv_lock_waiters", "Waiting Lock and Campaign calls.", self._services.waiters.requests)
 
     def _process(self) -> Iterator[Metric]:
         runtime = self._runtime
-        yield _gauge("etcd_server_version", "The etcd that raftkv behaves as.", {ETCD_VERSION: 1}, "server_version")
+        yield _gauge(
+            "etcd_server_version",
+            "The etcd version that raftkv is compatible with.",
+            {ETCD_VERSION: 1},
+            "server_version",
+        )
         yield _gauge("etcd_server_id", "The id of this member.", {f"{runtime.node_id:x}": 1}, "server_id")
         yield _gauge(
-            "raftkv_node_info", "This node.", {(runtime.config.name, raftkv.__version__): 1}, "name", "version"
+            "raftkv_node_info",
+            "This node's name and raftkv version.",
+            {(runtime.config.name, raftkv.__version__): 1},
+            "name",
+            "version",
         )
-        yield _gauge("raftkv_serving", "1 while gRPC's health is SERVING.", not runtime.not_serving_reasons)
-        yield _histogram("raftkv_event_loop_lag_seconds", "How late the ticks came.", runtime.measures.loop_lag)
-        ends = {setting: at.timestamp() for port in self._tls.ports for setting, at in port.expiries.items()}
-        yield _gauge("raftkv_certificate_expiry_timestamp_seconds", "When a certificate expires.", ends, "setting")
+        yield _gauge("raftkv_serving", "1 while the gRPC health status is SERVING.", not runtime.not_serving_reasons)
+        yield _histogram(
+            "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", runtime.measures.loop_lag
+        )
+        expiry_timestamps = {
+            setting: expiry.timestamp() for port in self._tls.ports for setting, expiry in port.expiries.items()
+        }
+        yield _gauge(
+            "raftkv_certificate_expiry_timestamp_seconds", "When a certificate expires.", expiry_timestamps, "setting"
+        )
 
 
-# With labels, `values` is a mapping. Its keys are the value of the one label, or tuples with the values of several.
+# In the helpers below, `values` is a single value if there are no labels. Otherwise it is {label value: value} for one
+# label, or {tuple of label values: value} for several.
 
 
-def _gauge(name: str, text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
-    family = GaugeMetricFamily(name, text, labels=labels)
-    for key, value in _series(values):
-        family.add_metric(key, value)
+def _gauge(name: str, help_text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
+    family = GaugeMetricFamily(name, help_text, labels=labels)
+    for label_values, value in _series(values):
+        family.add_metric(label_values, value)
     return family
 
 
-def _counter(name: str, text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
-    family = CounterMetricFamily(name, text, labels=labels)
-    for key, value in _series(values):
-        family.add_metric(key, value)
+def _counter(name: str, help_text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
+    family = CounterMetricFamily(name, help_text, labels=labels)
+    for label_values, value in _series(values):
+        family.add_metric(label_values, value)
     return family
 
 
-def _histogram(name: str, text: str, values: Histogram | Mapping[Any, Histogram], *labels: str) -> Metric:
-    family = HistogramMetricFamily(name, text, labels=labels)
-    for key, each in _series(values):
-        family.add_metric(key, list(zip(_BOUNDS, itertools.accumulate(each.buckets), strict=True)), each.sum)
+def _histogram(name: str, help_text: str, values: Histogram | Mapping[Any, Histogram], *labels: str) -> Metric:
+    family = HistogramMetricFamily(name, help_text, labels=labels)
+    for label_values, histogram in _series(values):
+        family.add_metric(
+            label_values, list(zip(_BUCKET_BOUNDS, itertools.accumulate(histogram.buckets), strict=True)), histogram.sum
+        )
     return family
 
 
 def _series(values: object) -> list[tuple[Sequence[str], Any]]:
+    """Normalize `values` to a list of (label values, value) pairs."""
     if not isinstance(values, Mapping):
         return [((), values)]
-    return [((key,) if isinstance(key, str) else key, value) for key, value in values.items()]
+    return [
+        ((label_values,) if isinstance(label_values, str) else label_values, value)
+        for label_values, value in values.items()
+    ]

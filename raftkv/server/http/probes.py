@@ -1,7 +1,7 @@
-"""/version, /health, /livez and /readyz, with etcd's checks and answers.
+"""The HTTP endpoints /version, /health, /livez and /readyz, with the same checks and responses as etcd.
 
-A node that gRPC's health service reports as NOT_SERVING is neither healthy nor ready here. Beyond that, each of these
-two probes makes a linearizable read, as in etcd.
+/health and /readyz fail whenever the gRPC health service reports NOT_SERVING. Otherwise they perform a linearizable
+read.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ import orjson
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmType
 from raftkv.server.errors import RequestError
-from raftkv.server.http.connection import JSON, Handler, HttpConnection, Request
+from raftkv.server.http.connection import JSON, Handler, HttpConnection, HttpRequest
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.maintenance import ETCD_VERSION, NO_LEADER_REASONS
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
 
-READ_S: Final = 3.0
-"""How long the read of a probe may take."""
+READ_TIMEOUT_S: Final = 3.0
+"""The timeout for a probe's linearizable read."""
 
 Check = Callable[[], Awaitable[str]]
-"""Returns what is wrong; empty if nothing is."""
+"""A health check. It returns a description of the problem, or "" on success."""
 
 
-async def version(connection: HttpConnection, request: Request) -> None:
-    """The version of etcd that raftkv behaves as."""
+async def version(connection: HttpConnection, request: HttpRequest) -> None:
+    """Respond with the etcd version that raftkv is compatible with."""
     versions = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_VERSION)
     connection.respond(HTTPStatus.OK, orjson.dumps(versions), JSON)
 
@@ -44,27 +44,27 @@ class Probes:
         self._node = node
 
     def pages(self) -> dict[str, Handler]:
-        """The handlers by path. Each check of /livez and /readyz has a path of its own, too."""
-        live: dict[str, Check] = {"serializable_read": self._serializable_read}
-        ready: dict[str, Check] = {
+        """Return the handlers by path. Each individual check also gets a path, such as /readyz/non_learner."""
+        liveness_checks: dict[str, Check] = {"serializable_read": self._serializable_read}
+        readiness_checks: dict[str, Check] = {
             "data_corruption": self._data_corruption,
-            **live,
+            **liveness_checks,
             "linearizable_read": self._linearizable_read,
             "non_learner": self._non_learner,
         }
         pages: dict[str, Handler] = {"/health": self._health}
-        for path, checks in (("/livez", live), ("/readyz", ready)):
+        for path, checks in (("/livez", liveness_checks), ("/readyz", readiness_checks)):
             pages[path] = partial(_run_checks, checks)
             pages.update({f"{path}/{name}": partial(_run_checks, {name: check}) for name, check in checks.items()})
         return pages
 
-    async def _health(self, connection: HttpConnection, request: Request) -> None:
+    async def _health(self, connection: HttpConnection, request: HttpRequest) -> None:
         query = parse_qs(request.query)
-        reason = await self._unhealthy(query.get("exclude", []), query.get("serializable") == ["true"])
+        reason = await self._unhealthy_reason(query.get("exclude", []), query.get("serializable") == ["true"])
         body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
 
-    async def _unhealthy(self, excluded_alarms: list[str], is_serializable: bool) -> str:
+    async def _unhealthy_reason(self, excluded_alarms: list[str], is_serializable: bool) -> str:
         for alarm in self._alarms():
             if (name := AlarmType.Name(AlarmType.ValueType(alarm))) not in excluded_alarms:
                 return f"ALARM {name}"
@@ -74,19 +74,21 @@ class Probes:
         return failure and f"RANGE ERROR:{failure}"
 
     def _alarms(self) -> list[int]:
-        """The alarms that concern this node. Another replica that differs is repaired, and stops only itself."""
+        """Return the types of the active alarms, ignoring CORRUPT alarms that affect only another replica."""
         machine = self._node.machine
-        others = machine.differing - {self._node.node_id}
-        return sorted({kind for member, kind in machine.alarms if kind != CORRUPT or member not in others})
+        # `differing` holds the members whose state has diverged from the majority's.
+        corrupt_peers = machine.differing - {self._node.node_id}
+        return sorted({kind for member, kind in machine.alarms if kind != CORRUPT or member not in corrupt_peers})
 
     async def _data_corruption(self) -> str:
+        # `differs` is true if this node's own state has diverged, even before an alarm is raised.
         return "alarm activated: CORRUPT" if CORRUPT in self._alarms() or self._node.machine.differs else ""
 
     async def _serializable_read(self) -> str:
         try:
             self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
         except (NodeFatal, StateDamaged) as fault:
-            self._node.fatal(fault)
+            self._node.fatal(fault)  # exits the process
             return "the state cannot be read"
         return ""
 
@@ -94,7 +96,7 @@ class Probes:
         if reasons := self._node.not_serving_reasons:
             return ", ".join(sorted(reasons))
         try:
-            await self._node.read_barrier(asyncio.get_running_loop().time() + READ_S)
+            await self._node.read_barrier(asyncio.get_running_loop().time() + READ_TIMEOUT_S)
         except RequestError:
             return "etcdserver: request timed out"
         return ""
@@ -103,10 +105,10 @@ class Probes:
         return "" if self._node.conf.is_voter(self._node.node_id) else "not supported for learner"
 
 
-async def _run_checks(checks: Mapping[str, Check], connection: HttpConnection, request: Request) -> None:
+async def _run_checks(checks: Mapping[str, Check], connection: HttpConnection, request: HttpRequest) -> None:
     query = parse_qs(request.query, keep_blank_values=True)
     failures = {name: await check() for name, check in checks.items() if name not in query.get("exclude", ())}
-    lines = "".join(f"[-]{name} failed: {why}\n" if why else f"[+]{name} ok\n" for name, why in failures.items())
+    lines = "".join(f"[-]{name} failed: {error}\n" if error else f"[+]{name} ok\n" for name, error in failures.items())
     if any(failures.values()):
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE, f"{lines}\n".encode())
     else:

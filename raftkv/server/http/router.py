@@ -1,4 +1,4 @@
-"""Decides what answers an HTTP request, and which web pages may send one."""
+"""Dispatches HTTP requests to their handlers, and enforces the CORS policy."""
 
 from __future__ import annotations
 
@@ -10,65 +10,71 @@ from typing import Final
 from grpc import StatusCode
 
 from raftkv.rpc.call import CallStatus
-from raftkv.server.http.connection import Handler, HttpConnection, Request
+from raftkv.server.http.connection import Handler, HttpConnection, HttpRequest
 from raftkv.server.http.gateway import Gateway, respond_with_status
 from raftkv.server.http.routes import PREFIXES, ROUTES
 
-_CORS: Final = (
+_CORS_HEADERS: Final = (
     ("Access-Control-Allow-Methods", "POST, GET, OPTIONS"),
     ("Access-Control-Allow-Headers", "accept, content-type, authorization"),
     ("Vary", "Origin"),
 )
 
 
-class Router:
-    """The HTTP side of one port."""
+class HttpRouter:
+    """Routes the HTTP requests of one port."""
 
     def __init__(self, pages: Mapping[str, Handler], gateway: Gateway | None, origins: Collection[str]) -> None:
         """
         Args:
-            pages: the handlers of GET, by path.
-            gateway: None if the port has none.
-            origins: those of `--cors`.
+            pages: the GET handlers, by path.
+            gateway: the JSON API gateway, or None if this port does not serve it.
+            origins: the origins allowed by `--cors`.
         """
         self._pages = pages
         self._gateway = gateway
         self._origins = origins
 
     def connection(self, on_lost: Callable[[HttpConnection], None], excess_reason: str) -> HttpConnection:
-        """A new connection; see `Server.http1`. One beyond the limit gets pages, but not the gateway."""
+        """Create the protocol object for a new HTTP/1 connection.
+
+        Args:
+            on_lost: called when the connection has closed.
+            excess_reason: an error message if the connection exceeds the server's connection limit, and "" otherwise.
+                A connection over the limit serves only one request and cannot use the gateway.
+        """
         return HttpConnection(
             partial(self._route, excess_reason=excess_reason) if excess_reason else self._route, on_lost
         )
 
-    async def _route(self, connection: HttpConnection, request: Request, excess_reason: str = "") -> None:
+    async def _route(self, connection: HttpConnection, request: HttpRequest, excess_reason: str = "") -> None:
         if excess_reason:
-            connection.go_away()
+            connection.go_away()  # closes the connection after this request
         if (origin := request.headers.get("origin")) is not None:
-            # A browser sends a simple POST without asking first, and only hides the answer. Without this refusal, any
-            # web page could write to a node on its visitor's machine.
-            allowed = next((each for each in self._origins if each in ("*", origin.lower())), None)
-            if allowed is None:
-                connection.respond(HTTPStatus.FORBIDDEN, b"Pages of this origin may not call this node; see --cors\n")
+            # Browsers send a simple POST without a preflight request, and merely hide the response from the script.
+            # Unless the request is rejected here, any web page could write to a node on its visitor's machine.
+            allowed_origin = next((entry for entry in self._origins if entry in ("*", origin.lower())), None)
+            if allowed_origin is None:
+                connection.respond(HTTPStatus.FORBIDDEN, b"Pages from this origin may not call this node; see --cors\n")
                 return
-            connection.extra_headers = (("Access-Control-Allow-Origin", allowed), *_CORS)
+            connection.extra_headers = (("Access-Control-Allow-Origin", allowed_origin), *_CORS_HEADERS)
         if request.method == "OPTIONS":
             connection.respond(HTTPStatus.OK, b"")
-        elif (page := self._pages.get(request.path)) is not None:
-            if _has_method(connection, request, "GET"):
-                await page(connection, request)
-        elif self._gateway is None or not request.path.startswith(PREFIXES):
+        elif (page_handler := self._pages.get(request.path)) is not None:
+            if _require_method(connection, request, "GET"):
+                await page_handler(connection, request)
+        elif self._gateway is None or not request.path.startswith(PREFIXES):  # "/v3/" or "/v3beta/"
             connection.respond(HTTPStatus.NOT_FOUND, b"404 page not found\n")
         elif (route := ROUTES.get(request.path.split("/", 2)[2])) is None:
             connection.respond(HTTPStatus.NOT_FOUND, b"Not Found\n")
         elif excess_reason:
             respond_with_status(connection, CallStatus(StatusCode.UNAVAILABLE, excess_reason))
-        elif _has_method(connection, request, "POST"):
+        elif _require_method(connection, request, "POST"):
             await self._gateway.answer(connection, request, route)
 
 
-def _has_method(connection: HttpConnection, request: Request, method: str) -> bool:
-    """Whether the request has this method. If not, it is answered."""
+def _require_method(connection: HttpConnection, request: HttpRequest, method: str) -> bool:
+    """Return True if the request uses `method`. Otherwise respond with 405 and return False."""
     if request.method != method:
         connection.respond(HTTPStatus.METHOD_NOT_ALLOWED, b"Method Not Allowed\n", headers=(("Allow", method),))
     return request.method == method

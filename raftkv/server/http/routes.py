@@ -1,4 +1,4 @@
-"""The paths of the JSON gateway, and the gRPC method behind each. They are etcd's."""
+"""Maps the URL paths of the JSON gateway to gRPC methods. The paths are the same as in etcd."""
 
 from __future__ import annotations
 
@@ -15,55 +15,63 @@ PREFIXES: Final = ("/v3/", "/v3beta/")
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
-    """One method."""
+class GatewayRoute:
+    """The gRPC method that serves one gateway path."""
 
     grpc_path: str
     request: type[Message]
     response: type[Message]
-    takes_stream: bool
-    gives_stream: bool
-    may_wait_for_ever: bool
+    client_streaming: bool
+    server_streaming: bool
+    may_wait_forever: bool  # whether the method can block indefinitely, as Watch and Lock can
 
 
-def _routes(file: FileDescriptor, prefix: str, names: dict[str, str]) -> dict[str, Route]:
-    """The routes to the service of one .proto file; `names` has the method for the end of each path."""
+def _routes(file: FileDescriptor, prefix: str, method_by_suffix: dict[str, str]) -> dict[str, GatewayRoute]:
+    """Return the routes of the service in `file`. Each key is `prefix` plus a suffix."""
     (service,) = file.services_by_name.values()
     return {
-        prefix + end: Route(
-            f"/{service.full_name}/{name}",
-            GetMessageClass((method := service.methods_by_name[name]).input_type),
-            GetMessageClass(method.output_type),
-            method.client_streaming,
-            method.server_streaming,
-            name in ("Watch", "Lock", "Campaign", "Observe"),
+        prefix + suffix: GatewayRoute(
+            grpc_path=f"/{service.full_name}/{name}",
+            request=GetMessageClass((method := service.methods_by_name[name]).input_type),
+            response=GetMessageClass(method.output_type),
+            client_streaming=method.client_streaming,
+            server_streaming=method.server_streaming,
+            may_wait_forever=name in ("Watch", "Lock", "Campaign", "Observe"),
         )
-        for end, name in names.items()
+        for suffix, name in method_by_suffix.items()
     }
 
 
-def _named(prefix: str, *words: str) -> dict[str, str]:
-    """Paths that end with the last words of their method's name, in small letters."""
-    return {word.lower(): prefix + word for word in words}
+def _by_suffix(method_prefix: str, *words: str) -> dict[str, str]:
+    """Return method names by path suffix. For example, ("Lease", "Grant") gives {"grant": "LeaseGrant"}."""
+    return {word.lower(): method_prefix + word for word in words}
 
 
-_USERS: Final = {"changepw": "UserChangePassword", "grant": "UserGrantRole", "revoke": "UserRevokeRole"}
-_ROLES: Final = {"grant": "RoleGrantPermission", "revoke": "RoleRevokePermission"}
-_MAINTENANCE: Final = _named("", "Alarm", "Status", "Defragment", "Hash", "HashKV", "Snapshot", "Downgrade")
+_USER_METHODS: Final = {"changepw": "UserChangePassword", "grant": "UserGrantRole", "revoke": "UserRevokeRole"}
+_ROLE_METHODS: Final = {"grant": "RoleGrantPermission", "revoke": "RoleRevokePermission"}
+_MAINTENANCE: Final = _by_suffix("", "Alarm", "Status", "Defragment", "Hash", "HashKV", "Snapshot", "Downgrade")
 
 ROUTES: Final = {
-    **_routes(kv_pb2.DESCRIPTOR, "kv/", _named("", "Range", "Put", "DeleteRange", "Txn") | {"compaction": "Compact"}),
-    **_routes(watch_pb2.DESCRIPTOR, "", _named("", "Watch")),
-    **_routes(lease_pb2.DESCRIPTOR, "lease/", _named("Lease", "Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases")),
-    **_routes(lease_pb2.DESCRIPTOR, "kv/lease/", _named("Lease", "Revoke", "TimeToLive", "Leases")),
     **_routes(
-        cluster_pb2.DESCRIPTOR, "cluster/member/", _named("Member", "Add", "Remove", "Update", "List", "Promote")
+        kv_pb2.DESCRIPTOR, "kv/", _by_suffix("", "Range", "Put", "DeleteRange", "Txn") | {"compaction": "Compact"}
+    ),
+    **_routes(watch_pb2.DESCRIPTOR, "", _by_suffix("", "Watch")),
+    **_routes(
+        lease_pb2.DESCRIPTOR, "lease/", _by_suffix("Lease", "Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases")
+    ),
+    **_routes(lease_pb2.DESCRIPTOR, "kv/lease/", _by_suffix("Lease", "Revoke", "TimeToLive", "Leases")),
+    **_routes(
+        cluster_pb2.DESCRIPTOR, "cluster/member/", _by_suffix("Member", "Add", "Remove", "Update", "List", "Promote")
     ),
     **_routes(maintenance_pb2.DESCRIPTOR, "maintenance/", _MAINTENANCE | {"transfer-leadership": "MoveLeader"}),
-    **_routes(auth_pb2.DESCRIPTOR, "auth/", _named("Auth", "Enable", "Disable", "Status") | _named("", "Authenticate")),
-    **_routes(auth_pb2.DESCRIPTOR, "auth/user/", _named("User", "Add", "Get", "List", "Delete") | _USERS),
-    **_routes(auth_pb2.DESCRIPTOR, "auth/role/", _named("Role", "Add", "Get", "List", "Delete") | _ROLES),
-    **_routes(lock_pb2.DESCRIPTOR, "lock/", _named("", "Lock", "Unlock")),
-    **_routes(election_pb2.DESCRIPTOR, "election/", _named("", "Campaign", "Proclaim", "Leader", "Observe", "Resign")),
+    **_routes(
+        auth_pb2.DESCRIPTOR, "auth/", _by_suffix("Auth", "Enable", "Disable", "Status") | _by_suffix("", "Authenticate")
+    ),
+    **_routes(auth_pb2.DESCRIPTOR, "auth/user/", _by_suffix("User", "Add", "Get", "List", "Delete") | _USER_METHODS),
+    **_routes(auth_pb2.DESCRIPTOR, "auth/role/", _by_suffix("Role", "Add", "Get", "List", "Delete") | _ROLE_METHODS),
+    **_routes(lock_pb2.DESCRIPTOR, "lock/", _by_suffix("", "Lock", "Unlock")),
+    **_routes(
+        election_pb2.DESCRIPTOR, "election/", _by_suffix("", "Campaign", "Proclaim", "Leader", "Observe", "Resign")
+    ),
 }
-"""By the path without its prefix."""
+"""All routes, keyed by the path after "/v3/" or "/v3beta/"."""

@@ -1,7 +1,8 @@
-"""What the log says about an exception: its type, the stack frames, and its text if that cannot contain clients' data.
+"""Formats exceptions for the log without leaking client data.
 
-Many exceptions quote a value: KeyError the key, ValueError the text that is no number. Local variables hold whole
-requests. Neither is ever logged; the stack frames are enough to find the fault.
+An exception's type and stack frames are always logged, and are enough to locate the bug. The message is omitted if it
+might contain client data. For example, a KeyError quotes the key, and a ValueError may quote the input. Local variables
+are never logged, because they may hold entire requests.
 """
 
 from __future__ import annotations
@@ -16,106 +17,119 @@ from typing import Any, Final
 from structlog.typing import EventDict
 
 FRAMES_MAX: Final = 12
-"""How many frames of each exception are logged, the innermost ones."""
+"""Only this many innermost frames of each exception are logged."""
 FAULTS_MAX: Final = 5
-"""How many exceptions one line describes: the one that was raised, its causes, and members of groups."""
+"""The maximum number of exceptions in one log line, including causes and members of exception groups."""
 TEXT_MAX: Final = 500
-"""A text is cut to this many characters."""
-_OWN_MODULES: Final = "raftkv."  # their names begin like this
-_PACKAGES: Final = Path(__file__).parents[3]  # the directory that contains the package `raftkv`
-# Exceptions whose texts name files, attributes and states, but never clients' data.
-_PLAIN: Final = (OSError, AttributeError, NameError, ImportError, AssertionError, RuntimeError, MemoryError)
-_Facts = dict[str, Any]  # what the log says about one exception, by field
+"""An exception message is truncated to this many characters."""
+_MODULE_PREFIX: Final = "raftkv."
+_IMPORT_ROOT: Final = Path(__file__).parents[3]  # the directory that contains the package `raftkv`
+# The messages of these exceptions mention files, attributes and states, but never client data.
+_SAFE_MESSAGE_TYPES: Final = (
+    OSError,
+    AttributeError,
+    NameError,
+    ImportError,
+    AssertionError,
+    RuntimeError,
+    MemoryError,
+)
+_ExceptionFields = dict[str, Any]  # the log fields that describe one exception
 
 
-def is_plain(fault: BaseException) -> bool:
-    """Whether the exception's text cannot contain clients' data."""
-    return isinstance(fault, _PLAIN) or any(kind.__module__.startswith(_OWN_MODULES) for kind in type(fault).__mro__)
+def has_safe_message(fault: BaseException) -> bool:
+    """Return whether the exception's message is certain to contain no client data."""
+    return isinstance(fault, _SAFE_MESSAGE_TYPES) or any(
+        kind.__module__.startswith(_MODULE_PREFIX) for kind in type(fault).__mro__
+    )
 
 
 def text_of(fault: BaseException) -> str:
-    """The exception's text if it is plain, otherwise only its length."""
+    """Return the exception's message if it is safe to log, and otherwise a placeholder that gives its length."""
     text = " ".join(str(fault).split())
     if isinstance(fault, BaseExceptionGroup):
         return f"errors: {len(fault.exceptions)}"
-    if not text or is_plain(fault):
+    if not text or has_safe_message(fault):
         return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... ({len(text)} characters)"
-    return f"(a text of {len(text)} characters, which may quote data)"
+    return f"({len(text)}-character message omitted because it may contain client data)"
 
 
-def place_of(fault: BaseException) -> str:
-    """Where the exception was raised: the innermost frame in raftkv's own code."""
-    places = [(frame, line) for frame, line in walk_tb(fault.__traceback__)]
-    ours = [each for each in places if each[0].f_globals.get("__name__", "").startswith(_OWN_MODULES)]
-    return _place(*(ours or places)[-1]) if places else ""
+def location_of(fault: BaseException) -> str:
+    """Return "file:line function" for the innermost raftkv frame. Fall back to the innermost frame overall."""
+    frames = [(frame, line) for frame, line in walk_tb(fault.__traceback__)]
+    raftkv_frames = [entry for entry in frames if entry[0].f_globals.get("__name__", "").startswith(_MODULE_PREFIX)]
+    return _format_location(*(raftkv_frames or frames)[-1]) if frames else ""
 
 
-def _place(frame: FrameType, line: int) -> str:
+def _format_location(frame: FrameType, line: int) -> str:
     path = Path(frame.f_code.co_filename)
-    name = path.relative_to(_PACKAGES) if path.is_relative_to(_PACKAGES) else path
+    name = path.relative_to(_IMPORT_ROOT) if path.is_relative_to(_IMPORT_ROOT) else path
     return f"{name}:{line} {frame.f_code.co_name}"
 
 
-def facts_of(fault: BaseException) -> list[_Facts]:
-    """Describe the exception and its causes, the last raised first."""
-    return [_facts(each, role) for each, role in _with_causes(fault)]
+def describe_exception(fault: BaseException) -> list[_ExceptionFields]:
+    """Return the log fields for the exception and for each of its causes, starting with `fault` itself."""
+    return [_describe(exception, role) for exception, role in _with_causes(fault)]
 
 
-def _facts(fault: BaseException, role: str) -> _Facts:
+def _describe(fault: BaseException, role: str) -> _ExceptionFields:
     frames = [
         {"filename": frame.f_code.co_filename, "lineno": line, "name": frame.f_code.co_name}
         for frame, line in walk_tb(fault.__traceback__)
     ]
-    facts: _Facts = {"exc_type": type(fault).__name__, "exc_value": text_of(fault)}
+    fields: _ExceptionFields = {"exc_type": type(fault).__name__, "exc_value": text_of(fault)}
     if role:
-        facts["role"] = role
-    return {**facts, "frames": frames[-FRAMES_MAX:]}
+        fields["role"] = role
+    return {**fields, "frames": frames[-FRAMES_MAX:]}
 
 
 def _with_causes(fault: BaseException) -> Iterator[tuple[BaseException, str]]:
-    """`fault`, and the exceptions that led to it or are part of it. Each has a role:
+    """Yield (exception, role) for `fault` and the exceptions chained to it or grouped in it. The roles are:
 
     ""        `fault` itself
-    cause     another exception was raised from this one
-    before    this one was being handled when another was raised
-    member    this one is in an exception group
+    cause     the `__cause__` of another exception
+    before    the `__context__` of another exception
+    member    a member of an exception group
     """
     seen: set[int] = set()
-    waiting = [(fault, "")]
-    while waiting and len(seen) < FAULTS_MAX:
-        each, role = waiting.pop(0)
-        if id(each) in seen:
+    queue = [(fault, "")]
+    while queue and len(seen) < FAULTS_MAX:
+        exception, role = queue.pop(0)
+        if id(exception) in seen:
             continue
-        seen.add(id(each))
-        yield each, role
-        if each.__cause__ is not None:
-            waiting.append((each.__cause__, "cause"))
-        elif each.__context__ is not None and not each.__suppress_context__:
-            waiting.append((each.__context__, "before"))
-        if isinstance(each, BaseExceptionGroup):
-            waiting.extend((member, "member") for member in each.exceptions)
+        seen.add(id(exception))
+        yield exception, role
+        if exception.__cause__ is not None:
+            queue.append((exception.__cause__, "cause"))
+        elif exception.__context__ is not None and not exception.__suppress_context__:
+            queue.append((exception.__context__, "before"))
+        if isinstance(exception, BaseExceptionGroup):
+            queue.extend((member, "member") for member in exception.exceptions)
 
 
-def _as_text(facts: _Facts) -> str:
-    places = [f"  {frame['filename']}:{frame['lineno']} in {frame['name']}" for frame in facts["frames"]]
-    role = f"{facts['role']}: " if "role" in facts else ""
-    return "\n".join([f"{role}{facts['exc_type']}: {facts['exc_value']}", *places])
+def _as_text(fields: _ExceptionFields) -> str:
+    frame_lines = [f"  {frame['filename']}:{frame['lineno']} in {frame['name']}" for frame in fields["frames"]]
+    role = f"{fields['role']}: " if "role" in fields else ""
+    return "\n".join([f"{role}{fields['exc_type']}: {fields['exc_value']}", *frame_lines])
 
 
-def add_facts(_logger: object, _method: str, event: EventDict) -> EventDict:
-    """A structlog processor that replaces `exc_info` by `exception`, a list of facts."""
-    given = event.pop("exc_info", None)
-    if given is True:
-        given = sys.exc_info()
-    fault = given[1] if isinstance(given, tuple) else given
+def add_exception_fields(_logger: object, _method: str, event: EventDict) -> EventDict:
+    """Replace the event's `exc_info` with an `exception` field that holds the result of `describe_exception`.
+
+    This function is a structlog processor.
+    """
+    exc_info = event.pop("exc_info", None)
+    if exc_info is True:
+        exc_info = sys.exc_info()
+    fault = exc_info[1] if isinstance(exc_info, tuple) else exc_info
     if isinstance(fault, BaseException):
-        event["exception"] = facts_of(fault)
+        event["exception"] = describe_exception(fault)
     return event
 
 
-def add_text(logger: object, method: str, event: EventDict) -> EventDict:
-    """As `add_facts`, but `exception` is a text of several lines for people."""
-    event = add_facts(logger, method, event)
+def add_exception_text(logger: object, method: str, event: EventDict) -> EventDict:
+    """Like `add_exception_fields`, but format `exception` as human-readable, multi-line text."""
+    event = add_exception_fields(logger, method, event)
     if isinstance(event.get("exception"), list):
         event["exception"] = "\n".join(map(_as_text, event["exception"]))
     return event

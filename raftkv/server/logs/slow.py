@@ -1,6 +1,6 @@
-"""Logs what takes too long in this node: applying entries, and writing the Raft log.
+"""Logs a warning when applying entries or writing the Raft log is slow.
 
-apply_slow   committed entries took longer than `APPLY_SLOW_S` to apply; nothing else runs meanwhile
+apply_slow   committed entries took longer than `APPLY_SLOW_S` to apply, blocking the event loop
 disk_slow    a write of the Raft log took longer than `DISK_SLOW_S`
 """
 
@@ -15,25 +15,26 @@ from raftkv.replica.effects import Apply
 from raftkv.server.logs.repeated import Repeated
 
 APPLY_SLOW_S: Final = 0.1
-"""As etcd's `--warning-apply-duration`."""
+"""The default of etcd's `--warning-apply-duration`."""
 DISK_SLOW_S: Final = 0.5
 
 
 class SlowLog:
-    """Writes both events. If one occurs often, not every occurrence has a line; see `Repeated`."""
+    """Logs the `apply_slow` and `disk_slow` events, with rate limiting."""
 
     def __init__(self, log: FilteringBoundLogger) -> None:
-        self._applies = Repeated(log, "apply_slow", distinct_by=())
-        self._writes = Repeated(log, "disk_slow", distinct_by=())
+        # With `distinct_by=()`, all warnings for an event share one rate limit.
+        self._slow_applies = Repeated(log, "apply_slow", distinct_by=())
+        self._slow_writes = Repeated(log, "disk_slow", distinct_by=())
 
     def applied(self, seconds: float, applies: Sequence[Apply]) -> None:
-        """Applying these entries took too long."""
+        """Log a slow apply. The caller has already checked that `seconds` exceeds `APPLY_SLOW_S`."""
         size = sum(len(apply.entry.data) for apply in applies)
-        self._applies.add(
+        self._slow_applies.add(
             index=applies[-1].entry.index, entries=len(applies), bytes=size, took_ms=round(seconds * 1000)
         )
 
     def wrote(self, seconds: float) -> None:
-        """Log the slowest write since the last call, if it took too long."""
+        """Log a slow write, if any. `seconds` is the duration of the longest write since the previous call."""
         if seconds > DISK_SLOW_S:
-            self._writes.add(took_ms=round(seconds * 1000))
+            self._slow_writes.add(took_ms=round(seconds * 1000))

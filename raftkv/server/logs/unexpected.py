@@ -1,7 +1,7 @@
-"""Logs unexpected errors, each under an id that the client gets too.
+"""Logs unexpected errors under an error id, which is also sent to the client.
 
-The id is a hash of the error's type and place in the code. So an operator finds the id in the log even if the error
-occurs so often that not every occurrence has a line (see `repeated`).
+The id is a hash of the exception's type and source location, so all occurrences of an error share one id. The id
+therefore appears in the log even if rate limiting suppresses some occurrences.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ from collections import Counter
 
 import structlog
 
-from raftkv.server.logs.exceptions import place_of
+from raftkv.server.logs.exceptions import location_of
 from raftkv.server.logs.repeated import Repeated
 
 internal_errors: Counter[str] = Counter()
-"""How many unexpected errors each method had."""
+"""The number of unexpected errors, by RPC method."""
 
 _log = structlog.get_logger()
-_repeated: dict[str, Repeated] = {}  # by the error's id
+_repeated: dict[str, Repeated] = {}  # the rate-limited logger for each error id
 
 
 def log_error(fault: Exception, method: str, request_bytes: int | None) -> str:
@@ -33,12 +33,13 @@ def log_error(fault: Exception, method: str, request_bytes: int | None) -> str:
         The error's id.
     """
     internal_errors[method] += 1
-    place = place_of(fault)
-    error_id = hashlib.blake2b(f"{type(fault).__name__} {place}".encode(), digest_size=4).hexdigest()
+    location = location_of(fault)
+    error_id = hashlib.blake2b(f"{type(fault).__name__} {location}".encode(), digest_size=4).hexdigest()
     if error_id not in _repeated:
+        # The first occurrence in each method bypasses the rate limit.
         _repeated[error_id] = Repeated(_log, "internal_error", distinct_by=("method",), level=logging.ERROR)
-    size = {} if request_bytes is None else {"request_bytes": request_bytes}
+    size_field = {} if request_bytes is None else {"request_bytes": request_bytes}
     _repeated[error_id].add(
-        error_id=error_id, method=method, error=type(fault).__name__, place=place, **size, exc_info=fault
+        error_id=error_id, method=method, error=type(fault).__name__, place=location, **size_field, exc_info=fault
     )
     return error_id

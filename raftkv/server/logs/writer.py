@@ -1,17 +1,16 @@
 """Writes the node's logs to stderr without ever blocking the node.
 
-    loop or thread --append--> bounded queue --> one writer thread --> stderr
+    logging call in any thread  -->  bounded queue  -->  one writer thread  -->  stderr
 
-On a terminal the lines are for people; otherwise each line is a JSON object. Logging only appends to the queue. So a
-stopped terminal, or a pipe that is not read, stops only the writer thread. Lines that do not fit into the queue are
-dropped and counted, and the count is logged when writing continues. (In etcd, a blocked log has made reads hang while
-the server looked healthy.)
+Lines are human-readable on a terminal, and JSON objects otherwise. A logging call only appends to the queue, so a
+paused terminal or an unread pipe blocks only the writer thread. Lines that do not fit into the queue are dropped and
+counted, and the count is logged when writing resumes. In etcd, blocked logging has caused reads to hang.
 
-These fields mean the same in every line: ts level event node term index peer name address reason since count. The name
-of an event is a word or two, joined by underscores.
+These fields have the same meaning in every line: ts, level, event, node, term, index, peer, name, address, reason,
+since and count. Event names are short and in snake_case.
 
-Logs may be read by people who must not see the clients' data. So they contain neither keys nor values; see
-`exceptions`, and `watch_loop` for what asyncio reports. No line is longer than `LINE_BYTES_MAX`.
+Logs never contain clients' keys or values, because that data may be confidential. The `exceptions`
+module sanitizes exceptions, and `watch_loop` sanitizes asyncio's error reports. No line exceeds `LINE_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -35,19 +34,20 @@ from raftkv.server.logs import exceptions
 from raftkv.server.tracing import add_trace_id
 
 LINE_BYTES_MAX = 16_000
-"""Docker cuts longer lines in two at 16 KiB, and other collectors drop them."""
-TEXT_MAXIMA = (1_000, 100)
-"""If a line is too long, each of its texts is cut to 1,000 characters. If that is not enough, each is cut to 100."""
+"""Docker splits lines at 16 KiB, and other log collectors drop such long lines."""
+TRUNCATION_LENGTHS = (1_000, 100)
+"""If a line is too long, each field is truncated to 1,000 characters and, if that is not enough, to 100."""
 QUEUE_LINES_MAX = 10_000
 FLUSH_S = 1.0
-"""`flush` waits no longer than this: stderr may be blocked."""
+"""`flush` gives up after this long, because stderr may be blocked."""
 _FIRST_FIELDS = ("ts", "level", "event", "node", "term", "index", "peer", "name", "address", "reason")
-_QUOTED_OBJECTS = re.compile(r"\s*[(<].*", re.DOTALL)  # the objects that asyncio quotes at the end of its messages
+# Matches the reprs at the end of asyncio's messages, such as "<Task ...>", which may contain client data.
+_QUOTED_OBJECTS = re.compile(r"\s*[(<].*", re.DOTALL)
 
 EventDict = MutableMapping[str, Any]
 """One log line: its fields by name."""
 Renderer = Callable[[EventDict], str]
-"""Makes the text of a line, without its end."""
+"""Formats an event as one line, without the trailing newline."""
 
 
 class LogWriter:
@@ -57,32 +57,32 @@ class LogWriter:
         self._descriptor = descriptor
         self._render = render
         self._queue: deque[EventDict | threading.Event] = deque()
-        """Lines to write. In between, an event for each `flush`, to be set once all lines before it are written."""
+        """The lines to write, and the markers that `flush` waits for."""
         self._lines_max = lines_max
-        self._wake = threading.Event()
-        self.dropped = 0  # since the start
-        self._reported = 0  # how many of them were logged as dropped
+        self._wake_event = threading.Event()
+        self.dropped = 0  # the total number of lines dropped because the queue was full
+        self._reported_drops = 0  # the value of `dropped` at the last `log_lines_dropped` warning
         threading.Thread(target=self._run, name="raftkv-log", daemon=True).start()
 
     def put(self, event: EventDict) -> None:
-        """Have a line written, or dropped if the queue is full. Never blocks; call it from any thread."""
+        """Enqueue a line, or drop it if the queue is full. This never blocks and is safe to call from any thread."""
         if len(self._queue) >= self._lines_max:
             self.dropped += 1
             return
         self._queue.append(event)
-        self._wake.set()
+        self._wake_event.set()
 
     def flush(self, timeout_s: float = FLUSH_S) -> bool:
-        """Wait until all lines put so far are written, at most `timeout_s`. Returns whether they are."""
-        written = threading.Event()
-        self._queue.append(written)
-        self._wake.set()
-        return written.wait(timeout_s)
+        """Wait until all lines queued so far have been written. Return False on timeout."""
+        flush_marker = threading.Event()
+        self._queue.append(flush_marker)
+        self._wake_event.set()
+        return flush_marker.wait(timeout_s)
 
     def _run(self) -> None:
         while True:
-            self._wake.wait()
-            self._wake.clear()
+            self._wake_event.wait()
+            self._wake_event.clear()
             while self._queue:
                 event = self._queue.popleft()
                 if isinstance(event, threading.Event):
@@ -90,13 +90,15 @@ class LogWriter:
                     continue
                 self._write(event)
                 dropped = self.dropped
-                if dropped > self._reported and len(self._queue) < self._lines_max // 2:
-                    self._write({"level": "warning", "event": "log_lines_dropped", "count": dropped - self._reported})
-                    self._reported = dropped
+                if dropped > self._reported_drops and len(self._queue) < self._lines_max // 2:
+                    self._write(
+                        {"level": "warning", "event": "log_lines_dropped", "count": dropped - self._reported_drops}
+                    )
+                    self._reported_drops = dropped
 
     def _write(self, event: EventDict) -> None:
         try:
-            line = self._line(event)
+            line = self._encode_within_limit(event)
         except Exception as fault:  # noqa: BLE001 - a value that cannot be encoded must not end the thread
             line = f"log line lost: {type(fault).__name__} in event {event.get('event')!r}\n".encode()
         try:
@@ -104,26 +106,28 @@ class LogWriter:
                 try:
                     line = line[os.write(self._descriptor, line) :]
                 except BlockingIOError:  # a process that shares the terminal or pipe has made it non-blocking
-                    self._wait_for_room()
+                    self._wait_until_writable()
         except OSError:
-            return  # stderr is closed, or the pipe has no reader any longer
+            return  # stderr is closed, or the pipe no longer has a reader
 
-    def _wait_for_room(self) -> None:
+    def _wait_until_writable(self) -> None:
         poll = select.poll()
         poll.register(self._descriptor, select.POLLOUT)
         poll.poll()
 
-    def _line(self, event: EventDict) -> bytes:
-        line = self._encoded(event)
-        for text_max in TEXT_MAXIMA:
+    def _encode_within_limit(self, event: EventDict) -> bytes:
+        line = self._encode(event)
+        for length_max in TRUNCATION_LENGTHS:
             if len(line) > LINE_BYTES_MAX:
-                line = self._encoded({name: _cut(value, text_max) for name, value in event.items()})
+                line = self._encode({name: _truncate(value, length_max) for name, value in event.items()})
         if len(line) > LINE_BYTES_MAX:
-            kept = {name: _cut(event[name], TEXT_MAXIMA[-1]) for name in _FIRST_FIELDS if name in event}
-            line = self._encoded({**kept, "fields_left_out": len(event) - len(kept)})
+            common_fields = {
+                name: _truncate(event[name], TRUNCATION_LENGTHS[-1]) for name in _FIRST_FIELDS if name in event
+            }
+            line = self._encode({**common_fields, "fields_left_out": len(event) - len(common_fields)})
         return line
 
-    def _encoded(self, event: EventDict) -> bytes:
+    def _encode(self, event: EventDict) -> bytes:
         return self._render(event).encode("utf-8", "backslashreplace") + b"\n"
 
 
@@ -142,10 +146,10 @@ class _QueueLogger:
 class _StdlibHandler(logging.Handler):
     """Puts the log lines of libraries (grpc, asyncio) into the same queue."""
 
-    def __init__(self, writer: LogWriter, finish: Callable[[EventDict], EventDict]) -> None:
+    def __init__(self, writer: LogWriter, add_common_fields: Callable[[EventDict], EventDict]) -> None:
         super().__init__()
         self._writer = writer
-        self._finish = finish
+        self._add_common_fields = add_common_fields
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
@@ -154,7 +158,7 @@ class _StdlibHandler(logging.Handler):
         event: EventDict = {"event": text, "level": record.levelname.lower(), "logger": record.name}
         if record.exc_info:
             event.update(event="internal_error", detail=text, exc_info=record.exc_info)
-        self._writer.put(self._finish(event))
+        self._writer.put(self._add_common_fields(event))
 
 
 def setup(config: NodeConfig) -> LogWriter:
@@ -163,10 +167,10 @@ def setup(config: NodeConfig) -> LogWriter:
     console = config.log_format == "console" or (config.log_format == "auto" and sys.stderr.isatty())
     writer = LogWriter(sys.stderr.fileno(), console_renderer(sys.stderr.isatty()) if console else render_json)
     _writer = writer
-    for_all_lines: list[structlog.typing.Processor] = [
+    shared_processors: list[structlog.typing.Processor] = [
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="ts"),
-        # Called by the logging thread: in the writer thread, the frames would be gone.
-        exceptions.add_text if console else exceptions.add_facts,
+        # Format `exc_info` in the calling thread, because the writer thread has no access to the traceback.
+        exceptions.add_exception_text if console else exceptions.add_exception_fields,
     ]
 
     def to_queue(logger: object, method: str, event: EventDict) -> tuple[tuple[EventDict], dict[str, Any]]:
@@ -179,7 +183,7 @@ def setup(config: NodeConfig) -> LogWriter:
             structlog.contextvars.merge_contextvars,
             add_trace_id,
             structlog.processors.add_log_level,
-            *for_all_lines,
+            *shared_processors,
             to_queue,
         ],
         wrapper_class=structlog.make_filtering_bound_logger(level),
@@ -187,28 +191,28 @@ def setup(config: NodeConfig) -> LogWriter:
         cache_logger_on_first_use=False,  # module-level loggers were made before this call
     )
 
-    def finish(event: EventDict) -> EventDict:
+    def add_common_fields(event: EventDict) -> EventDict:
         """Give a library's event the fields that structlog adds to the node's own events."""
-        for processor in for_all_lines:
+        for processor in shared_processors:
             event = processor(None, str(event["level"]), event)  # type: ignore[assignment]
         event.setdefault("node", config.name)
         return event
 
     root = logging.getLogger()
-    root.handlers[:] = [_StdlibHandler(writer, finish)]
+    root.handlers[:] = [_StdlibHandler(writer, add_common_fields)]
     root.setLevel(max(level, logging.WARNING) if level > logging.DEBUG else logging.INFO)
     logging.captureWarnings(True)
     threading.excepthook = _on_thread_fault
     return writer
 
 
-def _on_thread_fault(given: threading.ExceptHookArgs) -> None:
-    thread = given.thread.name if given.thread else None
-    structlog.get_logger().error("internal_error", thread=thread, exc_info=given.exc_value)
+def _on_thread_fault(hook_args: threading.ExceptHookArgs) -> None:
+    thread = hook_args.thread.name if hook_args.thread else None
+    structlog.get_logger().error("internal_error", thread=thread, exc_info=hook_args.exc_value)
 
 
 def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
-    """Log errors in tasks and callbacks that are not awaited, in the same form as other internal errors."""
+    """Log errors from the loop's callbacks and unawaited tasks, in the same form as other internal errors."""
 
     def on_fault(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         task = context.get("task") or context.get("future")
@@ -223,13 +227,13 @@ def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def flush() -> None:
-    """Wait a little for the queued lines to be written. Call it before the process ends."""
+    """Wait up to `FLUSH_S` for the queued lines to be written. Call this before the process exits."""
     if _writer is not None:
         _writer.flush()
 
 
 def render_json(event: EventDict) -> str:
-    """The event as a JSON object, with the common fields first."""
+    """Return the event as a JSON object, with the common fields first."""
     ordered = _ordered(event)
     try:
         import orjson
@@ -239,7 +243,7 @@ def render_json(event: EventDict) -> str:
 
 
 def console_renderer(colors: bool) -> Renderer:
-    """Makes a renderer of lines for people."""
+    """Return a renderer that produces human-readable lines."""
     renderer = structlog.dev.ConsoleRenderer(
         colors=colors, timestamp_key="ts", sort_keys=False, exception_formatter=structlog.dev.plain_traceback
     )
@@ -256,16 +260,16 @@ def _ordered(event: Mapping[str, Any]) -> dict[str, Any]:
     return ordered
 
 
-def _cut(value: object, text_max: int) -> object:
-    """Cut a value to about `text_max` characters, unless it is logged as a number, a truth value or null."""
+def _truncate(value: object, length_max: int) -> object:
+    """Return `value` as a string cut to about `length_max` characters. Leave numbers, booleans and None unchanged."""
     if value is None or isinstance(value, bool | int | float):
         return value
     text = value if isinstance(value, str) else _as_text(value)
-    return text if len(text) <= text_max else f"{text[:text_max]}... ({len(text)} characters)"
+    return text if len(text) <= length_max else f"{text[:length_max]}... ({len(text)} characters)"
 
 
 def _as_text(value: object) -> str:
-    """A value that JSON has no form for."""
+    """Return a string for a value that JSON cannot represent."""
     return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else repr(value)
 
 

@@ -1,10 +1,12 @@
-"""Changes of the cluster's members, as the leader carries them out.
+"""The leader's handlers for membership requests: add, remove, update, promote and replace.
 
-A new member starts as a learner, so that the cluster does not depend on it before it is up. Every request is checked
-before anything is proposed. If Raft then refuses the change, nothing has changed either.
+A new member starts as a learner, so that the quorum does not depend on it before it is running. Each request is
+validated before anything is proposed. A request that fails validation or is rejected by Raft has no effect.
 
-The membership records the *store* of each voter: the identity of its data directory. The votes of a member with another
-store do not count until the member is replaced.
+The membership records each voter's *store*, the unique id of its data directory. A voter is *on record* while it uses
+that store. If it comes back with a different directory, its votes are ignored until MemberReplace readmits it.
+
+A peer is `active` if it has responded within the last election timeout.
 """
 
 from __future__ import annotations
@@ -53,23 +55,24 @@ from raftkv.state.commands import CommandKind, context_with_command
 from raftkv.state.results import Refusal, Refused
 
 LEARNERS_MAX: Final = 1
-"""How many members may have been added as learners; etcd's default. A member that was added as a voter also begins as a
-learner, but is *joining*: it becomes a voter by itself once it has caught up. Joining members do not count here."""
+"""The maximum number of members that were explicitly added as learners. This is etcd's default.
+
+The limit excludes *joining* members, which become voters automatically once they have caught up.
+"""
 
 IN_SYNC_SHARE: Final = 0.9
-"""A learner must have this part of the committed log to be promoted by hand; as in etcd."""
+"""The fraction of the committed log that a learner must have before it can be promoted manually, as in etcd."""
 
-_PEER_URL = re.compile(
-    r"https?://[\w.:%\[\]-]+"
-)  # without a path, a user, and an empty query, which `urlsplit` would hide
+# The pattern forbids a path, user info and a query. `urlsplit` would miss the empty query in "http://host:2380?".
+_PEER_URL = re.compile(r"https?://[\w.:%\[\]-]+")
 
-Change = Callable[[bytes, float | None], Awaitable[bytes]]
-"""Carries out a request: takes its serialized bytes and the deadline, and returns the serialized response."""
+ChangeHandler = Callable[[bytes, float | None], Awaitable[bytes]]
+"""A function that takes a serialized request and a deadline, and returns the serialized response."""
 
 
 def members_to_wire(node: NodeApi) -> list[Member]:
-    """The members, as protobuf messages."""
-    joining = node.conf.joining
+    """Return the members, as protobuf messages."""
+    joining_ids = node.conf.joining
     return [
         Member(
             ID=member.member_id,
@@ -77,20 +80,20 @@ def members_to_wire(node: NodeApi) -> list[Member]:
             peerURLs=member.peer_urls,
             clientURLs=member.client_urls,
             isLearner=member.is_learner,
-            standing=member.standing,  # why its votes do not count, if so
-            joining=member.member_id in joining,
+            standing=member.standing,  # the reason why the member's votes are ignored, or ""
+            joining=member.member_id in joining_ids,
         )
         for member in node.members()
     ]
 
 
 class MemberChanges:
-    """The methods that change the members, at the leader."""
+    """Executes membership requests on the leader."""
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
-        # by the name of the method in the gRPC service Cluster
-        self.by_name: dict[str, Change] = {
+        # The handlers, keyed by their method name in the gRPC Cluster service.
+        self.by_name: dict[str, ChangeHandler] = {
             "MemberAdd": self._with_urls_locked(self._add),
             "MemberRemove": self._remove,
             "MemberUpdate": self._with_urls_locked(self._update),
@@ -98,10 +101,10 @@ class MemberChanges:
             "MemberReplace": self._replace,
         }
 
-    def _with_urls_locked(self, change: Change) -> Change:
-        """Have `change` wait for other changes of peer URLs. Otherwise two members could get the same URL."""
+    def _with_urls_locked(self, handler: ChangeHandler) -> ChangeHandler:
+        """Wrap `handler` to hold the peer URL lock, so that concurrent requests cannot give two members one URL."""
 
-        async def locked(raw: bytes, deadline: float | None) -> bytes:
+        async def locked_handler(request_bytes: bytes, deadline: float | None) -> bytes:
             lock = self._node.peer_urls_lock
             try:
                 async with asyncio.timeout_at(deadline):
@@ -109,56 +112,58 @@ class MemberChanges:
             except TimeoutError:
                 raise RequestTimeout(executed="no") from None
             try:
-                return await change(raw, deadline)
+                return await handler(request_bytes, deadline)
             finally:
                 lock.release()
 
-        return locked
+        return locked_handler
 
-    async def _add(self, raw: bytes, deadline: float | None) -> bytes:
-        request = MemberAddRequest.FromString(raw)
-        urls = _checked_urls(request.peerURLs, self._node.config)
+    async def _add(self, request_bytes: bytes, deadline: float | None) -> bytes:
+        request = MemberAddRequest.FromString(request_bytes)
+        urls = _normalize_peer_urls(request.peerURLs, self._node.config)
         if request.name and not NAME_PATTERN.fullmatch(request.name):  # no node could start with this name
             raise InvalidField("name", f"{request.name!r} must be 1 to 63 letters, digits, '.', '_' or '-'")
         node = self._node
         await self._ensure_leading(deadline)
         if not any(_share_address(member.peer_urls, urls) for member in node.members()):
-            await self._refuse_used_node(address_of(urls[0]))
-        members = node.members()  # read again, because they may have changed meanwhile
+            await self._reject_node_with_data(address_of(urls[0]))
+        members = node.members()  # the members may have changed during the await
         if any(_share_address(member.peer_urls, urls) for member in members):
             raise PeerUrlExists
         if request.name and any(member.name == request.name for member in members):
-            raise InvalidField("name", f"there is a member {request.name} already")
+            raise InvalidField("name", f"a member named {request.name} already exists")
         if len(members) >= MEMBERS_MAX:
-            raise InvalidField("", f"a cluster has at most {MEMBERS_MAX} members")
+            raise InvalidField("", f"a cluster can have at most {MEMBERS_MAX} members")
         if request.isLearner and len(set(node.conf.learners) - set(node.conf.joining)) >= LEARNERS_MAX:
             raise TooManyLearners
-        new = secrets.randbelow(NODE_ID_MAX) + 1
-        attributes = MemberAttributes(id=new, name=request.name, peer_urls=urls)
-        # With JOIN, the member is a learner until it has caught up, and then becomes a voter by itself.
+        new_member_id = secrets.randbelow(NODE_ID_MAX) + 1
+        attributes = MemberAttributes(id=new_member_id, name=request.name, peer_urls=urls)
+        # With JOIN, the member is a learner until it has caught up, and is then promoted automatically.
         kind = ConfChangeKind.ADD_LEARNER if request.isLearner else ConfChangeKind.JOIN
-        await self._propose(kind, new, deadline, CommandKind.MEMBER_ATTR, attributes)
+        await self._propose(kind, new_member_id, deadline, CommandKind.MEMBER_ATTR, attributes)
         response = MemberAddResponse(members=members_to_wire(node))
-        response.member.CopyFrom(next(member for member in response.members if new == member.ID))
+        response.member.CopyFrom(next(member for member in response.members if new_member_id == member.ID))
         fill_header(node, response.header)
         return response.SerializeToString()
 
-    async def _remove(self, raw: bytes, deadline: float | None) -> bytes:
-        member_id = MemberRemoveRequest.FromString(raw).ID
+    async def _remove(self, request_bytes: bytes, deadline: float | None) -> bytes:
+        member_id = MemberRemoveRequest.FromString(request_bytes).ID
         await self._ensure_leading(deadline)
-        self._find(member_id)
+        self._require_member(member_id)
         attributes = MemberAttributes(id=member_id)
         await self._propose(ConfChangeKind.REMOVE, member_id, deadline, CommandKind.MEMBER_GONE, attributes)
         response = MemberRemoveResponse(members=members_to_wire(self._node))
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
-    async def _update(self, raw: bytes, deadline: float | None) -> bytes:
-        request = MemberUpdateRequest.FromString(raw)
+    async def _update(self, request_bytes: bytes, deadline: float | None) -> bytes:
+        request = MemberUpdateRequest.FromString(request_bytes)
         await self._ensure_leading(deadline)
-        member = self._find(request.ID)
-        urls = _checked_urls(request.peerURLs, self._node.config)
-        if any(_share_address(each.peer_urls, urls) for each in self._node.members() if each.member_id != request.ID):
+        member = self._require_member(request.ID)
+        urls = _normalize_peer_urls(request.peerURLs, self._node.config)
+        if any(
+            _share_address(other.peer_urls, urls) for other in self._node.members() if other.member_id != request.ID
+        ):
             raise PeerUrlExists
         attributes = MemberAttributes(
             id=member.member_id, name=member.name, peer_urls=urls, client_urls=member.client_urls
@@ -172,11 +177,11 @@ class MemberChanges:
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
-    async def _promote(self, raw: bytes, deadline: float | None) -> bytes:
-        member_id = MemberPromoteRequest.FromString(raw).ID
+    async def _promote(self, request_bytes: bytes, deadline: float | None) -> bytes:
+        member_id = MemberPromoteRequest.FromString(request_bytes).ID
         await self._ensure_leading(deadline)
         node = self._node
-        if not self._find(member_id).is_learner:
+        if not self._require_member(member_id).is_learner:
             raise NotALearner
         progress = node.peer_progress().get(member_id)
         if progress is None or not progress.active or progress.match < node.status().commit * IN_SYNC_SHARE:
@@ -186,23 +191,28 @@ class MemberChanges:
         fill_header(node, response.header)
         return response.SerializeToString()
 
-    async def _replace(self, raw: bytes, deadline: float | None) -> bytes:
-        member_id = MemberReplaceRequest.FromString(raw).ID
+    async def _replace(self, request_bytes: bytes, deadline: float | None) -> bytes:
+        """Readmit a voter that has lost its data: demote it to a learner, to be promoted once it has caught up."""
+        member_id = MemberReplaceRequest.FromString(request_bytes).ID
         await self._ensure_leading(deadline)
         node = self._node
-        member = self._find(member_id)
-        joining = [each for each in node.conf.joining if each != member_id]
-        if member_id not in node.conf.joining:  # otherwise it is being replaced already
+        member = self._require_member(member_id)
+        other_joining_ids = [other_id for other_id in node.conf.joining if other_id != member_id]
+        if member_id not in node.conf.joining:  # a joining member is already being replaced
             if member.is_learner:
-                raise NotReplaceable(f"{_name_of(member)} is a learner: it has no vote that would have to be restored")
-            if joining:
+                raise NotReplaceable(f"{_name_of(member)} is a learner, so it has no vote to restore")
+            if other_joining_ids:
                 raise NotReplaceable(
-                    f"{_name_of(self._find(joining[0]))} is still catching up: wait until it votes, or remove it first"
+                    f"{_name_of(self._require_member(other_joining_ids[0]))} is still catching up: "
+                    "wait until it becomes a voter, or remove it first"
                 )
             progress = node.peer_progress().get(member_id)
-            # `standing` says why the member's votes do not count. `on_record`: it uses the store that is on record.
+            # Refuse to replace a healthy voter. An empty `standing` means that the member's votes count.
+            # `progress` is None for the leader itself.
             if not member.standing and (progress is None or (progress.active and progress.on_record)):
-                raise NotReplaceable(f"{_name_of(member)} votes with the store on record: there is nothing to replace")
+                raise NotReplaceable(
+                    f"{_name_of(member)} still uses the store on record, so there is nothing to replace"
+                )
             await self._propose(ConfChangeKind.JOIN, member_id, deadline)
         response = MemberReplaceResponse(members=members_to_wire(node))
         fill_header(node, response.header)
@@ -216,24 +226,24 @@ class MemberChanges:
             raise RequestTimeout(fault.kind, executed="no") from fault
         if self._node.leader != self._node.node_id:
             raise NotLeader(self._node.leader)
-        # `stores` is the record of the members' stores. It is empty while a member runs a version without such records,
-        # and while the cluster is being formed. In the latter case the membership has `founders`.
+        # `founders` is empty once the cluster has formed. A formed cluster lacks store records only if a member's
+        # version is too old to support them.
         if not self._node.conf.stores and not self._node.conf.founders:
-            raise WrongVersion("a member runs an older version of raftkv: upgrade all nodes before members are changed")
+            raise WrongVersion("a member runs an older version of raftkv: upgrade all nodes before changing members")
 
-    async def _refuse_used_node(self, address: str) -> None:
-        """Refuse a node that has data already: it could never catch up with this cluster."""
-        found = await self._node.cluster_at(address)
-        if found == self._node.cluster_id:
+    async def _reject_node_with_data(self, address: str) -> None:
+        """Raise if the node at `address` already belongs to a cluster, because such a node cannot join."""
+        remote_cluster_id = await self._node.cluster_at(address)
+        if remote_cluster_id == self._node.cluster_id:
             raise InvalidField(
                 "peerURLs",
-                f"the node at {address} belongs to this cluster already, or was removed from it: stop it, and start it "
-                "with an empty data directory once it is added",
+                f"the node at {address} already belongs to this cluster, or was removed from it: stop it, and start it "
+                "with an empty data directory after adding it",
             )
-        if found:
-            raise InvalidField("peerURLs", f"the node at {address} belongs to another cluster, {found:x}")
+        if remote_cluster_id:
+            raise InvalidField("peerURLs", f"the node at {address} belongs to another cluster, {remote_cluster_id:x}")
 
-    def _find(self, member_id: int) -> MemberInfo:
+    def _require_member(self, member_id: int) -> MemberInfo:
         for member in self._node.members():
             if member.member_id == member_id:
                 return member
@@ -247,7 +257,7 @@ class MemberChanges:
         command: CommandKind | None = None,
         attributes: MemberAttributes | None = None,
     ) -> None:
-        """Make a change of the membership.
+        """Propose a membership change, and wait until it is applied.
 
         Args:
             kind: what happens to the member.
@@ -258,38 +268,43 @@ class MemberChanges:
         """
         context = b""
         if command is not None and attributes is not None:
+            # The command travels in the `context` field of the membership change.
             context = context_with_command(command, attributes.SerializeToString(deterministic=True))
         try:
             await self._node.change_conf(ConfChange(((kind, member_id),), context), deadline)
         except InvalidConfChange as fault:
-            raise self._no_majority(fault) from fault
+            raise self._no_majority_error(fault) from fault
 
-    def _no_majority(self, fault: InvalidConfChange) -> NoMajority:
-        """The error for a change after which no majority would answer. It names the voters that do not count now."""
+    def _no_majority_error(self, fault: InvalidConfChange) -> NoMajority:
+        """Return the error for a change that would lose the quorum, naming the voters that are unavailable."""
         progress = self._node.peer_progress()
-        silent = [
+        unavailable_voters = [
             member
             for member in self._node.members()
             if (follower := progress.get(member.member_id)) is not None
             and not member.is_learner
             and not (follower.active and follower.on_record)
         ]
-        if not silent:
+        if not unavailable_voters:
             return NoMajority(str(fault))
-        reason = f"no majority would answer: {', '.join(map(_name_of, silent))} cannot be counted on"
-        return Unhealthy(reason) if all(member.client_urls for member in silent) else NoMajority(reason)
+        reason = f"no majority would answer: {', '.join(map(_name_of, unavailable_voters))} cannot be counted on"
+        # `Unhealthy` means that these voters went down. A voter without client URLs has never started.
+        return Unhealthy(reason) if all(member.client_urls for member in unavailable_voters) else NoMajority(reason)
 
 
 def _name_of(member: MemberInfo) -> str:
     return member.name or f"{member.member_id:x}"
 
 
-def _share_address(urls: Sequence[str], others: Sequence[str]) -> bool:
-    return not set(map(address_of, urls)).isdisjoint(map(address_of, others))
+def _share_address(urls: Sequence[str], other_urls: Sequence[str]) -> bool:
+    return not set(map(address_of, urls)).isdisjoint(map(address_of, other_urls))
 
 
-def _checked_urls(urls: Sequence[str], config: NodeConfig) -> list[str]:
-    """The URLs, sorted, with the scheme that nodes speak. As in etcd, each has a scheme, a host and a port only."""
+def _normalize_peer_urls(urls: Sequence[str], config: NodeConfig) -> list[str]:
+    """Validate peer URLs, and return them sorted, deduplicated and with the scheme that this cluster uses.
+
+    As in etcd, a URL must consist of exactly a scheme, a host and a port.
+    """
     for url in urls:
         try:
             parts = urlsplit(url)
@@ -298,7 +313,8 @@ def _checked_urls(urls: Sequence[str], config: NodeConfig) -> list[str]:
             is_valid = False
         if not is_valid:
             raise InvalidMemberUrls
-        if parts.scheme == "https" and not config.peer_cert_file:  # the member would be called in plain text
+        # Without a peer certificate, the connection would be plaintext even though the URL says https.
+        if parts.scheme == "https" and not config.peer_cert_file:
             raise InvalidMemberUrls
     if not urls:
         raise InvalidMemberUrls

@@ -1,5 +1,10 @@
-"""With --rejoin, a node whose disk was replaced asks the leader to take it in again, as `raftkv member replace`
-does."""
+"""Implements --rejoin: after a disk replacement, a node asks the leader for readmission.
+
+The cluster records the id of each voter's data directory. A node whose directory has a different id is *not on record*.
+Its votes do not count until the node is readmitted.
+
+--rejoin is the automatic equivalent of `raftkv member replace`.
+"""
 
 from __future__ import annotations
 
@@ -17,29 +22,30 @@ from raftkv.server.peers.link_log import reason_of
 RETRY_S = 1.0
 """The pause between two requests."""
 ANSWER_MAX_S = 10.0
-"""A request that is not answered within this time has failed."""
+"""The timeout for one request."""
 
 
 async def rejoin(node: NodeApi, store_check: StoreCheck) -> None:
-    """Ask until this node is taken in again, as a learner that the leader will promote, or until its vote counts.
+    """Send MemberReplace requests for this node until the cluster has readmitted it.
+
+    The node rejoins as a learner, and is promoted after catching up.
 
     Args:
         node: this node.
-        store_check: knows whether the cluster has this node's data directory (its *store*) on record; only then does
-            its vote count.
+        store_check: reports whether this node is on record.
     """
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
-    refusals = Repeated(log, "rejoin_refused")
+    failures = Repeated(log, "rejoin_refused")  # a rate-limited log event
     while store_check.reason == NOT_ON_RECORD:
         if node.leader:
             try:
                 deadline = asyncio.get_running_loop().time() + ANSWER_MAX_S
                 await node.ask_leader("MemberReplace", request, deadline)
-            except Relayed as refused:  # the leader has refused, or has not answered in time
-                refusals.add(reason=refused.answer.text)
+            except Relayed as error:  # the leader has refused, or has not answered in time
+                failures.add(reason=error.answer.text)
             except OSError as fault:
-                refusals.add(reason=reason_of(fault))
+                failures.add(reason=reason_of(fault))
             else:
                 log.info("rejoining")
         await asyncio.sleep(RETRY_S)

@@ -1,4 +1,7 @@
-"""Forwards membership changes from the node that a client has called to the leader, over the port for peers."""
+"""Forwards clients' membership requests from a follower to the leader's peer port.
+
+The follower calls `ask_leader`, and `MemberChangeService` answers on the leader.
+"""
 
 from __future__ import annotations
 
@@ -12,85 +15,86 @@ from raftkv._pb.cluster_pb2 import MemberListResponse
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial
-from raftkv.server.grpc_errors import Answer, Relayed, answer_to
+from raftkv.server.grpc_errors import ErrorStatus, Relayed, status_for_error
 from raftkv.server.members.changes import MemberChanges
 from raftkv.server.members.join import MEMBERS_PATH, call_node
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.incoming import PeerService
-from raftkv.server.peers.links import DIAL_S, Peers
+from raftkv.server.peers.links import DIAL_TIMEOUT_S, Peers
 
 CHANGE_PATH: Final = "/raftkv.v1.Peer/ChangeMembers"
-_METHOD, _WAIT = "raftkv-method", "raftkv-wait-ms"  # metadata: the method to call, and how long to wait
+_METHOD_HEADER, _TIMEOUT_HEADER = "raftkv-method", "raftkv-wait-ms"  # gRPC metadata keys
 WAIT_MS_MAX = 600_000
-"""The leader waits no longer than this for a change, even if the other node asks for more."""
+"""The leader caps the timeout of a forwarded request at this value."""
 
 
 async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, deadline: float) -> bytes:
-    """Have the leader carry out one change; returns the bytes of its response.
+    """Forward one membership request to the leader, and return the serialized response.
 
     Args:
-        peers: knows where the leader listens.
-        leader: the leader.
-        method: the name of the method, one of `MemberChanges.by_name`.
+        peers: this node's connections to the other members.
+        leader: the leader's id.
+        method: the name of a method of the Cluster service, such as "MemberAdd".
         request: the bytes of the request.
         deadline: when to stop waiting, as `loop.time()`.
     Raises:
-        Relayed: the leader refuses the change, or its answer did not arrive.
+        Relayed: the leader rejected the request, or its response did not arrive.
         OSError: the leader cannot be reached; nothing was sent.
     """
     address = peers.address(leader)
     if address is None:
         raise ConnectionError("the leader's address is not known")
-    connection = await peers.dial(address, DIAL_S)
+    connection = await peers.dial(address, DIAL_TIMEOUT_S)
     try:
-        wait_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
-        # `peers.metadata` says which member of which cluster is calling.
-        metadata = (*peers.metadata(leader), (_METHOD, method), (_WAIT, str(wait_ms)))
+        timeout_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
+        metadata = (*peers.metadata(leader), (_METHOD_HEADER, method), (_TIMEOUT_HEADER, str(timeout_ms)))
         async with asyncio.timeout_at(deadline):
             call = connection.open(CHANGE_PATH, metadata)
             call.send(request)
             call.half_close()
-            answer = await call.read()
-    except CallStatus as ended:
-        raise Relayed(Answer.relayed(ended.code, ended.reason, ended.trailers)) from ended
+            response = await call.read()
+    except CallStatus as status:
+        raise Relayed(ErrorStatus.relayed(status.code, status.reason, status.trailers)) from status
     except TimeoutError as fault:
-        raise Relayed(Answer.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", ())) from fault
+        raise Relayed(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", ())) from fault
     finally:
         connection.abort("the call has ended")
-    if answer is None:  # the leader may have made the change or not, as after a timeout
-        raise Relayed(Answer.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", ()))
-    return answer
+    if response is None:  # the outcome is unknown, so report it as a timeout
+        raise Relayed(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", ()))
+    return response
 
 
 async def cluster_at(dial: Dial, address: str) -> int:
-    """The cluster id of the node that listens for peers at `address`; 0 if no node answers, or it has no cluster."""
+    """Return the cluster id of the node at a peer address, or 0 if it is unreachable or has no cluster."""
     try:
-        async with asyncio.timeout(DIAL_S):
+        async with asyncio.timeout(DIAL_TIMEOUT_S):
             return MemberListResponse.FromString(await call_node(dial, address, MEMBERS_PATH, b"")).header.cluster_id
     except (CallStatus, OSError, DecodeError):
         return 0
 
 
 class MemberChangeService:
-    """At the leader: carries out the changes that other members forward."""
+    """The leader's side: executes the membership requests that other members forward."""
 
     def __init__(self, node: NodeApi, peers: PeerService) -> None:
-        self._peers = peers
+        self._peer_service = peers
         self._changes = MemberChanges(node)
 
     async def change(self, call: Call) -> None:
-        """Carry out one change."""
-        self._peers.check_caller(call)  # refuses the caller if it is no member of this cluster
-        change = self._changes.by_name.get(call.headers.get(_METHOD, ""))
-        wait = call.headers.get(_WAIT, "")
-        if change is None or not wait.isdecimal():
-            raise CallStatus(grpc.StatusCode.INVALID_ARGUMENT, f"{_METHOD}, {_WAIT}: not given, or unknown")
+        """Handle one forwarded request."""
+        self._peer_service.check_caller(call)  # raises unless the caller is a member of this cluster
+        handler = self._changes.by_name.get(call.headers.get(_METHOD_HEADER, ""))
+        timeout_ms_text = call.headers.get(_TIMEOUT_HEADER, "")
+        if handler is None or not timeout_ms_text.isdecimal():
+            raise CallStatus(
+                grpc.StatusCode.INVALID_ARGUMENT, f"{_METHOD_HEADER}, {_TIMEOUT_HEADER}: missing or invalid"
+            )
         request = await call.read()
-        deadline = asyncio.get_running_loop().time() + min(int(wait), WAIT_MS_MAX) / 1000
+        deadline = asyncio.get_running_loop().time() + min(int(timeout_ms_text), WAIT_MS_MAX) / 1000
         try:
-            answer = await change(request or b"", deadline)
-        except Exception as fault:  # noqa: BLE001 - any fault becomes the answer that the client of the other node gets
-            error = answer_to(fault, method=call.headers[_METHOD], mutates=True)
+            response = await handler(request or b"", deadline)
+        except Exception as fault:  # noqa: BLE001 - every error is relayed to the original client
+            error = status_for_error(fault, method=call.headers[_METHOD_HEADER], mutates=True)
             raise CallStatus(error.code, error.text, error.trailers) from None
-        call.accept()
-        call.send(answer)
+        call.accept()  # sends the response headers
+        call.send(response)

@@ -1,8 +1,13 @@
-"""Which stores the members use, and whether the cluster's membership has these stores on record.
+"""Detects members whose data directory differs from the one that the cluster has recorded for them.
 
-A *store* is a data directory with an id of its own. A member whose disk was replaced, or reset to an older copy, has
-another store. It follows the cluster without a vote until it is taken in again; see `raftkv.raft.stores`. This module
-finds such members, for the log, the health service and the member list.
+A *store* is a data directory with a unique id. The Raft membership records each voter's store, and a voter is *on
+record* while it uses that store. A member whose disk was replaced or rolled back has a different store. It still
+replicates the log, but its votes are ignored until it is readmitted; see `raftkv.raft.stores`.
+
+Nodes learn each other's stores from the *greeting*, the handshake that opens every peer stream. Mismatches appear in
+log messages, the health service and the member list.
+
+A greeting also states the sender's *feature level*: the newest log entry format it supports. Ours is `LEVEL`.
 """
 
 from __future__ import annotations
@@ -18,13 +23,13 @@ from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.peers.greeting import LEVEL, RESTRICTIONS_LEVEL, Greeting
 from raftkv.server.peers.links import NO_MEMBER, Peers
 
-# Why the votes of a member do not count; also shown in the member list.
+# The reasons why a member's votes may be ignored. These strings are shown in the member list.
 NOT_ON_RECORD = "store not on record"
 NOT_A_MEMBER = "not a member"
 
 
 class StoreCheck:
-    """What one node knows of its own store and of the other members' stores."""
+    """Tracks the stores of this node and its peers, and whether they are on record."""
 
     def __init__(
         self,
@@ -38,9 +43,9 @@ class StoreCheck:
         Args:
             config: this node's name and address.
             storage: gives this node's store a new id when the store has lost entries.
-            raft: has the record of stores.
-            peers: opens the streams again when this node's greeting has changed.
-            on_address: called with the address at which a peer says that it listens.
+            raft: provides the recorded stores.
+            peers: used to reconnect when this node has a new greeting to send.
+            on_address: called with a peer's id and the address that it advertises.
         """
         self._config = config
         self._storage = storage
@@ -48,68 +53,72 @@ class StoreCheck:
         self._peers = peers
         self._on_address = on_address
         self._peer_stores: dict[NodeId, Store] = {}  # the store in each peer's last greeting
-        self._levels: dict[NodeId, int] = {}  # the feature level of each peer
-        self._refused_by: set[NodeId] = set()  # peers that say this node is no member
-        self._other_store: StoreId = 0
-        """Used while this node has no record of stores: the other store that a peer has on record for it, or 0."""
+        self._peer_feature_levels: dict[NodeId, int] = {}  # the level in each peer's last greeting
+        self._refused_by: set[NodeId] = set()  # peers that have rejected this node as a non-member
+        self._conflicting_store_id: StoreId = 0
+        """A different store id that a peer has recorded for this node, or 0. A node with an empty disk has no records,
+        so it relies on its peers' records."""
         self.reason = ""
-        """Why this node's votes and acknowledgements do not count; empty while they do."""
-        self.on_uncounted: Callable[[], object] = lambda: None
+        """The reason why this node's votes and acknowledgements are ignored, or "" if they count."""
+        self.on_votes_ignored: Callable[[], object] = lambda: None
         """Called when this node's votes no longer count because its store is not on record."""
 
     def greeting(self, peer: NodeId) -> Greeting:
-        """What this node says of itself when it dials `peer`."""
+        """Return the greeting to send when this node connects to `peer`."""
         raft = self._raft
-        recorded, recorded_last = raft.expected_store(peer)
+        recorded_store_id, recorded_last_index = raft.expected_store(peer)
         return Greeting(
             store=raft.store,
             term=raft.term,
-            last=raft.log.durable,
-            blank=not raft.conf.members(),
-            recorded=recorded,
-            recorded_last=recorded_last,
+            last=raft.log.durable,  # the last log index on disk
+            blank=not raft.conf.members(),  # true if this node has not received any membership yet
+            recorded=recorded_store_id,
+            recorded_last=recorded_last_index,
             address=self._config.advertise_peer,
         )
 
     def on_greeted(self, sender: NodeId, greeting: Greeting) -> str:
-        """Take in the greeting of a new stream from `sender`; returns why the stream is refused, or an empty text."""
+        """Process the greeting of a new stream from `sender`. Return a reason to reject the stream, or "" to accept."""
         raft = self._raft
-        self._levels[sender] = greeting.level
+        self._peer_feature_levels[sender] = greeting.level
+        # Users, roles and quotas (*restrictions*) in the state machine require at least `RESTRICTIONS_LEVEL`.
         if greeting.level < RESTRICTIONS_LEVEL and self._storage.machine.has_had_restrictions:
             return (
                 "this cluster has users, roles or quotas, which this node's version would ignore: start the node with "
-                "the version that the others run"
+                "the same version as the other members"
             )
-        if not greeting.version:  # the sender runs a version from before the record of stores
+        if not greeting.version:  # the sender runs an old version that does not record stores
             if raft.store_records:
                 return (
-                    "this cluster has a record of its members' stores, of which this node's version knows nothing: "
-                    "start the node with the version that the others run"
+                    "this cluster records its members' stores, which this node's version does not support: "
+                    "start the node with the same version as the other members"
                 )
             return ""
         self._peer_stores[sender] = greeting.store
         self._refused_by.discard(sender)
-        lost_before = len(raft.lost_stores)  # stores that lack entries which they had acknowledged
+        lost_store_count = len(raft.lost_stores)  # a store is *lost* if it lacks entries that it acknowledged
         raft.peer_connected(sender, greeting.store, greeting.term, greeting.last, blank=greeting.blank)
-        if len(raft.lost_stores) > lost_before:
-            self._peers.redial(sender)  # this node's next greeting tells the sender that its store has lost entries
+        if len(raft.lost_stores) > lost_store_count:
+            # The sender's store has lost entries. Reconnect, so that the sender learns this from a new greeting.
+            self._peers.redial(sender)
         self._on_address(sender, greeting.address)
+        # The store `recorded` once had entries up to `recorded_last`. If its log is shorter now, the store is lost.
         if greeting.recorded == raft.store.id and greeting.recorded_last > raft.log.durable:
             self._renew_store(sender)
         elif greeting.recorded and not raft.store_records:  # this node has no record yet, but the sender has one
-            self._other_store = greeting.recorded if greeting.recorded != raft.store.id else 0
-            raft.is_replaced = self._other_store != 0
+            self._conflicting_store_id = greeting.recorded if greeting.recorded != raft.store.id else 0
+            raft.is_replaced = self._conflicting_store_id != 0  # whether this node's disk was replaced
         self.update()
         return ""
 
     def on_refused(self, peer: NodeId, reason: str) -> None:
-        """`peer` has refused this node's stream."""
-        if reason.endswith(NO_MEMBER):
+        """Record that `peer` has rejected this node's stream."""
+        if reason.endswith(NO_MEMBER):  # the peer does not know this node as a member
             self._refused_by.add(peer)
             self.update()
 
     def _renew_store(self, sender: NodeId) -> None:
-        """Give this store a new id: it lacks entries that it had acknowledged, so it is no longer the same store."""
+        """Give this node's store a new id, because `sender` reports the store as lost."""
         raft = self._raft
         structlog.get_logger().error("store_lost", peer=f"{sender:x}", has=raft.log.durable)
         raft.adopt_store(self._storage.renew_store())
@@ -117,16 +126,16 @@ class StoreCheck:
 
     @property
     def feature_level(self) -> int:
-        """The highest level that all members have, as far as this node knows; see `greeting.LEVEL`."""
-        others = set(self._raft.conf.members()) - {self._raft.node_id}
-        return min([LEVEL, *(self._levels.get(member, 0) for member in others)])
+        """The highest feature level that all members are known to support."""
+        peer_ids = set(self._raft.conf.members()) - {self._raft.node_id}
+        return min([LEVEL, *(self._peer_feature_levels.get(member, 0) for member in peer_ids)])
 
     def has_seen(self, member: NodeId) -> bool:
-        """Whether the member has been started, as far as this node knows."""
+        """Return whether the member has been started, as far as this node knows."""
         return member in self._peer_stores or member == self._raft.node_id
 
     def reason_of(self, member: NodeId) -> str:
-        """Why the votes and acknowledgements of a member do not count; empty while they do."""
+        """Return the reason why a member's votes and acknowledgements are ignored, or "" if they count."""
         raft = self._raft
         if member == raft.node_id:
             return self.reason
@@ -136,18 +145,19 @@ class StoreCheck:
         return NOT_ON_RECORD if record.store != store.id or store.id in raft.lost_stores else ""
 
     def update(self) -> None:
-        """Recompute whether this node's votes count, and log it when that changes."""
+        """Recompute whether this node's votes count, and log any change."""
         raft = self._raft
         if raft.store_records:
-            self._other_store = 0
-            # In a reunion (see `raftkv.raft.stores`), this node's votes count even if its store is not on record.
-            is_uncounted = raft.conf.is_voter(raft.node_id) and not raft.on_record and not raft.reunion
+            self._conflicting_store_id = 0
+            # A *reunion* is the recovery mode after a whole cluster was copied to new disks. During a reunion, votes
+            # count even from stores that are not on record.
+            votes_are_ignored = raft.conf.is_voter(raft.node_id) and not raft.on_record and not raft.reunion
         else:
-            is_uncounted = self._other_store != 0
-        # A refusal alone proves nothing, because a peer that lags may not know of this node yet. But while this node
-        # hears a leader, it is a member.
+            votes_are_ignored = self._conflicting_store_id != 0
+        # A rejection alone does not prove removal, because a lagging peer may not know about this node yet. This node
+        # is still a member as long as a leader is in contact with it.
         is_removed = bool(self._refused_by) and not raft.leader
-        reason = NOT_A_MEMBER if is_removed else NOT_ON_RECORD if is_uncounted else ""
+        reason = NOT_A_MEMBER if is_removed else NOT_ON_RECORD if votes_are_ignored else ""
         if reason == self.reason:
             return
         self.reason = reason
@@ -155,16 +165,16 @@ class StoreCheck:
         if reason == NOT_A_MEMBER:
             log.error(
                 "not_a_member",
-                detail="the other nodes say that this one was removed from the cluster, or never added",
-                way_out="stop it; to use the machine again, empty the data directory and start the node with --join",
+                detail="the other nodes report that this node was removed from the cluster or was never added",
+                way_out="stop the node; to reuse the machine, empty the data directory and restart with --join",
             )
         elif reason:
             log.error(
                 "store_not_on_record",
-                detail="the data directory is not the one with which this member votes: it is new, a copy, or set "
-                "back. The node follows the cluster, but its votes and acknowledgements do not count",
+                detail="the data directory is not the one on record for this member: it is new, a copy, or has been "
+                "rolled back. The node still replicates the log, but its votes and acknowledgements do not count",
                 way_out=f"run `raftkv member replace {self._config.name}`, or start the node with --rejoin",
             )
-            self.on_uncounted()
+            self.on_votes_ignored()
         else:
             log.info("store_on_record")

@@ -1,11 +1,12 @@
 """Converts the messages between nodes to protobuf and back.
 
-The .proto keeps some names of the first release:
+Some names in the .proto file date from the first release, and differ from the names in Python:
 
-    ask, answer   a request and its reply
-    look          asks for the time that leases have left
-    eager         `wants_commit_notice`
-    copies        `copies_needed`
+    .proto        Python
+    ask, answer   request, reply
+    look          `query`: the leases whose remaining time is requested
+    eager         `wants_commit_notice`: the follower wants to be notified of each commit immediately
+    copies        `copies_needed`: how many members of a new cluster must have an entry before it is committed
 
 The fields are described in `raftkv.raft.messages` and, for the membership, in `raftkv.raft.types`.
 """
@@ -36,24 +37,28 @@ PeerMessage = (
     | TraceRequest
     | TraceReply
 )
-"""Every message that one node sends to another on its stream. `pb.PeerMessage` is the protobuf form of each."""
+"""Any message on the long-lived stream between two nodes. Its protobuf form is `pb.PeerMessage`."""
 
-_NORMAL = EntryKind.NORMAL  # nearly all entries have this kind, and `EntryKind(kind)` takes longer than a constant
+_NORMAL = EntryKind.NORMAL  # nearly all entries have this kind, and a constant is faster than `EntryKind(kind)`
 
-# Each function up to `_TO_WIRE` fills in the protobuf form (`out`) of one kind of message. The functions after it
-# read the protobuf form (`p`).
+# Encoders. Each function copies one type of message into the protobuf message `out`.
 
 
-def _append(out: pb.PeerMessage, message: m.Append) -> None:
+def _encode_append(out: pb.PeerMessage, message: m.Append) -> None:
     append = out.append
     append.term = message.term
     append.prev_index = message.prev_index
     append.prev_term = message.prev_term
     append.commit = message.commit
-    append.entries.extend([pb.RaftEntry(index=e.index, term=e.term, kind=e.kind, data=e.data) for e in message.entries])
+    append.entries.extend(
+        [
+            pb.RaftEntry(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)
+            for entry in message.entries
+        ]
+    )
 
 
-def _append_reply(out: pb.PeerMessage, message: m.AppendReply) -> None:
+def _encode_append_reply(out: pb.PeerMessage, message: m.AppendReply) -> None:
     out.append_reply.CopyFrom(
         pb.RaftAppendReply(
             term=message.term,
@@ -65,27 +70,27 @@ def _append_reply(out: pb.PeerMessage, message: m.AppendReply) -> None:
     )
 
 
-def _heartbeat(out: pb.PeerMessage, message: m.Heartbeat) -> None:
+def _encode_heartbeat(out: pb.PeerMessage, message: m.Heartbeat) -> None:
     heartbeat = out.heartbeat
     heartbeat.term = message.term
     heartbeat.commit = message.commit
-    heartbeat.token = message.token
+    heartbeat.token = message.token  # the heartbeat round
 
 
-def _heartbeat_reply(out: pb.PeerMessage, message: m.HeartbeatReply) -> None:
+def _encode_heartbeat_reply(out: pb.PeerMessage, message: m.HeartbeatReply) -> None:
     out.heartbeat_reply.term = message.term
     out.heartbeat_reply.token = message.token
     if message.wants_commit_notice:
         out.heartbeat_reply.eager = True
-    if message.disk_ticks:
+    if message.disk_ticks:  # the sender's disk write latency, in Raft ticks
         out.heartbeat_reply.disk_ticks = message.disk_ticks
 
 
-def _pre_vote(out: pb.PeerMessage, message: m.PreVote) -> None:
+def _encode_pre_vote(out: pb.PeerMessage, message: m.PreVote) -> None:
     out.pre_vote.CopyFrom(pb.RaftPreVote(term=message.term, last_index=message.last_index, last_term=message.last_term))
 
 
-def _pre_vote_reply(out: pb.PeerMessage, message: m.PreVoteReply) -> None:
+def _encode_pre_vote_reply(out: pb.PeerMessage, message: m.PreVoteReply) -> None:
     out.pre_vote_reply.CopyFrom(
         pb.RaftPreVoteReply(
             term=message.term,
@@ -97,18 +102,18 @@ def _pre_vote_reply(out: pb.PeerMessage, message: m.PreVoteReply) -> None:
     )
 
 
-def _vote(out: pb.PeerMessage, message: m.Vote) -> None:
+def _encode_vote(out: pb.PeerMessage, message: m.Vote) -> None:
     out.vote.CopyFrom(
         pb.RaftVote(
             term=message.term,
             last_index=message.last_index,
             last_term=message.last_term,
-            transfer=message.transfer,
+            transfer=message.transfer,  # whether the campaign is part of a leadership transfer
         )
     )
 
 
-def _vote_reply(out: pb.PeerMessage, message: m.VoteReply) -> None:
+def _encode_vote_reply(out: pb.PeerMessage, message: m.VoteReply) -> None:
     out.vote_reply.CopyFrom(
         pb.RaftVoteReply(
             term=message.term, granted=message.granted, commit=message.commit, commit_term=message.commit_term
@@ -116,98 +121,107 @@ def _vote_reply(out: pb.PeerMessage, message: m.VoteReply) -> None:
     )
 
 
-def _timeout_now(out: pb.PeerMessage, message: m.TimeoutNow) -> None:
+def _encode_timeout_now(out: pb.PeerMessage, message: m.TimeoutNow) -> None:
     out.timeout_now.CopyFrom(pb.RaftTimeoutNow(term=message.term, last_index=message.last_index))
 
 
-def _read_index(out: pb.PeerMessage, message: m.ReadIndex) -> None:
+def _encode_read_index(out: pb.PeerMessage, message: m.ReadIndex) -> None:
     out.read_index.CopyFrom(pb.RaftReadIndex(term=message.term, context=message.context))
 
 
-def _read_index_reply(out: pb.PeerMessage, message: m.ReadIndexReply) -> None:
+def _encode_read_index_reply(out: pb.PeerMessage, message: m.ReadIndexReply) -> None:
     out.read_index_reply.CopyFrom(
         pb.RaftReadIndexReply(term=message.term, context=message.context, index=message.index)
     )
 
 
-def _forward(out: pb.PeerMessage, message: Forward) -> None:
+def _encode_forward(out: pb.PeerMessage, message: Forward) -> None:
+    """Encode the client commands that a follower forwards to the leader."""
     forward = out.forward
     forward.term = message.term
-    forward.incarnation = message.incarnation
-    forward.commands.extend([pb.ForwardedCommand(seq=c.seq, kind=c.kind, payload=c.payload) for c in message.commands])
-
-
-def _lease_request(out: pb.PeerMessage, message: LeaseRequest) -> None:
-    ask = out.lease_ask
-    ask.term = message.term
-    ask.context = message.context
-    ask.renew.extend(message.renew)
-    ask.look.extend(message.query)
-
-
-def _lease_reply(out: pb.PeerMessage, message: LeaseReply) -> None:
-    answer = out.lease_answer
-    answer.term = message.term
-    answer.context = message.context
-    answer.leases.extend(
+    forward.incarnation = message.incarnation  # this id changes whenever the sender restarts
+    forward.commands.extend(
         [
-            pb.LeaseLeft(id=left.lease, remaining_ms=left.remaining_ms, granted_ms=left.granted_ms)
-            for left in message.leases
+            pb.ForwardedCommand(seq=command.seq, kind=command.kind, payload=command.payload)
+            for command in message.commands
         ]
     )
 
 
-def _hash_request(out: pb.PeerMessage, message: StateHashRequest) -> None:
+def _encode_lease_request(out: pb.PeerMessage, message: LeaseRequest) -> None:
+    request = out.lease_ask
+    request.term = message.term
+    request.context = message.context  # a request id, which the reply echoes
+    request.renew.extend(message.renew)
+    request.look.extend(message.query)
+
+
+def _encode_lease_reply(out: pb.PeerMessage, message: LeaseReply) -> None:
+    reply = out.lease_answer
+    reply.term = message.term
+    reply.context = message.context
+    reply.leases.extend(
+        [
+            pb.LeaseLeft(id=time_left.lease, remaining_ms=time_left.remaining_ms, granted_ms=time_left.granted_ms)
+            for time_left in message.leases
+        ]
+    )
+
+
+def _encode_hash_request(out: pb.PeerMessage, message: StateHashRequest) -> None:
+    """Encode a request for a member's state hash. `round` identifies the corruption check."""
     out.hash_ask.CopyFrom(
         pb.HashAsk(term=message.term, round=message.round, index=message.index, format=message.format)
     )
 
 
-def _hash_reply(out: pb.PeerMessage, message: StateHashReply) -> None:
+def _encode_hash_reply(out: pb.PeerMessage, message: StateHashReply) -> None:
     out.hash_answer.CopyFrom(
         pb.HashAnswer(term=message.term, round=message.round, index=message.index, hash=message.hash)
     )
 
 
-def _hash_verdict(out: pb.PeerMessage, message: StateHashVerdict) -> None:
+def _encode_hash_verdict(out: pb.PeerMessage, message: StateHashVerdict) -> None:
+    """Encode the majority's hash, for a member whose hash differs."""
     out.hash_verdict.CopyFrom(
         pb.HashVerdict(term=message.term, index=message.index, hash=message.hash, format=message.format)
     )
 
 
-def _trace_request(out: pb.PeerMessage, message: TraceRequest) -> None:
+def _encode_trace_request(out: pb.PeerMessage, message: TraceRequest) -> None:
+    """Encode a request for the leader's timings of a forwarded command. `checksum` identifies the command."""
     out.trace_ask.CopyFrom(pb.TraceAsk(checksum=message.checksum))
 
 
-def _trace_reply(out: pb.PeerMessage, message: TraceReply) -> None:
+def _encode_trace_reply(out: pb.PeerMessage, message: TraceReply) -> None:
     out.trace_answer.CopyFrom(pb.TraceAnswer(**asdict(message)))
 
 
 _TO_WIRE: dict[type, Callable[..., None]] = {
-    m.Append: _append,
-    m.AppendReply: _append_reply,
-    m.Heartbeat: _heartbeat,
-    m.HeartbeatReply: _heartbeat_reply,
-    m.PreVote: _pre_vote,
-    m.PreVoteReply: _pre_vote_reply,
-    m.Vote: _vote,
-    m.VoteReply: _vote_reply,
-    m.TimeoutNow: _timeout_now,
-    m.ReadIndex: _read_index,
-    m.ReadIndexReply: _read_index_reply,
-    Forward: _forward,
-    LeaseRequest: _lease_request,
-    LeaseReply: _lease_reply,
-    StateHashRequest: _hash_request,
-    StateHashReply: _hash_reply,
-    StateHashVerdict: _hash_verdict,
-    TraceRequest: _trace_request,
-    TraceReply: _trace_reply,
+    m.Append: _encode_append,
+    m.AppendReply: _encode_append_reply,
+    m.Heartbeat: _encode_heartbeat,
+    m.HeartbeatReply: _encode_heartbeat_reply,
+    m.PreVote: _encode_pre_vote,
+    m.PreVoteReply: _encode_pre_vote_reply,
+    m.Vote: _encode_vote,
+    m.VoteReply: _encode_vote_reply,
+    m.TimeoutNow: _encode_timeout_now,
+    m.ReadIndex: _encode_read_index,
+    m.ReadIndexReply: _encode_read_index_reply,
+    Forward: _encode_forward,
+    LeaseRequest: _encode_lease_request,
+    LeaseReply: _encode_lease_reply,
+    StateHashRequest: _encode_hash_request,
+    StateHashReply: _encode_hash_reply,
+    StateHashVerdict: _encode_hash_verdict,
+    TraceRequest: _encode_trace_request,
+    TraceReply: _encode_trace_reply,
 }
 
 
 def to_batch(messages: Sequence[PeerMessage]) -> pb.PeerBatch:
-    """All messages that go to a peer now, as one message on its stream."""
+    """Convert a list of messages for one peer to a single protobuf batch."""
     batch = pb.PeerBatch()
     add = batch.messages.add
     for message in messages:
@@ -215,75 +229,94 @@ def to_batch(messages: Sequence[PeerMessage]) -> pb.PeerBatch:
     return batch
 
 
-def _from_append(p: pb.RaftAppend) -> m.Append:
-    entries = tuple([Entry(e.index, e.term, _NORMAL if e.kind == 0 else EntryKind(e.kind), e.data) for e in p.entries])
-    return m.Append(p.term, p.prev_index, p.prev_term, entries, p.commit)
+def _decode_append(proto: pb.RaftAppend) -> m.Append:
+    entries = tuple(
+        [
+            Entry(entry.index, entry.term, _NORMAL if entry.kind == 0 else EntryKind(entry.kind), entry.data)
+            for entry in proto.entries
+        ]
+    )
+    return m.Append(proto.term, proto.prev_index, proto.prev_term, entries, proto.commit)
 
 
-def _from_forward(p: pb.Forward) -> Forward:
-    return Forward(p.term, p.incarnation, tuple([Command(c.seq, c.kind, c.payload) for c in p.commands]))
+def _decode_forward(proto: pb.Forward) -> Forward:
+    return Forward(
+        proto.term,
+        proto.incarnation,
+        tuple([Command(command.seq, command.kind, command.payload) for command in proto.commands]),
+    )
 
 
-def _from_lease_reply(p: pb.LeaseAnswer) -> LeaseReply:
-    leases = tuple([LeaseTimeLeft(left.id, left.remaining_ms, left.granted_ms) for left in p.leases])
-    return LeaseReply(p.term, p.context, leases)
+def _decode_lease_reply(proto: pb.LeaseAnswer) -> LeaseReply:
+    leases = tuple(
+        [LeaseTimeLeft(time_left.id, time_left.remaining_ms, time_left.granted_ms) for time_left in proto.leases]
+    )
+    return LeaseReply(proto.term, proto.context, leases)
 
 
-# By the field of `pb.PeerMessage` that is set.
+# Decoders, keyed by the name of the `oneof` field that is set in `pb.PeerMessage`.
 _FROM_WIRE: dict[str, Callable[[pb.PeerMessage], PeerMessage]] = {
-    "append": lambda p: _from_append(p.append),
-    "append_reply": lambda p: m.AppendReply(
-        p.append_reply.term,
-        p.append_reply.index,
-        p.append_reply.rejected,
-        p.append_reply.hint_index,
-        p.append_reply.hint_term,
+    "append": lambda proto: _decode_append(proto.append),
+    "append_reply": lambda proto: m.AppendReply(
+        proto.append_reply.term,
+        proto.append_reply.index,
+        proto.append_reply.rejected,
+        proto.append_reply.hint_index,
+        proto.append_reply.hint_term,
     ),
-    "heartbeat": lambda p: m.Heartbeat(p.heartbeat.term, p.heartbeat.commit, p.heartbeat.token),
-    "heartbeat_reply": lambda p: m.HeartbeatReply(
-        p.heartbeat_reply.term, p.heartbeat_reply.token, p.heartbeat_reply.eager, p.heartbeat_reply.disk_ticks
+    "heartbeat": lambda proto: m.Heartbeat(proto.heartbeat.term, proto.heartbeat.commit, proto.heartbeat.token),
+    "heartbeat_reply": lambda proto: m.HeartbeatReply(
+        proto.heartbeat_reply.term,
+        proto.heartbeat_reply.token,
+        proto.heartbeat_reply.eager,
+        proto.heartbeat_reply.disk_ticks,
     ),
-    "pre_vote": lambda p: m.PreVote(p.pre_vote.term, p.pre_vote.last_index, p.pre_vote.last_term),
-    "pre_vote_reply": lambda p: m.PreVoteReply(
-        p.pre_vote_reply.term,
-        p.pre_vote_reply.granted,
-        p.pre_vote_reply.commit,
-        p.pre_vote_reply.commit_term,
-        p.pre_vote_reply.disk_ticks,
+    "pre_vote": lambda proto: m.PreVote(proto.pre_vote.term, proto.pre_vote.last_index, proto.pre_vote.last_term),
+    "pre_vote_reply": lambda proto: m.PreVoteReply(
+        proto.pre_vote_reply.term,
+        proto.pre_vote_reply.granted,
+        proto.pre_vote_reply.commit,
+        proto.pre_vote_reply.commit_term,
+        proto.pre_vote_reply.disk_ticks,
     ),
-    "vote": lambda p: m.Vote(p.vote.term, p.vote.last_index, p.vote.last_term, p.vote.transfer),
-    "vote_reply": lambda p: m.VoteReply(
-        p.vote_reply.term, p.vote_reply.granted, p.vote_reply.commit, p.vote_reply.commit_term
+    "vote": lambda proto: m.Vote(proto.vote.term, proto.vote.last_index, proto.vote.last_term, proto.vote.transfer),
+    "vote_reply": lambda proto: m.VoteReply(
+        proto.vote_reply.term, proto.vote_reply.granted, proto.vote_reply.commit, proto.vote_reply.commit_term
     ),
-    "timeout_now": lambda p: m.TimeoutNow(p.timeout_now.term, p.timeout_now.last_index),
-    "read_index": lambda p: m.ReadIndex(p.read_index.term, p.read_index.context),
-    "read_index_reply": lambda p: m.ReadIndexReply(
-        p.read_index_reply.term, p.read_index_reply.context, p.read_index_reply.index
+    "timeout_now": lambda proto: m.TimeoutNow(proto.timeout_now.term, proto.timeout_now.last_index),
+    "read_index": lambda proto: m.ReadIndex(proto.read_index.term, proto.read_index.context),
+    "read_index_reply": lambda proto: m.ReadIndexReply(
+        proto.read_index_reply.term, proto.read_index_reply.context, proto.read_index_reply.index
     ),
-    "forward": lambda p: _from_forward(p.forward),
-    "lease_ask": lambda p: LeaseRequest(
-        p.lease_ask.term, p.lease_ask.context, tuple(p.lease_ask.renew), tuple(p.lease_ask.look)
+    "forward": lambda proto: _decode_forward(proto.forward),
+    "lease_ask": lambda proto: LeaseRequest(
+        proto.lease_ask.term, proto.lease_ask.context, tuple(proto.lease_ask.renew), tuple(proto.lease_ask.look)
     ),
-    "lease_answer": lambda p: _from_lease_reply(p.lease_answer),
-    "hash_ask": lambda p: StateHashRequest(p.hash_ask.term, p.hash_ask.round, p.hash_ask.index, p.hash_ask.format),
-    "hash_answer": lambda p: StateHashReply(
-        p.hash_answer.term, p.hash_answer.round, p.hash_answer.index, p.hash_answer.hash
+    "lease_answer": lambda proto: _decode_lease_reply(proto.lease_answer),
+    "hash_ask": lambda proto: StateHashRequest(
+        proto.hash_ask.term, proto.hash_ask.round, proto.hash_ask.index, proto.hash_ask.format
     ),
-    "hash_verdict": lambda p: StateHashVerdict(
-        p.hash_verdict.term, p.hash_verdict.index, p.hash_verdict.hash, p.hash_verdict.format
+    "hash_answer": lambda proto: StateHashReply(
+        proto.hash_answer.term, proto.hash_answer.round, proto.hash_answer.index, proto.hash_answer.hash
     ),
-    "trace_ask": lambda p: TraceRequest(p.trace_ask.checksum),
-    "trace_answer": lambda p: TraceReply(
-        p.trace_answer.checksum, p.trace_answer.proposed_us, p.trace_answer.synced_us, p.trace_answer.committed_us
+    "hash_verdict": lambda proto: StateHashVerdict(
+        proto.hash_verdict.term, proto.hash_verdict.index, proto.hash_verdict.hash, proto.hash_verdict.format
+    ),
+    "trace_ask": lambda proto: TraceRequest(proto.trace_ask.checksum),
+    "trace_answer": lambda proto: TraceReply(
+        proto.trace_answer.checksum,
+        proto.trace_answer.proposed_us,
+        proto.trace_answer.synced_us,
+        proto.trace_answer.committed_us,
     ),
 }
 
 
 def from_batch(batch: pb.PeerBatch) -> list[PeerMessage]:
-    """The messages of one batch, in order. Messages of a kind that this version does not know are left out.
+    """Return the messages of a batch, in order. Skip message types that this version does not know.
 
     Raises:
-        ValueError: a log entry has a kind that this version does not know. An entry must not be left out.
+        ValueError: a log entry has an unknown kind. Unlike a message, a log entry cannot be skipped safely.
     """
     messages = []
     for message in batch.messages:
@@ -295,7 +328,7 @@ def from_batch(batch: pb.PeerBatch) -> list[PeerMessage]:
 
 
 def size_hint(message: PeerMessage) -> int:
-    """The approximate size of a message in bytes: its data, and a constant for all other fields."""
+    """Estimate a message's size in bytes. The numbers are rough overheads per message and per list item."""
     if isinstance(message, m.Append):
         return 32 + sum([len(entry.data) + 16 for entry in message.entries])
     if isinstance(message, Forward):
@@ -308,6 +341,10 @@ def size_hint(message: PeerMessage) -> int:
 
 
 def conf_to_wire(conf: ConfState) -> pb.ConfState:
+    # raftkv adds to etcd's fields:
+    # - `joining` lists the learners that will be promoted automatically.
+    # - `stores` identifies the voters' data directories.
+    # - `founders` lists the members that must take part in forming a new cluster.
     return pb.ConfState(
         voters=conf.voters,
         outgoing=conf.outgoing,
@@ -321,17 +358,17 @@ def conf_to_wire(conf: ConfState) -> pb.ConfState:
     )
 
 
-def conf_from_wire(p: pb.ConfState) -> ConfState:
+def conf_from_wire(proto: pb.ConfState) -> ConfState:
     return ConfState(
-        voters=tuple(p.voters),
-        outgoing=tuple(p.outgoing),
-        learners=tuple(p.learners),
-        learners_next=tuple(p.learners_next),
-        auto_leave=p.auto_leave,
-        joining=tuple(p.joining),
-        stores=tuple([StoreRecord(record.node, record.store, record.last) for record in p.stores]),
-        founders=tuple(p.founders),
-        copies_needed=p.copies,
+        voters=tuple(proto.voters),
+        outgoing=tuple(proto.outgoing),
+        learners=tuple(proto.learners),
+        learners_next=tuple(proto.learners_next),
+        auto_leave=proto.auto_leave,
+        joining=tuple(proto.joining),
+        stores=tuple([StoreRecord(record.node, record.store, record.last) for record in proto.stores]),
+        founders=tuple(proto.founders),
+        copies_needed=proto.copies,
     )
 
 
@@ -339,5 +376,5 @@ def meta_to_wire(meta: SnapshotMeta) -> pb.SnapshotMeta:
     return pb.SnapshotMeta(index=meta.index, term=meta.term, conf=conf_to_wire(meta.conf))
 
 
-def meta_from_wire(p: pb.SnapshotMeta) -> SnapshotMeta:
-    return SnapshotMeta(p.index, p.term, conf_from_wire(p.conf))
+def meta_from_wire(proto: pb.SnapshotMeta) -> SnapshotMeta:
+    return SnapshotMeta(proto.index, proto.term, conf_from_wire(proto.conf))

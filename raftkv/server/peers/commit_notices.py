@@ -1,16 +1,18 @@
-"""Decides how soon the followers hear that an entry is committed.
+"""Decides when the leader sends a *commit notice*, an extra message that tells followers the new commit index.
 
-A node shows only entries that it knows to be committed. Until a follower hears of a commit, a serializable read there
-returns an old value, and a watch "from now" begins too early. If a request at the follower waits for the commit, the
-leader notifies it at once. Otherwise it hears of the commit with the next append or the next tick. That is too late for
-a client that writes, and then reads from another node. So both sides act:
+A node only exposes entries that it knows are committed. Until a follower learns of a commit, its serializable reads
+return the old value, and a new watch starts at an older revision. If a request on a follower is waiting for the commit,
+the leader notifies that follower immediately.
 
-    the leader    answers the first write after a pause --> notifies all followers as soon as the answer is sent
-                  answers a later write --> notifies them when no other write has been committed for `PAUSE_S`
-    a follower    is read or watched --> asks the leader to notify it of each commit at once, until it has been neither
-                                         read nor watched for `READER_IDLE_S`
+Without a notice, the other followers would learn of the commit only with the next append or Raft tick. That is too late
+for a client that writes to one node and then reads from another. Three rules shorten this delay:
 
-Clients that write without a pause cost no additional messages, unless other clients read from the followers.
+- If a write follows a pause, the leader notifies all followers right after it has responded to the client.
+- During a series of writes, the leader notifies all followers once nothing has been committed for `PAUSE_S`.
+- A follower with readers or watchers asks the leader to notify it of every commit immediately. It withdraws that
+  request after `READER_IDLE_S` without reads or watches.
+
+Continuous writes therefore cause no extra messages, unless clients are also reading from the followers.
 """
 
 from __future__ import annotations
@@ -19,14 +21,17 @@ import asyncio
 from collections.abc import Callable
 
 PAUSE_S = 0.002
-"""Time without a write that counts as a pause. A client that writes in a loop is usually quicker. On a busy machine, it
-may need as long as its last write took. Then only a longer time counts as a pause, up to `PAUSE_S_MAX`."""
+"""The lower bound for the *pause threshold*, the shortest gap between writes that counts as a pause.
+
+A client that writes in a loop usually leaves gaps below `PAUSE_S`. On a busy machine, both writes and gaps take longer,
+so the threshold follows the duration of the last write.
+"""
 PAUSE_S_MAX = 0.01
-"""After this time the next tick notifies the followers anyway."""
+"""The upper bound for the pause threshold. During a longer gap, a tick notifies the followers anyway."""
 
 READER_IDLE_S = 10.0
-"""For this long after a read, the leader notifies this node of each commit at once. A client that reads less often can
-wait for a tick."""
+"""A follower keeps asking for immediate commit notices for this long after a read. Less frequent readers can tolerate a
+delay of one tick."""
 
 
 class CommitNotices:
@@ -38,55 +43,69 @@ class CommitNotices:
         """
         Args:
             loop: the node's event loop.
-            is_idle: whether all entries are committed. If not, the appends tell the followers the commit index.
+            is_idle: returns whether all entries are committed. If some are not, no notice is needed, because append
+                messages carry the commit index.
             notify: sends the commit index to all followers.
         """
         self._loop = loop
         self._is_idle = is_idle
         self._notify = notify
-        self._appended_at = self._committed_at = 0.0  # times of the loop
-        self._pause_s = PAUSE_S  # what counts as a pause at present
-        self._after_pause = True  # the last entry was appended after a pause
-        self._is_due = False  # whether `_notify_after` will be called
+        self._appended_at = self._committed_at = 0.0  # in event-loop time
+        self._pause_s = PAUSE_S  # the current pause threshold
+        self._appended_after_pause = True  # whether the latest append followed a pause
+        self._is_notice_scheduled = False
 
     def appended(self) -> None:
-        """Entries were appended to the log."""
+        """Record that entries were appended to the log."""
         self._appended_at = self._loop.time()
-        self._after_pause = self._appended_at - self._committed_at > self._pause_s
+        self._appended_after_pause = self._appended_at - self._committed_at > self._pause_s
+
+    def client_is_active(self) -> None:
+        """Record a linearizable read. If it closely follows a commit, raise the pause threshold.
+
+        A client that alternates between writes and reads leaves a gap after each write. Unless the threshold is raised,
+        each of those gaps would count as a pause and cause a notice.
+        """
+        if self._loop.time() - self._committed_at <= self._pause_s:
+            self._pause_s = PAUSE_S_MAX
 
     def committed(self) -> None:
-        """Entries were committed and applied, and their clients are being answered."""
+        """Schedule a commit notice, now that entries have been committed and applied."""
         self._committed_at = self._loop.time()
-        # The difference is the time that the last write took.
+        # `_committed_at - _appended_at` is the duration of the last write.
         self._pause_s = min(max(PAUSE_S, self._committed_at - self._appended_at), PAUSE_S_MAX)
-        if self._is_due:
+        if self._is_notice_scheduled:
             return
-        self._is_due = True
-        if self._after_pause:
-            # The answers leave in the next round of the loop, and the notices in the round after it.
+        self._is_notice_scheduled = True
+        if self._appended_after_pause:
+            # The client responses go out in the next event-loop iteration. Wait two iterations, so that they go first.
             self._loop.call_soon(self._loop.call_soon, self._notify_after, 0.0)
         else:
             self._loop.call_later(self._pause_s, self._notify_after, self._pause_s)
 
     def _notify_after(self, pause_s: float) -> None:
-        """Notify the followers if nothing was committed for `pause_s`; otherwise wait for the rest of that time."""
-        left_s = self._committed_at + pause_s - self._loop.time()
-        if left_s > PAUSE_S / 4:  # a shorter rest is not worth a timer
-            self._loop.call_later(left_s, self._notify_after, pause_s)
+        """Notify the followers once writes have paused.
+
+        If `pause_s` is 0, do not wait. Otherwise wait for the current pause threshold, which may have changed since
+        this call was scheduled.
+        """
+        remaining_s = self._committed_at + (pause_s and self._pause_s) - self._loop.time()
+        if remaining_s > PAUSE_S / 4:  # a shorter wait is not worth another timer
+            self._loop.call_later(remaining_s, self._notify_after, pause_s)
             return
-        self._is_due = False
+        self._is_notice_scheduled = False
         if self._is_idle():
             self._notify()
 
 
 class LocalReaders:
-    """A follower's side: whether clients read or watch the state of this node."""
+    """The follower's side: tracks whether clients are reading or watching on this node."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_change: Callable[[bool], None]) -> None:
         """
         Args:
             loop: the node's event loop.
-            on_change: called with the new `is_active` when that changes.
+            on_change: called with the new value whenever `is_active` changes.
         """
         self._loop = loop
         self._on_change = on_change
@@ -96,19 +115,19 @@ class LocalReaders:
         """Whether the leader is asked to notify this node of each commit at once."""
 
     def set_watched(self, has_watches: bool) -> None:
-        """The first watch has begun, or the last one has ended."""
+        """Record whether this node has any watches."""
         self._has_watches = has_watches
         self.on_read()
 
     def on_read(self) -> None:
-        """A client reads the state of this node without asking the leader."""
+        """Record a read that is served from local state, without contacting the leader."""
         self._active_until = self._loop.time() + READER_IDLE_S
         if not self.is_active:
             self.is_active = True
             self._on_change(True)
 
     def work(self) -> None:
-        """Check whether no client has read for `READER_IDLE_S`. The node calls this several times a second."""
+        """Become inactive after `READER_IDLE_S` without reads or watches. Called several times per second."""
         if self.is_active and not self._has_watches and self._loop.time() > self._active_until:
             self.is_active = False
             self._on_change(False)

@@ -1,15 +1,16 @@
-"""What a node says of itself when it opens a stream to another.
+"""`Greeting`: the handshake metadata that a node (the caller) sends when it opens a stream to a peer.
 
-The greeting is sent as gRPC metadata. Nodes of older versions send only the first four headers, and ignore headers that
-they do not know.
+A *store* is a node's data directory, identified by an id. The cluster membership records which store each voter uses,
+so that a node with a lost or replaced disk can be detected.
+
+The greeting consists of the gRPC headers below. Older versions send only the first four, and ignore unknown headers.
 
     raftkv-cluster, raftkv-from, raftkv-to    ids of the cluster, of the caller, and of the called node
     raftkv-incarnation                        a number that changes with each start of the caller
 
-    raftkv-store      id of the caller's store (its data directory), then the ids that it had before, joined by dots
-    raftkv-log        the caller's term and the last index of its durable log; "blank" if it has no membership yet
-    raftkv-yours      the store that the membership records for the called node, and the last index that its log must
-                      have at least; absent if the caller does not know them
+    raftkv-store      the id of the caller's store, followed by the store's previous ids, separated by dots
+    raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
+    raftkv-yours      the store id and the last log index that the caller has recorded for the called node, if any
     raftkv-version    version of the caller's program
     raftkv-level      which log entries the caller understands; see LEVEL
     raftkv-address    where the caller listens for peers
@@ -24,13 +25,14 @@ import raftkv
 from raftkv.raft.types import UNKNOWN_STORE, Index, Store, StoreId, Term
 
 BLANK = "blank"
-"""In place of term and index, in `raftkv-log`."""
+"""The value of `raftkv-log` for a node that does not know the cluster's members yet."""
 LEVEL = 3
-"""The feature level of this version, which says which log entries it understands. A kind of entry that older versions
-would apply differently gets a new level, and is proposed only once all members have reached that level
-(`StoreCheck.feature_level`).
+"""The feature level of this raftkv version. The level says which kinds of log entries the version understands.
 
-    1    the record of stores: the conf state says which store each voter uses
+If older versions would apply a new kind of entry differently, add a level. Nodes propose such entries only after all
+members support that level. The levels added these features:
+
+    1    the membership records which store each voter uses
     2    leases with negative ids
     3    restrictions: users, roles, and quotas for prefixes
 """
@@ -39,27 +41,28 @@ RESTRICTIONS_LEVEL = 3
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """One greeting, without the first four headers."""
+    """The contents of a greeting, except for the cluster id, the node ids and the incarnation."""
 
     store: Store = UNKNOWN_STORE
     term: Term = 0
     last: Index = 0  # the last index of the caller's durable log
-    blank: bool = False  # the caller has no membership yet
+    blank: bool = False  # whether the caller knows no members yet
     recorded: StoreId = 0
-    """The store on record for the called node; 0 if that is not known."""
+    """The store id that the membership records for the called node, or 0 if unknown."""
     recorded_last: Index = 0
-    """The log of the recorded store must reach at least to this index."""
+    """The called node's last log index when its store was recorded. A shorter log has lost entries."""
     version: str = ""
-    """Empty if the caller is older than the record of stores."""
+    """The caller's raftkv version; empty if the caller predates feature level 1."""
     address: str = ""
     """Where the caller listens for peers."""
     level: int = 0
-    """See LEVEL. 0 if the caller is older than the record of stores; 1 if it is older than this header."""
+    """The caller's feature level. Older callers send no `raftkv-level` header. They count as level 1 if they send
+    `raftkv-store`, and as level 0 otherwise."""
 
     def headers(self) -> tuple[tuple[str, str], ...]:
-        """The greeting as gRPC metadata."""
+        """Return the greeting as gRPC metadata."""
         headers = [
-            ("raftkv-store", ".".join([f"{each:x}" for each in (self.store.id, *self.store.origins)])),
+            ("raftkv-store", ".".join([f"{store_id:x}" for store_id in (self.store.id, *self.store.origins)])),
             ("raftkv-log", BLANK if self.blank else f"{self.term:x}.{self.last:x}"),
             ("raftkv-version", raftkv.__version__),
             ("raftkv-level", f"{LEVEL:x}"),
@@ -71,17 +74,17 @@ class Greeting:
 
     @classmethod
     def from_headers(cls, headers: Mapping[str, str]) -> Greeting:
-        """The greeting in the metadata of a call.
+        """Parse a greeting from the metadata of a call.
 
         Raises:
             ValueError: a header is malformed.
         """
         if "raftkv-store" not in headers:
             return cls()
-        store, *origins = _numbers(headers["raftkv-store"])
+        store, *origins = _parse_hex_numbers(headers["raftkv-store"])
         log = headers.get("raftkv-log", BLANK)
-        term, last = (0, 0) if log == BLANK else _numbers(log)
-        recorded, recorded_last = _numbers(headers.get("raftkv-yours", "0.0"))
+        term, last = (0, 0) if log == BLANK else _parse_hex_numbers(log)
+        recorded, recorded_last = _parse_hex_numbers(headers.get("raftkv-yours", "0.0"))
         return cls(
             store=Store(store, tuple(origins)),
             term=term,
@@ -95,6 +98,6 @@ class Greeting:
         )
 
 
-def _numbers(text: str) -> list[int]:
-    """Hexadecimal numbers that are joined by dots."""
+def _parse_hex_numbers(text: str) -> list[int]:
+    """Parse dot-separated hexadecimal numbers."""
     return [int(part, 16) for part in text.split(".")]

@@ -17,57 +17,62 @@ from raftkv.server.peers.links import NO_MEMBER, PeerHandler
 
 
 class IncomingStreams:
-    """The streams from the peers to this node, as signs of life.
+    """Tracks the streams that peers have opened to this node, as evidence that those peers are alive.
 
-    While a stream is open, the process at its other end lives, whatever happens to other connections: when a process
-    ends, its kernel closes all its sockets. While a long message arrives, each part of it is a sign of life as well.
+    The kernel closes all sockets of a process that exits. An open stream therefore indicates that the peer is running,
+    even if other connections to it fail. The arrival of part of a large message also shows that the peer is running.
     """
 
     def __init__(self) -> None:
-        self._streams: dict[NodeId, Call] = {}  # the latest from each peer
-        self._messages: dict[NodeId, int] = {}  # how many have arrived from each peer
+        self._streams: dict[NodeId, Call] = {}  # the newest stream from each peer
+        self._message_counts: dict[NodeId, int] = {}  # the number of messages received from each peer
         self.received_bytes: dict[NodeId, int] = {}
         self._last_check: tuple[NodeId, int, int] = (0, 0, 0)
-        """From the last call of `is_amid_message`: the peer, its number of messages, and how often data had arrived."""
+        """(peer, message count, socket read count) as of the previous call to `is_receiving_message`."""
 
     def opened(self, peer: NodeId, stream: Call) -> None:
-        """A stream of `peer` was accepted; it replaces the peer's earlier stream."""
+        """Register an accepted stream from `peer`, replacing any earlier stream."""
         self._streams[peer] = stream
 
     def closed(self, peer: NodeId, stream: Call) -> None:
-        """A stream has ended."""
+        """Unregister a closed stream, unless a newer stream has already replaced it."""
         if self._streams.get(peer) is stream:
             del self._streams[peer]
 
     def received(self, peer: NodeId, size: int) -> None:
-        """A whole message of `size` bytes has arrived."""
+        """Count a complete message of `size` bytes."""
         self.received_bytes[peer] = self.received_bytes.get(peer, 0) + size
-        self._messages[peer] = self._messages.get(peer, 0) + 1
+        self._message_counts[peer] = self._message_counts.get(peer, 0) + 1
 
-    def end_removed(self, may_be_member: Callable[[NodeId], bool]) -> None:
-        """End the streams of removed members. Such a member opens its stream again, and is refused with the reason."""
+    def cancel_removed_members(self, may_be_member: Callable[[NodeId], bool]) -> None:
+        """Cancel the streams of removed members.
+
+        A removed node then reconnects and is rejected. The rejection tells the node that it was removed.
+        """
         for peer, stream in list(self._streams.items()):
             if not may_be_member(peer):
                 stream.cancel()
 
     def is_open(self, peer: NodeId) -> bool:
-        """Whether there is a stream from `peer`."""
+        """Return whether a stream from `peer` is open."""
         return peer in self._streams
 
-    def is_amid_message(self, peer: NodeId) -> bool:
-        """Whether data has arrived from `peer` since the last call, but no whole message.
+    def is_receiving_message(self, peer: NodeId) -> bool:
+        """Return whether `peer` has sent data, but no complete message, since this method was last called.
 
-        False if the last call was about another peer.
+        Return False if the previous call named a different peer.
         """
         stream = self._streams.get(peer)
         if stream is None:
             return False
-        before, self._last_check = self._last_check, (peer, self._messages.get(peer, 0), stream.arrivals)
-        return before[:2] == self._last_check[:2] and before[2] < self._last_check[2]
+        last_peer, last_message_count, last_arrivals = self._last_check
+        message_count, arrivals = self._message_counts.get(peer, 0), stream.arrivals  # `arrivals` counts socket reads
+        self._last_check = (peer, message_count, arrivals)
+        return peer == last_peer and message_count == last_message_count and arrivals > last_arrivals
 
 
 class PeerService:
-    """Serves `Peer.Stream`."""
+    """Implements the gRPC method `Peer.Stream`, over which a peer sends its messages to this node."""
 
     def __init__(
         self,
@@ -81,26 +86,30 @@ class PeerService:
         Args:
             node_id: id of this node.
             cluster_id: id of its cluster.
-            may_be_member: whether the node with this id may be a member, so that its streams are accepted.
-            handler: this node; gets the messages, and may refuse a stream because of its greeting.
-            streams: gets notice of each stream and message.
+            may_be_member: returns whether a node id could belong to a member. Only such nodes may open streams.
+            handler: receives the messages. It may reject a stream based on its greeting (the handshake metadata).
+            streams: records each stream and message.
         """
         self._node_id = node_id
         self._cluster_id = cluster_id
         self._may_be_member = may_be_member
         self._handler = handler
         self._streams = streams
-        # Logs the refused streams, with few lines for a peer that tries again and again.
-        self._refusals = Repeated(structlog.get_logger(), "stream_refused", distinct_by=("peer", "reason"))
+        # Rate-limited, because a rejected peer keeps retrying.
+        self._refusal_log = Repeated(structlog.get_logger(), "stream_refused", distinct_by=("peer", "reason"))
 
     async def stream(self, call: Call) -> None:
         """Serve one peer's stream until it ends."""
         try:
             sender = self.check_caller(call)
-        except CallStatus as ended:
-            self._refusals.add(peer=call.headers.get("raftkv-from", "")[:16], reason=ended.reason)
+        except CallStatus as status:
+            self._refusal_log.add(peer=call.headers.get("raftkv-from", "")[:16], reason=status.reason)
             raise
-        parse, handle, received = raft_pb2.PeerBatch.FromString, self._handler.on_messages, self._streams.received
+        parse, handle_messages, count_message = (
+            raft_pb2.PeerBatch.FromString,
+            self._handler.on_messages,
+            self._streams.received,
+        )
         try:
             greeting = Greeting.from_headers(call.headers)
         except ValueError as fault:
@@ -110,18 +119,19 @@ class PeerService:
         store = greeting.store  # the identity of the sender's data directory
 
         def on_message(message: bytes) -> None:
-            received(sender, len(message))
-            handle(sender, codec.from_batch(parse(message)), store)
+            count_message(sender, len(message))
+            handle_messages(sender, codec.from_batch(parse(message)), store)
 
         reason = self._handler.on_greeted(sender, greeting)
         if reason:
-            self._refusals.add(peer=f"{sender:x}", reason=reason)
+            self._refusal_log.add(peer=f"{sender:x}", reason=reason)
             raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, reason)
-        call.accept()
+        call.accept()  # sends the response headers
         self._streams.opened(sender, call)
         try:
-            call.hand_to(on_message)
-            await call.read()  # returns when the stream ends, because `on_message` gets all messages
+            call.set_message_handler(on_message)
+            # All messages now go to `on_message`, so this `read` only waits for the end of the stream.
+            await call.read()
         finally:
             self._streams.closed(sender, call)
             self._handler.on_broken(sender)
@@ -131,7 +141,7 @@ class PeerService:
         """Check that the caller may talk to this node, and return its id.
 
         Raises:
-            CallStatus: the caller means another node or cluster, or is no member.
+            CallStatus: the call is addressed to another node or cluster, or the caller is not a member.
         """
         try:
             cluster, sender, receiver = (
@@ -139,11 +149,11 @@ class PeerService:
             )
         except (KeyError, ValueError):
             raise CallStatus(
-                grpc.StatusCode.INVALID_ARGUMENT, "raftkv-cluster, raftkv-from, raftkv-to: not given"
+                grpc.StatusCode.INVALID_ARGUMENT, "raftkv-cluster, raftkv-from, raftkv-to: missing or invalid"
             ) from None
         reason = ""
         if cluster != self._cluster_id:
-            reason = f"etcdserver: cluster ID mismatch: this node is of cluster {self._cluster_id:x}, not {cluster:x}"
+            reason = f"etcdserver: cluster ID mismatch: this node is in cluster {self._cluster_id:x}, not {cluster:x}"
         elif receiver != self._node_id:
             reason = f"this is node {self._node_id:x}, not {receiver:x}"
         elif not self._may_be_member(sender):

@@ -1,10 +1,10 @@
-"""What the log says of the stream to one peer: which peer, which address, which error, since when.
+"""Logs the state changes of the outgoing stream to one peer. Repeated events are rate-limited. The events are:
 
-peer_connected      the stream was opened; if that ended a logged problem, with the fields of `Repeated.end`
+peer_connected      the stream was opened; the event summarizes any failures logged before it
 peer_disconnected   the stream broke, and why
 peer_unreachable    no stream could be opened for `PATIENCE_S` or longer
 peer_refused        the peer refuses the stream, for example because it belongs to another cluster
-peer_reset          this node ended the stream because the peer did not read it
+peer_reset          this node reset the stream because the peer was not reading from it
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ from raftkv.rpc.tls import failure_text
 from raftkv.server.logs.repeated import Repeated
 
 PATIENCE_S: Final = 1.0
-"""Only a peer that cannot be reached for longer than this is logged, because it may be starting."""
+"""How long a peer must be unreachable before a warning is logged. The peer may still be starting."""
 CLOSED: Final = "the connection was closed"
-"""What `rpc.connection` gives as the reason if the other side has closed the connection."""
-HINT: Final = "is this a node's port for peers, and without TLS?"
-"""The log adds this if the address accepts a connection, but closes it without an answer."""
+"""The reason that the RPC layer reports when the peer has closed the connection."""
+HINT: Final = "is this a node's peer port, and is TLS disabled on it?"
+"""Appended to the reason when the peer accepts a connection but closes it without responding."""
 
 
 def reason_of(fault: OSError) -> str:
-    """Why an address can't be reached, in a few plain words."""
+    """Return a short description of a connection error."""
     if isinstance(fault, ssl.SSLError):
         return failure_text(fault)
     if isinstance(fault, socket.gaierror):
@@ -45,50 +45,56 @@ def reason_of(fault: OSError) -> str:
 
 
 class LinkLog:
-    """Writes the lines about one `Link`."""
+    """The log for the outgoing stream to one peer."""
 
     def __init__(self, peer: NodeId, name: Callable[[], str]) -> None:
         """
         Args:
             peer: the peer at the other end.
-            name: returns the peer's name, or an empty text while it is not known.
+            name: returns the peer's name, or "" if the name is not known yet.
         """
-        self._name = name
+        self._get_peer_name = name
         self._log = structlog.get_logger().bind(peer=f"{peer:x}")
-        self._connected = Repeated(self._log, "peer_connected", distinct_by=("address",), level=logging.INFO)
-        self._broken = Repeated(self._log, "peer_disconnected")
-        self._unreachable = Repeated(
-            self._log, "peer_unreachable", distinct_by=("address", "reason"), patience_s=PATIENCE_S
+        # An event counts as a repeat if its `distinct_by` fields match an earlier event.
+        self._connected_log = Repeated(self._log, "peer_connected", distinct_by=("address",), level=logging.INFO)
+        self._disconnected_log = Repeated(self._log, "peer_disconnected")
+        self._unreachable_log = Repeated(
+            self._log, "peer_unreachable", distinct_by=("address", "reason"), grace_period_s=PATIENCE_S
         )
-        self._refused = Repeated(self._log, "peer_refused", distinct_by=("address", "reason"), level=logging.ERROR)
+        self._refused_log = Repeated(self._log, "peer_refused", distinct_by=("address", "reason"), level=logging.ERROR)
 
     def connected(self, address: str) -> None:
-        """The peer has accepted the stream."""
-        refused, unreachable = self._refused.end(), self._unreachable.end()  # empty if no problem was logged
-        if refused or unreachable:
-            self._log.info("peer_connected", name=self._name(), address=address, **(refused or unreachable))
+        """Log that the peer has accepted the stream."""
+        refused_summary, unreachable_summary = self._refused_log.end(), self._unreachable_log.end()
+        if refused_summary or unreachable_summary:
+            self._log.info(
+                "peer_connected",
+                name=self._get_peer_name(),
+                address=address,
+                **(refused_summary or unreachable_summary),
+            )
         else:
-            self._connected.add(name=self._name(), address=address)
+            self._connected_log.add(name=self._get_peer_name(), address=address)
 
     def broken(self, address: str, ended: CallStatus) -> None:
-        """An accepted stream has ended."""
-        self._broken.add(name=self._name(), address=address, reason=ended.reason)
+        """Log that an established stream has closed with the status `ended`."""
+        self._disconnected_log.add(name=self._get_peer_name(), address=address, reason=ended.reason)
 
     def unreachable(self, address: str, fault: OSError | CallStatus) -> None:
-        """The peer could not be reached."""
+        """Log that the peer could not be reached."""
         reason = fault.reason if isinstance(fault, CallStatus) else reason_of(fault)
         if reason == CLOSED:
             reason = f"{reason}: {HINT}"
-        self._unreachable.add(name=self._name(), address=address, reason=reason)
+        self._unreachable_log.add(name=self._get_peer_name(), address=address, reason=reason)
 
     def refused(self, address: str, ended: CallStatus) -> None:
-        """The peer has refused the stream."""
-        self._refused.add(name=self._name(), address=address, code=ended.code.name, reason=ended.reason)
+        """Log that the peer has rejected the stream with the status `ended`."""
+        self._refused_log.add(name=self._get_peer_name(), address=address, code=ended.code.name, reason=ended.reason)
 
     def reset(self, outbox: int) -> None:
-        """This node ends the stream because the peer does not read it.
+        """Log that this node is resetting the stream because the peer is not reading from it.
 
         Args:
-            outbox: how many messages were waiting.
+            outbox: how many messages were waiting to be sent.
         """
-        self._log.warning("peer_reset", name=self._name(), reason="it does not read", outbox=outbox)
+        self._log.warning("peer_reset", name=self._get_peer_name(), reason="the peer is not reading", outbox=outbox)

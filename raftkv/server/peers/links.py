@@ -1,11 +1,11 @@
-"""The sending side of the traffic between nodes: one long-lived stream to each peer.
+"""The sending side of the traffic between nodes: one long-lived gRPC stream (a `Call`) to each peer.
 
-Every node dials every other and sends on its own stream. Replies travel on the other node's stream. Each write to a
-socket has a fixed cost. So all messages for a peer from one turn of the event loop leave in one batch. The messages
-that gather while the peer's socket is full leave together, too.
+Every node dials every other node and sends only on the streams that it opened. Replies arrive on the peer's
+stream. Each socket write has a fixed cost, so messages are collected in an outbox and sent as one batch by
+`flush`. Messages that accumulate while the socket's send buffer is full are batched as well.
 
-No single message on a stream is ever dropped. If too much gathers for a peer that does not read, the node resets the
-whole stream, and the replica sends again what must not be lost.
+An open stream never drops individual messages. If a peer stops reading and its outbox grows too large, the whole stream
+is reset. The Raft layer then resends whatever is still needed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkv.raft.types import NodeId, Store
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial, dial
 from raftkv.server.measures import LinkMeasures
-from raftkv.server.peers import codec
+from raftkv.server.peers import codec  # converts messages to and from protobuf
 from raftkv.server.peers.codec import PeerMessage
 from raftkv.server.peers.greeting import Greeting
 from raftkv.server.peers.link_log import LinkLog
@@ -30,47 +30,46 @@ STREAM_PATH: Final = "/raftkv.v1.Peer/Stream"
 SNAPSHOT_PATH: Final = "/raftkv.v1.Peer/Snapshot"
 
 CONNECTION_LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
-"""A stream that ends with one of these has lost its connection. With any other status, the peer has refused it."""
+"""The status codes that indicate a lost connection. Any other status means that the peer rejected the stream."""
 BATCH_BYTES_MAX = 4 << 20
-"""A batch gets no further message once it is larger than this."""
+"""No more messages are added to a batch once it exceeds this size."""
 OUTBOX_BYTES_MAX = 64 << 20
-"""If more than this waits while the socket is full, the stream is reset."""
-DIAL_S = 1.0
-"""How long one attempt to connect may take."""
+"""The stream is reset if the outbox exceeds this size while the socket is full."""
+DIAL_TIMEOUT_S = 1.0
+"""The timeout for one connection attempt."""
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 0.3
-"""The shortest and the longest pause before the stream is opened again. The pause doubles with each attempt that fails
-or is refused."""
+"""The bounds of the reconnect backoff, which doubles after each failed or rejected attempt."""
 REMOVED_S = 1.0
-"""The stream to a removed member stays open for this long. So the member still learns that its removal is committed."""
+"""How long the stream to a removed member stays open, so that the member can learn that its removal is committed."""
 NO_MEMBER: Final = "is no member"
-"""A peer refuses a node that was removed, or never added, with a reason that ends like this."""
+"""A peer rejects streams from nodes that were removed or never added. Its error message then ends with this text."""
 ADDRESSES_MAX = 8
-"""How many addresses are remembered for one peer; beyond that, the last ones are forgotten."""
+"""The maximum number of addresses kept per peer. The least preferred addresses are discarded first."""
 
 
 class PeerHandler(Protocol):
-    """What the traffic between nodes needs of this node, and reports to it."""
+    """The callbacks through which the peer streams query and notify the local node."""
 
     def name_of(self, peer: NodeId) -> str:
-        """The name of `peer`, for the log; empty if it is not known."""
+        """Return the name of `peer` for logging, or "" if it is unknown."""
 
     def greeting(self, peer: NodeId) -> Greeting:
-        """What this node says of itself when it dials `peer`."""
+        """Return the handshake metadata that this node sends when it dials `peer`."""
 
     def on_greeted(self, sender: NodeId, greeting: Greeting) -> str:
-        """`sender` opens a stream. Returns why it is refused, or an empty text."""
+        """Check the handshake of a new stream from `sender`. Return the reason to reject it, or "" to accept it."""
 
     def on_messages(self, sender: NodeId, messages: list[PeerMessage], store: Store) -> None:
-        """Messages of one peer have arrived, in the order in which it sent them. `store` is from its greeting."""
+        """Handle messages from a peer, in the order they were sent. `store` identifies the peer's data directory."""
 
     def on_connected(self, peer: NodeId) -> None:
-        """This node has a new stream to `peer`."""
+        """Handle a newly opened stream to `peer`."""
 
     def on_broken(self, peer: NodeId) -> None:
-        """A stream to or from `peer` has ended."""
+        """Handle the loss of a stream to or from `peer`."""
 
     def on_refused(self, peer: NodeId, reason: str) -> None:
-        """`peer` does not accept this node's stream."""
+        """Handle the rejection of this node's stream by `peer`."""
 
 
 class Link:
@@ -87,19 +86,20 @@ class Link:
         """
         Args:
             peer: the peer to dial.
-            addresses: where it may listen, in the order in which they are tried.
-            metadata: makes the metadata for each new stream.
-            handler: gets notice when the stream begins and ends.
+            addresses: the peer's candidate addresses, in the order in which to try them.
+            metadata: returns the gRPC metadata for each new stream.
+            handler: is notified when the stream opens and closes.
+            dial: opens a connection to an address.
         """
         self.peer = peer
         self.addresses = list(addresses)
-        self.measures = LinkMeasures()
+        self.measures = LinkMeasures()  # this link's metrics
         self._dial = dial
         self._metadata = metadata
         self._handler = handler
         self._log = LinkLog(peer, lambda: handler.name_of(peer))
         self._outbox: list[PeerMessage] = []
-        self._call: Call | None = None  # while connected
+        self._call: Call | None = None  # None while disconnected
 
     @property
     def address(self) -> str:
@@ -112,24 +112,25 @@ class Link:
         return self._call is not None
 
     def prefer(self, addresses: Sequence[str]) -> None:
-        """Try these addresses before the others. Without effect while the stream is open."""
+        """Move these addresses to the front of the list. Does nothing while the stream is open."""
         if self._call is None:
-            self.addresses = [*addresses, *(each for each in self.addresses if each not in addresses)][:ADDRESSES_MAX]
+            self.addresses = [*addresses, *(other for other in self.addresses if other not in addresses)][
+                :ADDRESSES_MAX
+            ]
 
     def send(self, message: PeerMessage) -> None:
-        """Put a message into the outbox. While no stream is open, the message is dropped; Raft sends again what is
-        needed."""
+        """Add a message to the outbox. If the stream is not open, drop the message; Raft will retry if necessary."""
         if self._call is not None:
             self._outbox.append(message)
         else:
             self.measures.dropped += 1
 
     def flush(self, encoded: dict[tuple[int, ...], bytes]) -> None:
-        """Send the outbox. If the socket is full, the outbox waits until there is room.
+        """Send the messages in the outbox. If the socket is full, they stay in the outbox until it drains.
 
         Args:
-            encoded: the encoded batches of this turn, by the `id`s of their messages. Followers that have the same
-                entries get the same message objects, so such a batch is encoded only once.
+            encoded: a cache of serialized batches, shared between links. Followers at the same log position get the
+                same message objects, so their batch is serialized only once.
         """
         call = self._call
         while self._outbox and call is not None:
@@ -137,10 +138,10 @@ class Link:
                 self._reset_if_full(call)
                 return
             batch = self._next_batch()
-            ids = tuple(map(id, batch))
-            message = encoded.get(ids)
+            message_ids = tuple(map(id, batch))
+            message = encoded.get(message_ids)
             if message is None:
-                message = encoded[ids] = codec.to_batch(batch).SerializeToString()
+                message = encoded[message_ids] = codec.to_batch(batch).SerializeToString()
             self.measures.sent_bytes += len(message)
             call.send(message)
 
@@ -151,7 +152,7 @@ class Link:
             call.cancel()
 
     def reset(self) -> None:
-        """End the stream, if it is open; `run` opens another."""
+        """Cancel the stream if it is open. `run` then reconnects."""
         call, self._call = self._call, None
         if call is not None:
             call.cancel()
@@ -162,51 +163,51 @@ class Link:
         while True:
             address = self.address
             try:
-                ended = await self._run_stream(address)
-            except OSError as fault:  # also a timeout
+                status = await self._run_stream(address)
+            except OSError as fault:  # includes TimeoutError
                 self._log.unreachable(address, fault)
                 delay_s = min(2 * delay_s, RECONNECT_MAX_S)
-                self._put_last(address)
+                self._deprioritize(address)
             else:
-                if ended.code in CONNECTION_LOST:
+                if status.code in CONNECTION_LOST:
                     delay_s = RECONNECT_MIN_S
                 else:
                     delay_s = min(2 * delay_s, RECONNECT_MAX_S)
-                    self._log.refused(address, ended)
-                    self._handler.on_refused(self.peer, ended.reason)
+                    self._log.refused(address, status)
+                    self._handler.on_refused(self.peer, status.reason)
             await asyncio.sleep(delay_s)
 
-    def _put_last(self, address: str) -> None:
-        """Try all other addresses before this one, at which no stream could be opened."""
-        self.addresses.sort(key=lambda each: each == address)  # keeps the order of the others
+    def _deprioritize(self, address: str) -> None:
+        """Move an address that has failed to the end of the list."""
+        self.addresses.sort(key=lambda other: other == address)  # the other addresses keep their order
 
     async def _run_stream(self, address: str) -> CallStatus:
-        """Open one stream; returns how it ended."""
-        connection = await self._dial(address, DIAL_S)
+        """Open a stream, wait until it closes, and return its final status."""
+        connection = await self._dial(address, DIAL_TIMEOUT_S)
         connection.on_round_trip = self.measures.round_trips.observe
         try:
             call = connection.open(STREAM_PATH, self._metadata())
             await call.wait_accepted()
-            if call.ended is not None:
+            if call.ended is not None:  # `ended` is the call's final status
                 if call.ended.code in CONNECTION_LOST:
                     self._log.unreachable(address, call.ended)
-                self._put_last(address)  # another program may listen there
+                self._deprioritize(address)  # another program may listen there
                 return call.ended
-            self.prefer([address])  # another one may have been preferred since the attempt began
+            self.prefer([address])  # the list may have been reordered while we were connecting
             self._call = call
             call.on_unblocked = lambda: self.flush({})
             self._log.connected(address)
             self._handler.on_connected(self.peer)
             try:
-                ended = await call.wait_end()
-                self._log.broken(address, ended)
-                return ended
+                status = await call.wait_end()
+                self._log.broken(address, status)
+                return status
             finally:
                 self._call = None
                 self._outbox.clear()
                 self._handler.on_broken(self.peer)
         finally:
-            connection.abort("this node ends the connection")
+            connection.abort("this node closed the connection")
 
     def _next_batch(self) -> list[PeerMessage]:
         """Take messages from the outbox, up to about `BATCH_BYTES_MAX`."""
@@ -229,8 +230,8 @@ class Peers:
         Args:
             node_id: id of this node.
             cluster_id: id of its cluster.
-            incarnation: a number that no earlier process of this node has used; sent with each call.
-            handler: gets notice when a stream begins or ends.
+            incarnation: a number that is unique to this run of the node. Every call carries it.
+            handler: is notified when a stream opens or closes.
             dial: connects to a peer.
         """
         self.dial = dial
@@ -238,12 +239,12 @@ class Peers:
         self._cluster_id = cluster_id
         self._incarnation = incarnation
         self._handler = handler
-        self._links: dict[NodeId, tuple[Link, asyncio.Task[None]]] = {}
-        self._removals: dict[NodeId, asyncio.TimerHandle] = {}  # timers that end the links to removed members
-        self._to_flush: dict[Link, None] = {}  # links with new messages; the dict is a set that keeps its order
+        self._links: dict[NodeId, tuple[Link, asyncio.Task[None]]] = {}  # peer -> (link, the task that runs the link)
+        self._removal_timers: dict[NodeId, asyncio.TimerHandle] = {}  # these close the links to removed members
+        self._links_to_flush: dict[Link, None] = {}  # links with new messages; the dict serves as an ordered set
 
     def metadata(self, peer: NodeId) -> tuple[tuple[str, str], ...]:
-        """The metadata of each call to `peer`; see `greeting`."""
+        """Return the gRPC metadata that identifies this node in every call to `peer`."""
         return (
             ("raftkv-cluster", f"{self._cluster_id:x}"),
             ("raftkv-from", f"{self._node_id:x}"),
@@ -253,64 +254,67 @@ class Peers:
         )
 
     def update(self, spawn: Spawn, addresses: Mapping[NodeId, Sequence[str]]) -> None:
-        """Dial the peers in `addresses`, except this node itself, and drop all others after `REMOVED_S`."""
+        """Maintain a link to each peer in `addresses`. Close the links to all other peers after `REMOVED_S`.
+
+        `spawn` starts the background task of a new link.
+        """
         for peer in self._links:
-            if peer not in addresses and peer not in self._removals:
-                self._removals[peer] = asyncio.get_running_loop().call_later(REMOVED_S, self._drop, peer)
-        for peer, known in addresses.items():
-            if peer in self._removals:
-                self._removals.pop(peer).cancel()
-            if peer == self._node_id or not known:
+            if peer not in addresses and peer not in self._removal_timers:
+                self._removal_timers[peer] = asyncio.get_running_loop().call_later(REMOVED_S, self._remove_link, peer)
+        for peer, peer_addresses in addresses.items():
+            if peer in self._removal_timers:
+                self._removal_timers.pop(peer).cancel()
+            if peer == self._node_id or not peer_addresses:
                 continue
             if peer in self._links:
-                self._links[peer][0].prefer(known)
+                self._links[peer][0].prefer(peer_addresses)
             else:
-                link = Link(peer, known, lambda peer=peer: self.metadata(peer), self._handler, self.dial)  # type: ignore[misc]
+                link = Link(peer, peer_addresses, lambda peer=peer: self.metadata(peer), self._handler, self.dial)  # type: ignore[misc]
                 self._links[peer] = (link, spawn(link.run(), f"peer-{peer:x}"))
 
-    def _drop(self, peer: NodeId) -> None:
-        del self._removals[peer]
+    def _remove_link(self, peer: NodeId) -> None:
+        del self._removal_timers[peer]
         self._links.pop(peer)[1].cancel()
 
     def redial(self, peer: NodeId = 0) -> None:
-        """Close the stream to `peer`, or to all peers if it is 0, and open it again with a new greeting."""
+        """Reopen the stream to `peer`, so that the handshake is sent again. A `peer` of 0 means all peers."""
         for link, _ in self._links.values():
             if peer in (0, link.peer):
                 link.reset()
 
     def links(self) -> list[Link]:
-        """The links to all peers."""
+        """Return the links to all peers."""
         return [link for link, _ in self._links.values()]
 
     def knows(self, peer: NodeId) -> bool:
-        """Whether `peer` is dialled."""
+        """Return whether there is a link to `peer`, connected or not."""
         return peer in self._links
 
     def is_connected(self, peer: NodeId) -> bool:
-        """Whether the stream to `peer` is open."""
+        """Return whether the stream to `peer` is open."""
         link = self._links.get(peer)
         return link is not None and link[0].is_connected
 
     def prefer(self, peer: NodeId, address: str) -> None:
-        """Try this address of `peer` first: the peer has said that it listens there."""
+        """Try `address` first, because `peer` has announced it. Do nothing while the stream to `peer` is open."""
         self._links[peer][0].prefer([address])
 
     def address(self, peer: NodeId) -> str | None:
-        """The address of the open stream to `peer`, or the one to try next; None if `peer` is not dialled."""
+        """Return the address that is in use or will be tried next for `peer`, or None if the peer is unknown."""
         link = self._links.get(peer)
         return link[0].address if link else None
 
     def send(self, peer: NodeId, message: PeerMessage) -> None:
-        """Put a message into the outbox of a peer, for `flush`. A message to an unknown peer is dropped."""
+        """Queue a message for the next `flush`. A message to an unknown peer is dropped."""
         link = self._links.get(peer)
         if link is not None:
             link[0].send(message)
-            self._to_flush[link[0]] = None
+            self._links_to_flush[link[0]] = None
 
     def flush(self) -> None:
-        """Send the messages of one turn."""
-        if self._to_flush:
-            links, self._to_flush = self._to_flush, {}
+        """Send all messages that were queued since the last flush."""
+        if self._links_to_flush:
+            links, self._links_to_flush = self._links_to_flush, {}
             encoded: dict[tuple[int, ...], bytes] = {}
             for link in links:
                 link.flush(encoded)

@@ -1,8 +1,10 @@
-"""Makes the data directory of a new cluster's node, from a backup or from what is left of a lost cluster.
+"""Creates the data directory for a node of a new cluster, from a backup or from the remains of a lost cluster.
 
-`storage.restoring` makes the directory, and `state.restoring` turns the old cluster's state into the first one of the
-new cluster. Without a backup, `survivors` finds the old state. The command runs once for each node of the new cluster.
-If source, members and `bump_revision` are the same each time, all nodes begin with the same state.
+`restore` starts from a backup file. `recover` starts from the *surviving* data directories of a cluster that has lost
+its majority. The operator runs the chosen operation once for each node of the new cluster. Given the same source,
+members and `bump_revision`, all nodes start with the same state.
+
+A state's *head* (`StateHeader`) holds its revision and the index and term of its last applied entry.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ from raftkv.raft.types import ConfState, Index, Term
 from raftkv.server.config import address_of, closest, cluster_id, founding_conf, member_id
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import Found, recover_state
-from raftkv.state.keys import Head
-from raftkv.state.restoring import BUMP_MAX, BUMP_MIN, NoRoom, head_of, renew, summarize
+from raftkv.state.keys import StateHeader
+from raftkv.state.restoring import BUMP_MAX, BUMP_MIN, BumpOverflow, head_of, renew, summarize
 from raftkv.state.store import StateDamaged
 from raftkv.storage.backup import ShowProgress, open_backup
 from raftkv.storage.engine import error_text
@@ -30,26 +32,25 @@ from raftkv.storage.state_store import StateStore
 
 
 class RestoreFailed(Exception):
-    """Nothing was restored, and nothing is left behind. The text says what was wrong."""
+    """The operation failed and left no files behind. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RestoreConfig:
-    """Which node will start from the backup. Wrong fields raise `ConfigError`."""
+    """Describes the node to restore and its new cluster. Invalid fields raise `ConfigError`."""
 
     name: str
     data_dir: Path
     initial_cluster: Mapping[str, str]
-    """Name to peer address of all nodes of the new cluster, as `parse_initial_cluster` gives them."""
+    """The peer address of every node of the new cluster, by name."""
     initial_cluster_token: str
     bump_revision: int = BUMP_MIN
-    """The new cluster begins with revision, log index and term this far above the old ones. So it uses none of them
-    again."""
+    """The amount added to the old revision, log index and term, so that the new cluster never reuses their values."""
 
     def __post_init__(self) -> None:
         members = self.initial_cluster
         if not members:
-            raise ConfigError("initial_cluster", "names no member; all nodes of the new cluster belong into it")
+            raise ConfigError("initial_cluster", "names no member; it must list all nodes of the new cluster")
         if self.name not in members:
             hint = closest(self.name, members)
             raise ConfigError("name", f"{self.name!r} is not in --initial-cluster: {', '.join(members)}{hint}")
@@ -78,17 +79,20 @@ class RestoreConfig:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoverConfig:
-    """As `RestoreConfig`, but empty fields are taken from the surviving directory. Wrong fields raise `ConfigError`."""
+    """Like `RestoreConfig`, but empty fields default to values from the surviving directory.
+
+    Invalid fields raise `ConfigError`.
+    """
 
     data_dir: Path
     name: str = ""
-    """The default is the name of the node to which the surviving directory belonged."""
+    """The default is the node name in the surviving directory."""
     initial_cluster: Mapping[str, str]
     """The default is this node alone, at its old peer address."""
     initial_cluster_token: str
     bump_revision: int = BUMP_MIN
     salvage: bool = False
-    """Use what can be read of a damaged directory."""
+    """Whether to continue with the readable part of a damaged directory instead of failing."""
 
     def __post_init__(self) -> None:
         members = self.initial_cluster or {self.name: ""}
@@ -96,20 +100,22 @@ class RecoverConfig:
         self._restore_config(self.name or next(iter(members)), members)
 
     def complete(self, found: Found) -> RestoreConfig:
-        """Fill the empty fields from what was found.
+        """Fill in the empty fields from `found`, which describes the old cluster.
 
         Raises:
             ConfigError: a field is empty, and the surviving directories do not contain its value.
         """
         name = self.name or found.name
-        known = ", ".join(sorted(found.members)) or "none"
+        member_names = ", ".join(sorted(found.members)) or "none"
         if not name:
-            raise ConfigError("name", f"is needed, for the log that has it cannot be read; the members were: {known}")
+            raise ConfigError(
+                "name", f"is required because the log that records it cannot be read; the members were: {member_names}"
+            )
         if self.initial_cluster:
             return self._restore_config(name, self.initial_cluster)
         member = found.members.get(name)
         if member is None or not member.peer_urls:
-            problem = f"is needed: the old cluster knew no peer address of {name!r}; its members were: {known}"
+            problem = f"is required: the old cluster had no peer address for {name!r}; its members were: {member_names}"
             raise ConfigError("initial_cluster", problem)
         return self._restore_config(name, {name: address_of(member.peer_urls[0])})
 
@@ -125,7 +131,7 @@ class RecoverConfig:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What a node will start with."""
+    """The result of `restore`: the ids and the revision that the new node starts with."""
 
     cluster_id: int
     node_id: int
@@ -137,7 +143,7 @@ class Restored:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What was found, and what a node will start with."""
+    """The result of `recover`: a description of the old cluster, the settings used, and the new node's ids."""
 
     found: Found
     config: RestoreConfig
@@ -158,68 +164,74 @@ class BackupStatus:
 
 
 def restore(file: Path, config: RestoreConfig, show: ShowProgress | None = None) -> Restored:
-    """Make the data directory of one node from a backup. The directory is durable on return.
+    """Create one node's data directory from a backup. The directory is durable on return.
 
     Args:
         file: the backup.
-        config: the node that will use the directory.
-        show: called with how much of the file has been read.
+        config: describes the node that will use the directory.
+        show: a callback that reports the progress of reading the file.
     Raises:
-        RestoreFailed: the file is no backup or damaged, or the directory is not empty, or the disk is full or fails.
+        RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
-    heads: list[Head] = []  # revision, index and term: of the backup, then of the new state
+    heads: list[StateHeader] = []  # `renew_state` stores the old and the new head here
 
     def renew_state(state: StateStore) -> tuple[Index, Term]:
-        """Turn the backup's state into the new cluster's; returns the index and term after which the log begins."""
-        old = head_of(state)
-        if old.applied_index != backup.meta.index:
+        """Convert the backup's state for the new cluster, and return its new applied (index, term)."""
+        old_head = head_of(state)
+        if old_head.applied_index != backup.meta.index:
             raise SnapshotFailed(
-                f"{file}: is said to be as of index {backup.meta.index}, but is of {old.applied_index}"
+                f"{file}: claims to be at index {backup.meta.index}, but its state is at {old_head.applied_index}"
             )
-        new = renew(state, config.bump_revision)
-        heads.extend((old, new))
-        return new.applied_index, new.applied_term
+        new_head = renew(state, config.bump_revision)
+        heads.extend((old_head, new_head))
+        return new_head.applied_index, new_head.applied_term
 
     with _as_restore_failed(file, config.data_dir), open_backup(file, show) as backup:
         restore_data_dir(config.data_dir, backup, config.identity, config.conf, renew_state)
-    old, new = heads
-    return Restored(config.identity.cluster_id, config.identity.node_id, new.revision, old.revision)
+    old_head, new_head = heads
+    return Restored(config.identity.cluster_id, config.identity.node_id, new_head.revision, old_head.revision)
 
 
 def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
-    """Make the data directory of one node from those of a lost cluster. The new directory is durable on return.
+    """Create one node's data directory from the directories of a lost cluster. The result is durable on return.
 
     Args:
-        directories: data directories of stopped nodes of one cluster. The new directory is made from the one that has
-            the latest log. None of them is changed.
-        config: the node that will use the new directory.
+        directories: the data directories of stopped nodes of one cluster. The one with the most up-to-date log is used.
+            None of them is modified.
+        config: describes the node that will use the new directory.
     Raises:
         ConfigError: a setting is missing, and the directories do not contain its value.
-        RestoreFailed: a surviving directory is in use or damaged, or does not belong to a node; or the new one is not
-            empty; or the disk is full.
+        RestoreFailed: a source is in use, damaged or not a data directory, the target directory is not empty, or the
+            disk is full.
     """
     new_dir = config.data_dir.resolve()
     for path in directories:
         if path.resolve() in (new_dir, *new_dir.parents):
-            raise RestoreFailed(f"{config.data_dir}: is, or is in, a surviving directory, which must stay as it is")
-    with _as_restore_failed(directories[0], config.data_dir), new_data_dir(config.data_dir) as building:
-        found = recover_state(directories, building, FIRST_STATE_NAME)
-        if found.damage and not config.salvage:
             raise RestoreFailed(
-                f"{'; '.join(found.damage)}. What can be read ends with log entry {found.last_index}: revision "
-                f"{found.revision}, {found.keys} keys. Try another surviving directory; --salvage goes on with this one"
+                f"{config.data_dir}: must be outside the surviving directories, which must remain unchanged"
             )
-        complete = config.complete(found)
-        heads: list[Head] = []  # revision, index and term of the new state
+    with _as_restore_failed(directories[0], config.data_dir), new_data_dir(config.data_dir) as staging_dir:
+        old_cluster = recover_state(directories, staging_dir, FIRST_STATE_NAME)
+        if old_cluster.damage and not config.salvage:
+            raise RestoreFailed(
+                f"{'; '.join(old_cluster.damage)}. The readable data ends with log entry {old_cluster.last_index}: "
+                f"revision {old_cluster.revision}, {old_cluster.keys} keys. "
+                "Try another surviving directory, or use --salvage to continue with this one"
+            )
+        restore_config = config.complete(old_cluster)
+        heads: list[StateHeader] = []  # `renew_state` stores the new head here
 
         def renew_state(state: StateStore) -> tuple[Index, Term]:
             heads.append(renew(state, config.bump_revision))
             return heads[0].applied_index, heads[0].applied_term
 
-        create_log(building, complete.identity, complete.conf, renew_state)
-        copy_owner(building, found.path)  # otherwise a node that does not run as root could not open it
-    restored = Restored(complete.identity.cluster_id, complete.identity.node_id, heads[0].revision, found.revision)
-    return Recovered(found, complete, restored)
+        create_log(staging_dir, restore_config.identity, restore_config.conf, renew_state)
+        # The node must be able to open the new directory even if root ran the recovery.
+        copy_owner(staging_dir, old_cluster.path)
+    restored = Restored(
+        restore_config.identity.cluster_id, restore_config.identity.node_id, heads[0].revision, old_cluster.revision
+    )
+    return Recovered(old_cluster, restore_config, restored)
 
 
 @contextlib.contextmanager
@@ -227,9 +239,9 @@ def _as_restore_failed(source: Path, data_dir: Path) -> Iterator[None]:
     """Turn the expected errors into `RestoreFailed`."""
     try:
         yield
-    except (NoRoom, StateDamaged) as error:  # NoRoom: revision, index or term are too high to jump ahead
+    except (BumpOverflow, StateDamaged) as error:
         raise RestoreFailed(f"{source}: {error}") from error
-    except NodeFatal as error:
+    except NodeFatal as error:  # a disk failure
         reason = error_text(error.__cause__ or error)
         raise RestoreFailed(f"{data_dir}: cannot be written: {reason}") from error
     except (SnapshotFailed, StoreUnusable, OSError) as error:
@@ -241,9 +253,9 @@ def inspect(file: Path, show: ShowProgress | None = None) -> BackupStatus:
 
     Args:
         file: the backup.
-        show: called with how much of the file has been read.
+        show: a callback that reports the progress of reading the file.
     Raises:
-        RestoreFailed: the file cannot be read, is no backup, or is damaged.
+        RestoreFailed: the file is unreadable, damaged or not a backup.
     """
     try:
         with open_backup(file, show) as backup:

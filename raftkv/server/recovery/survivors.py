@@ -1,13 +1,13 @@
 """Recovers the state of a cluster that has lost its majority. A *survivor* is the data directory of one of its nodes.
 
-    DIR/log ----copy--> entries --+
-    DIR/state-n --copy--> state --+--replay--> state-1 of the new data directory
+A survivor's Raft log (`log/`) and state (`state-<n>/`) are copied, and the log is replayed onto the copy of the state.
+The result becomes `state-1/` in the new data directory.
 
-The survivor with the latest log is used: its last entry has the highest term, and the highest index in that term. So it
-has every committed entry that any survivor has. Raft's elections use the same rule.
+Recovery picks the most up-to-date log, as a Raft election does: it compares the last term, and then the last index.
+That log contains every committed entry that any survivor has.
 
-Every entry of that log is applied, whether it is known to be committed or not. The nodes that are gone may have
-committed it and acknowledged it to a client. A write that was never acknowledged does no harm.
+Recovery applies the whole log. An entry that looks uncommitted may have been committed and acknowledged by the lost
+nodes. Applying a write that was never acknowledged is harmless.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.snapshots import DISK_RESERVE_BYTES
 from raftkv.storage.state_store import StateStore
-from raftkv.storage.surviving import WAY_OUT, Survivor, reading, surviving
+from raftkv.storage.surviving import RECOVERY_ADVICE, Survivor, reading, surviving
 
 _REPLAY_BYTES = 1 << 20
 """About this many bytes of log entries are applied in one write."""
@@ -38,17 +38,17 @@ _REPLAY_BYTES = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """The last log entry of one surviving node. If its log cannot be read, the name is empty, and the numbers are 0."""
+    """The position of a survivor's last log entry. For an unreadable log, the name is "" and the numbers are 0."""
 
     path: Path
-    name: str
+    name: str  # the name of the survivor's node
     last_term: int
     last_index: int
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """What is left of the old cluster."""
+    """A report on the state that was recovered from the old cluster."""
 
     path: Path
     """The directory that was used."""
@@ -62,15 +62,15 @@ class Found:
     last_index: int
     last_term: int
     uncommitted: int
-    """How many entries this node did not know to be committed."""
+    """How many entries were applied although the survivor did not know whether they were committed."""
     written_s: float
-    """When the log was last written, in seconds since 1970."""
+    """The Unix time at which the log was last written."""
     leases: int
     sessions: int
     alarms: int
     """How many leases, sessions and alarms exist."""
     members: Mapping[str, MemberAttributes]
-    """By name, as they last published themselves."""
+    """The last published attributes of each member, by name."""
     cluster_size: int
     """How many members the old cluster had, according to the state."""
     majority: bool
@@ -78,9 +78,9 @@ class Found:
     others: Sequence[Position]
     """The directories that were not used."""
     damage: Sequence[str]
-    """What could not be read, and is missing."""
+    """A message for each part that could not be read and is therefore missing from the result."""
     notes: Sequence[str]
-    """Damage that was repaired without loss."""
+    """A message for each problem that was repaired without data loss."""
 
 
 @dataclass(slots=True)
@@ -100,52 +100,57 @@ class _Candidate:
         return Position(self.survivor.path, log.identity.name, log.term(last), last)
 
 
-def recover_state(directories: Sequence[Path], building: Path, state_name: str) -> Found:
-    """Make the state of the survivor with the latest log, as `building / state_name`.
+def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: str) -> Found:
+    """Rebuild the state of the most up-to-date survivor in the directory `staging_dir / state_name`.
 
     Args:
         directories: data directories of nodes of one cluster; none is changed.
-        building: a directory for the new state, and for temporary copies, which are gone on return.
-        state_name: the name of the new state in `building`, where nothing may have this name.
+        staging_dir: the data directory being built. Temporary copies made there are removed before returning.
+        state_name: the name of the new state's subdirectory, which must not exist yet.
     Raises:
-        StoreUnusable: a directory is in use; or does not belong to a node; or belongs to another cluster than the
-            others; or is so damaged that nothing can be read.
+        StoreUnusable: a directory is in use, is not a data directory, or is too damaged to read, or the directories
+            belong to different clusters.
         OSError: the disk is full or fails.
     """
-    scratch = building / "copies"
-    scratch.mkdir()
+    scratch_dir = staging_dir / "copies"
+    scratch_dir.mkdir()
     with ExitStack() as stack:
+        # `surviving` locks a directory for reading.
         survivors = [stack.enter_context(surviving(path)) for path in directories]
-        _check_room(survivors, building)
-        candidates = [_open(survivor, scratch / str(number), stack) for number, survivor in enumerate(survivors)]
+        _check_disk_space(survivors, staging_dir)
+        candidates = [
+            _open_candidate(survivor, scratch_dir / str(number), stack) for number, survivor in enumerate(survivors)
+        ]
         _check_comparable(candidates)
         best = max(candidates, key=lambda candidate: (candidate.position.last_term, candidate.position.last_index))
-        found = _make_state(best, candidates, building / state_name)
-    shutil.rmtree(scratch)
-    return found
+        report = _rebuild_state(best, candidates, staging_dir / state_name)
+    shutil.rmtree(scratch_dir)
+    return report
 
 
-def _check_room(survivors: Sequence[Survivor], building: Path) -> None:
-    logs = sum(survivor.log_bytes() for survivor in survivors)
-    # Applied entries take space a second time, in the state.
-    needed = 2 * logs + max(survivor.state_bytes() for survivor in survivors) + DISK_RESERVE_BYTES
-    free = shutil.disk_usage(building).free
-    if free < needed:
-        fault = f"{free / 1e6:.0f} MB are free on this disk, {needed / 1e6:.0f} MB are needed"
-        raise StoreUnusable(building.parent, fault, "name a --data-dir on a disk with more room; nothing was changed")
+def _check_disk_space(survivors: Sequence[Survivor], staging_dir: Path) -> None:
+    log_bytes = sum(survivor.log_bytes() for survivor in survivors)
+    # The logs count twice: they are copied, and applying their entries grows the state.
+    needed_bytes = 2 * log_bytes + max(survivor.state_bytes() for survivor in survivors) + DISK_RESERVE_BYTES
+    free_bytes = shutil.disk_usage(staging_dir).free
+    if free_bytes < needed_bytes:
+        fault = f"{free_bytes / 1e6:.0f} MB are free on this disk, but {needed_bytes / 1e6:.0f} MB are needed"
+        raise StoreUnusable(
+            staging_dir.parent, fault, "choose a --data-dir on a disk with more free space; nothing was changed"
+        )
 
 
-def _open(survivor: Survivor, scratch: Path, stack: ExitStack) -> _Candidate:
+def _open_candidate(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> _Candidate:
     """Open a survivor's log, or as much of it as can be read."""
     candidate = _Candidate(survivor, None)
-    # With `proven`, the log must be shown to be complete. The second attempt accepts one that may have lost its end.
+    # The first attempt requires a provably complete log. The second attempt accepts a truncated log.
     for proven in (True, False):
         try:
-            candidate.log = survivor.open_log(scratch, proven=proven)
+            candidate.log = survivor.open_log(scratch_dir, proven=proven)
         except StoreDamaged as error:
             if (text := f"{error.path}: {error.fault}") not in candidate.damage:
                 candidate.damage.append(text)
-            shutil.rmtree(scratch)
+            shutil.rmtree(scratch_dir)
         else:
             stack.callback(candidate.log.close)
             break
@@ -155,74 +160,78 @@ def _open(survivor: Survivor, scratch: Path, stack: ExitStack) -> _Candidate:
 def _check_comparable(candidates: Sequence[_Candidate]) -> None:
     if len(candidates) == 1:
         return
-    clusters: dict[int, Path] = {}
+    path_by_cluster_id: dict[int, Path] = {}
     for candidate in candidates:
         path = candidate.survivor.path
-        # A damaged log may have been the latest one, and the state beside it may still have its last entries.
+        # A damaged log cannot be ranked. Skipping it could lose data, because its node's state may contain entries that
+        # no other survivor has.
         if candidate.log is None or candidate.damage:
             fault = f"cannot be compared with the others: {'; '.join(candidate.damage)}"
-            raise StoreUnusable(path, fault, "name it alone to see how far it goes, and the others without it")
+            raise StoreUnusable(
+                path, fault, "recover from it alone to see how much data it has, then from the others without it"
+            )
         cluster = candidate.log.identity.cluster_id
-        clusters.setdefault(cluster, path)
-        if len(clusters) > 1:
-            first, first_path = next(iter(clusters.items()))
-            fault = f"belongs to cluster {cluster:x}, but {first_path} to {first:x}"
-            raise StoreForeign(path, fault, "name directories of one cluster")
+        path_by_cluster_id.setdefault(cluster, path)
+        if len(path_by_cluster_id) > 1:
+            first_cluster, first_path = next(iter(path_by_cluster_id.items()))
+            fault = f"belongs to cluster {cluster:x}, but {first_path} belongs to {first_cluster:x}"
+            raise StoreForeign(path, fault, "specify directories from a single cluster")
 
 
-def _make_state(best: _Candidate, candidates: Sequence[_Candidate], target: Path) -> Found:
+def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: Path) -> Found:
     """Copy the state of `best` to `target`, and apply the log of `best` to it.
 
-    If the state is damaged, but the log has all entries from the first one on, the state is made from the log alone.
+    If the state is damaged but the log was never compacted, the state is rebuilt from the log alone.
     """
     log, survivor = best.log, best.survivor
     name = survivor.newest_state() if log is None else log.state_name
     notes: list[str] = []
     if log is not None and log.last_index() == 0:
-        raise StoreUnusable(survivor.path, "this node never had an entry", "there is nothing to recover")
+        raise StoreUnusable(survivor.path, "this node never had any log entries", "there is nothing to recover")
     try:
         if name is None:
-            raise StoreDamaged(survivor.path, "there is no state in it", WAY_OUT)
+            raise StoreDamaged(survivor.path, "contains no state", RECOVERY_ADVICE)
         survivor.copy_state(name, target)
         return _replay(best, candidates, target, survivor.path / name, notes)
     except StoreDamaged as error:
         if log is None:
             raise StoreDamaged(
-                survivor.path, f"{'; '.join(best.damage)}; {error.path}: {error.fault}", WAY_OUT
+                survivor.path, f"{'; '.join(best.damage)}; {error.path}: {error.fault}", RECOVERY_ADVICE
             ) from error
         if log.first_index() > 1:
             raise
-        notes.append(f"{error.path}: {error.fault}; it was made anew from the log, which begins with the first entry")
+        notes.append(f"{error.path}: {error.fault}; it was rebuilt from the log, which was never compacted")
     shutil.rmtree(target, ignore_errors=True)
     StateStore.open(target, create=True).close()
     return _replay(best, candidates, target, target, notes)
 
 
 def _replay(
-    best: _Candidate, candidates: Sequence[_Candidate], target: Path, original: Path, notes: Sequence[str]
+    best: _Candidate, candidates: Sequence[_Candidate], target: Path, source_path: Path, notes: Sequence[str]
 ) -> Found:
     """Apply the log to the state in `target`, then read the whole state for the report.
 
     Args:
-        original: the directory that errors name instead of `target`, which is temporary.
+        source_path: the path to show in error messages instead of the temporary `target`.
     """
     log, damage = best.log, list(best.damage)
-    with _opened_state(target, original) as state:
+    with _opened_state(target, source_path) as state:
         machine = StateMachine(state)
-        committed = machine.applied_index
+        commit_index = machine.applied_index
         conf_changed = False
         if log is not None:
             first, last = log.first_index(), log.last_index()
             if first - 1 <= machine.applied_index <= last:
-                committed = max(committed, log.hard_state.commit)
-                conf_changed = _apply(log, machine)
-            # A damaged log may end before the state does. That is not reported again: the state has the lost entries.
+                commit_index = max(commit_index, log.hard_state.commit)
+                conf_changed = _apply_missing_entries(log, machine)
+            # The state is behind the log or ahead of it. A damaged log may have lost its last entries, so a state that
+            # is ahead needs no second damage report.
             elif machine.applied_index < first or not damage:
-                fault = f"the state is as of log index {machine.applied_index}, the log has {first} to {last}"
-                damage.append(f"{original}: {fault}")
+                fault = f"the state is at log index {machine.applied_index}, but the log has entries {first} to {last}"
+                damage.append(f"{source_path}: {fault}")
         summary = summarize(state.iterate(b"", None))
         conf = _membership(machine, log)
-        present = {candidate.log.identity.node_id for candidate in candidates if candidate.log is not None}
+        surviving_node_ids = {candidate.log.identity.node_id for candidate in candidates if candidate.log is not None}
         identity = None if log is None else log.identity
         return Found(
             path=best.survivor.path,
@@ -232,14 +241,16 @@ def _replay(
             keys=summary.keys,
             last_index=summary.head.applied_index,
             last_term=summary.head.applied_term,
-            uncommitted=summary.head.applied_index - committed,
+            uncommitted=summary.head.applied_index - commit_index,
             written_s=best.survivor.written_s(),
             leases=len(machine.leases),
             sessions=len(machine.sessions),
             alarms=len(machine.alarms),
             members={member.name: member for member in machine.members.values()},
             cluster_size=len(conf.members()),
-            majority=2 * len(present.intersection(conf.voters)) > len(conf.voters) and not conf_changed and not damage,
+            majority=2 * len(surviving_node_ids.intersection(conf.voters)) > len(conf.voters)
+            and not conf_changed
+            and not damage,
             others=[candidate.position for candidate in candidates if candidate is not best],
             damage=damage,
             notes=notes,
@@ -247,16 +258,17 @@ def _replay(
 
 
 @contextmanager
-def _opened_state(target: Path, original: Path) -> Iterator[StateStore]:
+def _opened_state(target: Path, source_path: Path) -> Iterator[StateStore]:
     try:
-        with reading(target, original), closing(StateStore.open(target, create=False, filtered=CURRENT)) as state:
+        # `reading` makes errors name `source_path` instead of the copy. `filtered` speeds up lookups.
+        with reading(target, source_path), closing(StateStore.open(target, create=False, filtered=CURRENT)) as state:
             yield state
     except StateDamaged as error:
-        raise StoreDamaged(original, str(error), WAY_OUT) from error
+        raise StoreDamaged(source_path, str(error), RECOVERY_ADVICE) from error
 
 
-def _apply(log: LogStore, machine: StateMachine) -> bool:
-    """Apply all entries that the state lacks. Returns whether one of them changed the membership."""
+def _apply_missing_entries(log: LogStore, machine: StateMachine) -> bool:
+    """Apply all entries that the state lacks, and return whether any of them changed the membership."""
     last = log.last_index()
     conf_changed = False
     while machine.applied_index < last:
@@ -267,7 +279,7 @@ def _apply(log: LogStore, machine: StateMachine) -> bool:
 
 
 def _membership(machine: StateMachine, log: LogStore | None) -> ConfState:
-    """The membership according to the state, or else to the log."""
+    """Return the membership stored in the state, falling back to the one in the log's snapshot metadata."""
     if machine.conf:
         return conf_from_wire(raft_pb2.ConfState.FromString(machine.conf))
     return ConfState(()) if log is None else log.snapshot().conf

@@ -1,8 +1,9 @@
-"""The gRPC services for clients. Each is served under its raftkv name and, if etcd has it, under etcd's name."""
+"""The gRPC services for clients. Each has a raftkv name, and most also have an etcd name."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import cast
 
 import grpc
@@ -24,7 +25,7 @@ from raftkv.server.services.lock_queue import LockQueue
 from raftkv.server.services.maintenance import MaintenanceService
 from raftkv.server.services.methods import MethodCounts, MethodRegistry, Service
 from raftkv.server.services.prefix_quotas import PrefixQuotaService
-from raftkv.server.services.quota import Quota
+from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session import SessionService
 from raftkv.server.services.watch import WatchService
 from raftkv.server.watch.hub import WatchHub
@@ -36,18 +37,17 @@ HEALTH_NAME = "grpc.health.v1.Health"
 class Services:
     """The running services of one node."""
 
-    def __init__(self, server: MethodServer, node: NodeApi, *more: Service) -> None:
+    def __init__(self, server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> None:
         admission = Admission(node.config)
         self.inflight = admission.inflight
-        """The requests in progress, except operators' requests and long waits."""
+        """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
         self._reads = BackgroundReads(node)
-        # While there are watches, `local_readers` has the leader notify this node of commits at once.
         self.watches = WatchHub(
             lambda: node.machine,
             asyncio.get_running_loop(),
             self._reads.begin,
             node.fatal,
-            on_watched=node.local_readers.set_watched,
+            on_watched=node.local_readers.set_watched,  # a node with watches must learn of each commit at once
         )
         access = self._access = Access(node)
         self._passwords = Passwords(node.config.bcrypt_cost)
@@ -55,18 +55,18 @@ class Services:
         registry = MethodRegistry(node, access, admission)
         self._streams = registry.streams
         self.counts: dict[str, MethodCounts] = registry.counts
-        """How the calls of each method ended, by "raftkv.v1.Service/Method"."""
-        quota = Quota(node, self.inflight)
+        """Call statistics for each method, keyed by "raftkv.v1.Service/Method"."""
+        quota = StorageQuota(node, self.inflight)
         kv = KVService(node, access, self._reads, quota)
         lease = LeaseService(node, access, quota, self._reads)
         self._lock_queue = LockQueue(node, access, self._reads, quota, self.watches)
         self.waiters = self._lock_queue.waiters
-        """The calls of Lock and Campaign in progress. They may wait long, so `inflight` does not count them."""
+        """Counts waiting Lock and Campaign calls, separately from `inflight`."""
         election = ElectionService(node, access, self._lock_queue)
         self.observers = election.observers
-        """The calls of Observe in progress, which `inflight` does not count either."""
+        """Counts open Observe streams, separately from `inflight`."""
         cluster = ClusterService(node, access)
-        every: tuple[Service, ...] = (
+        all_services: tuple[Service, ...] = (
             kv.service(),
             lease.service(),
             SessionService(node, access, kv, lease, self._reads, quota, admission, self.counts).service(),
@@ -77,25 +77,25 @@ class Services:
             election.service(),
             AuthService(node, access, self._passwords).service(),
             PrefixQuotaService(node, access).service(),
-            *more,
+            *(create_service(access) for create_service in service_factories),
         )
-        for service in every:
+        for service in all_services:
             registry.add(server, service)
-        registry.add(server, cluster.own_service())  # the method of Cluster that etcd does not have
-        self.names = tuple(name for service in every for name in service.names)
+        registry.add(server, cluster.raftkv_only_service())  # MemberReplace, which etcd does not have
+        self.names = tuple(name for service in all_services for name in service.names)
         """The full names of all services, raftkv's and etcd's."""
         # Reflection shows only raftkv's names, because this process deliberately has no descriptors of etcd's messages.
-        shown = (*(service.names[0] for service in every), HEALTH_NAME, reflection.SERVICE_NAME)
-        servicer = reflection.aio.ReflectionServicer(shown)
+        reflected_names = (*(service.names[0] for service in all_services), HEALTH_NAME, reflection.SERVICE_NAME)
+        servicer = reflection.aio.ReflectionServicer(reflected_names)
         add_reflection = reflection_pb2_grpc.add_ServerReflectionServicer_to_server
         add_reflection(servicer, cast("grpc.aio.Server", server))  # type: ignore[no-untyped-call]  # it is generated
 
     def _on_applied(self) -> None:
-        self._access.on_applied()  # first, so that no watch gets a change from after the end of its right
-        self.watches.advance()
+        self._access.on_applied()  # run this first, so that a watch gets no changes after losing its permission
+        self.watches.advance()  # deliver the new changes
 
     def end_streams(self) -> None:
-        """End all long-lived streams with a status, and refuse new ones, so that the server can stop at once."""
+        """Close all long-lived streams with a gRPC status and reject new ones, so that the server stops promptly."""
         self._streams.end()
         self._lock_queue.end()
         self.watches.close()
@@ -107,6 +107,6 @@ class Services:
         self._reads.close()
 
 
-def register(server: MethodServer, node: NodeApi, *more: Service) -> Services:
-    """Serve `node`, and `more` services, on `server`, which must not have been started yet."""
-    return Services(server, node, *more)
+def register(server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> Services:
+    """Register the standard services of `node`, plus one from each factory, on a server that has not started yet."""
+    return Services(server, node, *service_factories)

@@ -1,4 +1,8 @@
-"""Activity: a stream of reports on what this node does in consensus. The dashboard follows it."""
+"""The Activity service, which streams reports on this node's Raft activity to the dashboard.
+
+An `Activity` object records the node's events, such as elections. Each stream has a `Subscription`, which collects the
+events and message counts since its last report. `Measures` holds the node's metrics.
+"""
 
 from __future__ import annotations
 
@@ -11,33 +15,44 @@ from raftkv.raft.types import NodeId
 from raftkv.server.activity import Activity, Subscription
 from raftkv.server.measures import Histogram, Measures
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.services.methods import Context, Method, Service
+from raftkv.server.services.methods import Context, Service, ServiceMethod
 
-REPORT_EVERY_S = 0.1
+INTERVAL_S = 0.1  # the interval between reports
+SLOW_INTERVAL_S = 0.5  # the interval if the client asks for fewer reports
 AFTER_EVENT_S = 0.02
-"""A report follows an event after this time. It then has the next events too, and does not hold up an election."""
+"""A report follows an event after this delay, so that reports batch related events and do not slow an election."""
 LOG_TERMS = 16
+"""A report has the terms of this many entries at the end of the log."""
+
+
+def seconds_to_next_tick(interval_s: float) -> float:
+    """Return the time until the wall clock reaches the next multiple of `interval_s`.
+
+    All nodes therefore report at the same moments, which makes their log indexes comparable.
+    """
+    margin_s = 0.01  # the margin keeps a slightly early timer from firing twice
+    return interval_s + margin_s - (time.time() + margin_s) % interval_s
 
 
 class _NewRequests:
-    """Finds what was added to a histogram."""
+    """Tracks the requests that a latency histogram records between two reports."""
 
     def __init__(self, histogram: Histogram) -> None:
         self._histogram = histogram
-        self._seen = histogram.buckets.copy()
+        self._previous_counts = histogram.buckets.copy()
 
     def take(self) -> list[LatencyBucket]:
-        """The requests since the previous call."""
-        if self._seen == self._histogram.buckets:
+        """Return a histogram of the requests recorded since the previous call."""
+        if self._previous_counts == self._histogram.buckets:
             return []
-        before, self._seen = self._seen, self._histogram.buckets.copy()
+        before, self._previous_counts = self._previous_counts, self._histogram.buckets.copy()
         bounds = self._histogram.bounds
-        buckets = zip((0.0, *bounds), (*bounds, bounds[-1]), before, self._seen, strict=True)
+        buckets = zip((0.0, *bounds), (*bounds, bounds[-1]), before, self._previous_counts, strict=True)
         return [LatencyBucket(low=low, high=high, count=new - old) for low, high, old, new in buckets if new > old]
 
 
 class ActivityService:
-    """Serves raftkv.v1.Activity. `has_stream` tells whether the stream from a peer to this node is open."""
+    """Serves raftkv.v1.Activity. `has_stream` returns whether the stream from a peer to this node is open."""
 
     def __init__(
         self, node: NodeApi, activity: Activity, measures: Measures, has_stream: Callable[[NodeId], bool]
@@ -48,12 +63,15 @@ class ActivityService:
         self._has_stream = has_stream
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
-        return Service(("raftkv.v1.Activity",), (Method("Follow", stream=self.follow, endless=True, limited=False),))
+        """Return the service, ready to be registered."""
+        # The stream never ends by itself, and is exempt from the limits on in-flight requests.
+        return Service(
+            ("raftkv.v1.Activity",), (ServiceMethod("Follow", stream=self.follow, endless=True, limited=False),)
+        )
 
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
-        """Send reports until the client leaves or the node stops."""
-        FollowRequest.FromString(raw)
+        """Send reports until the client disconnects or the node stops."""
+        interval_s = SLOW_INTERVAL_S if FollowRequest.FromString(raw).slow else INTERVAL_S
         loop, measures = asyncio.get_running_loop(), self._measures
         writes, reads, failed = _NewRequests(measures.writes), _NewRequests(measures.reads), measures.writes_failed
         with self._activity.subscribe() as subscription:
@@ -63,23 +81,19 @@ class ActivityService:
                 report.reads.extend(reads.take())
                 report.failed, failed = measures.writes_failed - failed, measures.writes_failed
                 yield report.SerializeToString()
-                # All nodes report at the same moments of the wall clock, so that their indexes can be compared. The
-                # margin keeps a timer that ends a little early from causing two reports for one moment.
-                margin = REPORT_EVERY_S / 10
-                wait_s = REPORT_EVERY_S + margin - (time.time() + margin) % REPORT_EVERY_S
-                timer = loop.call_later(wait_s, subscription.due.set)
-                await subscription.due.wait()
+                timer = loop.call_later(seconds_to_next_tick(interval_s), subscription.report_due.set)
+                await subscription.report_due.wait()
                 timer.cancel()
                 if subscription.events:
                     await asyncio.sleep(AFTER_EVENT_S)
 
     def _report(self, subscription: Subscription) -> ActivityReport:
-        """The node's state now, and what `subscription` has collected, which is emptied."""
+        """Return a report of the node's current state and recent activity. Clear `subscription`."""
         node, activity, raft = self._node, self._activity, self._activity.raft
         log = raft.log
         report = ActivityReport(
             at=time.perf_counter(),
-            incarnation=activity.incarnation,
+            incarnation=activity.incarnation,  # identifies this start of the node
             role=raft.role.value,
             leader=raft.leader,
             leader_since=activity.leader_since,
@@ -87,16 +101,16 @@ class ActivityService:
             commit=raft.commit,
             applied=node.machine.applied_index,
             log_terms=[log.term(index) or 0 for index in range(max(log.first, log.last - LOG_TERMS + 1), log.last + 1)],
-            written_at=activity.written_at,
+            written_at=activity.written_at,  # when this node applied its current revision
             events=subscription.events,
             not_serving=sorted(node.not_serving_reasons),
             connected=filter(self._has_stream, raft.conf.members()),
         )
         report.header.revision = node.machine.revision
         fill_header(node, report.header)
-        for (sender, kind), count in subscription.received.items():
+        for (sender, kind), count in subscription.received.items():  # counts of received messages
             report.received.add(sender=sender, kind=kind.__name__, count=count)
         subscription.events.clear()
         subscription.received.clear()
-        subscription.due.clear()
+        subscription.report_due.clear()
         return report

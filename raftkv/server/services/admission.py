@@ -1,26 +1,32 @@
-"""The limits that a request passes before a node works on it.
+"""Admission control: the limits that a request must pass before a node works on it.
 
-    requests in progress --> its caller's rates --> the budget of its class
-    beyond: refused          beyond: refused        beyond: it waits for a later round of the event loop
+1. The limit on in-flight requests. A request beyond this limit is rejected.
+2. The caller's rate limits. A request beyond these limits is rejected.
+3. The *budget*: how many writes, reads or watches may start in one event-loop iteration. A request beyond the budget
+   waits for a later iteration. The request counts as in flight while it waits, so step 1 bounds the queue.
 
-Keepalives pass none of them, so an overloaded node keeps its leases.
+Keepalives bypass all three steps, so an overloaded node still renews leases.
 """
 
 from __future__ import annotations
 
 import asyncio
+import functools
 
+from raftkv._pb.session_pb2 import SessionError
 from raftkv.rpc.budget import Budget
+from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.auth.access import Caller
 from raftkv.server.config import NodeConfig
 from raftkv.server.errors import TooManyRequests
+from raftkv.server.grpc_errors import ErrorStatus, status_for_error
 from raftkv.server.limits import RETRY_AFTER_S, Inflight, InflightShare
 from raftkv.server.services import budgets
 from raftkv.server.token_buckets import TokenBuckets
 
 
 class Rates:
-    """Requests and bytes a second for each user or address. A bucket holds the tokens of one second."""
+    """Limits the requests and bytes per second of each user or IP address. The burst is one second's worth."""
 
     def __init__(self, requests_per_s: int, bytes_per_s: int) -> None:
         self._requests = TokenBuckets(requests_per_s, requests_per_s)
@@ -30,22 +36,25 @@ class Rates:
         """Count a request of `size` bytes.
 
         Raises:
-            TooManyRequests: a bucket is empty; nothing was counted.
+            TooManyRequests: the caller has exceeded a rate. The request was not counted.
         """
-        account = caller.account
-        for_requests_s, for_bytes_s = self._requests.wait_s(account), self._bytes.wait_s(account)
-        if for_requests_s or for_bytes_s:
-            limit = "client_requests_per_s" if for_requests_s > for_bytes_s else "client_bytes_per_s"
-            raise TooManyRequests(limit, max(for_requests_s, for_bytes_s, RETRY_AFTER_S))
+        account = caller.account  # the user id, or the IP address if there is no user
+        requests_wait_s, bytes_wait_s = self._requests.wait_s(account), self._bytes.wait_s(account)
+        if requests_wait_s or bytes_wait_s:
+            limit = "client_requests_per_s" if requests_wait_s > bytes_wait_s else "client_bytes_per_s"
+            raise TooManyRequests(limit, max(requests_wait_s, bytes_wait_s, RETRY_AFTER_S))
         self._requests.take(account)
         self._bytes.take(account, size)
 
     def answered(self, caller: Caller, size: int) -> None:
-        """Count the bytes of an answer. If they overdraw the bucket, the next request is refused."""
+        """Count a response of `size` bytes. If it overdraws the bucket, the caller's next request is rejected."""
         self._bytes.take(caller.account, size)
 
     async def pace(self, caller: Caller, size: int, requests: int = 0) -> None:
-        """Count a message of a stream, and wait while the caller is beyond its rates. A refusal would end it."""
+        """Count a stream message as `size` bytes and `requests` requests. Sleep while the caller exceeds its rates.
+
+        The message is delayed instead of rejected, because a rejection would close the stream.
+        """
         account = caller.account
         self._requests.take(account, requests)
         self._bytes.take(account, size)
@@ -61,7 +70,32 @@ class Admission:
         rates = (config.client_requests_per_s, config.client_bytes_per_s)
         self.rates = Rates(*rates) if any(rates) else None
         self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max)
-        self.inflight_reads = InflightShare(self.inflight, "inflight_reads")
+        self.inflight_reads = InflightShare(self.inflight, "inflight_reads")  # reads may use only part of the limit
+        self.intake_budget = Budget(budgets.INTAKE)  # the number of SDK requests to check per loop iteration
         self.write_budget = Budget(budgets.WRITES)
         self.read_budget = Budget(budgets.READS)
         self.watch_budget = Budget(budgets.WATCHES)
+
+
+def to_session_error(answer: ErrorStatus) -> SessionError:
+    """Convert a gRPC status and its trailers to a `SessionError`, the form that the SDK's request stream uses."""
+    details = dict(answer.details)
+    return SessionError(
+        code=answer.code.value[0],
+        message=answer.text,
+        reason=answer.name,
+        executed=answer.executed,  # whether the request took effect: "no" or "unknown"
+        retry_after_ms=int(details.pop(RETRY_AFTER_TRAILER, 0)),
+        more=details,
+    )
+
+
+@functools.lru_cache(maxsize=8)
+def build_rejection(limit: str, retry_after_s: float) -> tuple[ErrorStatus, SessionError]:
+    """Return the status and the `SessionError` for a request that exceeds the limit named `limit`.
+
+    The result is cached, because an overloaded node rejects many consecutive requests with the same retry delay.
+    Do not modify it.
+    """
+    answer = status_for_error(TooManyRequests(limit, retry_after_s), method="", mutates=False)
+    return answer, to_session_error(answer)

@@ -1,6 +1,8 @@
-"""Auth: users, roles and logins. Same as etcd v3 Auth.
+"""The Auth service, which manages users and roles and serves logins. It is compatible with etcd v3's Auth.
 
-Changes go through the log (`raftkv.state.auth`). Reads and logins use this node's state, linearizably.
+Changes go through the Raft log and are applied by `raftkv.state.auth`. Queries and logins are linearizable reads.
+
+`node.machine` is the node's state machine. A *restriction* is a user, a role or a quota.
 """
 
 from __future__ import annotations
@@ -10,12 +12,13 @@ from typing import Any
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
-from raftkv.server.auth.access import Access, Caller, Needs, refused
+from raftkv.server.auth.access import Access, Caller, RequiredLogin, refused
+from raftkv.server.auth.guess_limits import LoginAttempt
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, PermissionNotGiven, RoleNameEmpty
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, encode_response
-from raftkv.server.services.methods import Context, Method, Service, deadline_of
+from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.services.restrictions import propose_restriction
 from raftkv.state.auth import ROOT, AuthState
 from raftkv.state.commands import CommandKind
@@ -38,7 +41,7 @@ _CHANGES: tuple[tuple[str, Any, str], ...] = (
     ("RoleGrantPermission", pb.AuthRoleGrantPermissionRequest, "role_grant_permission"),
     ("RoleRevokePermission", pb.AuthRoleRevokePermissionRequest, "role_revoke_permission"),
 )
-"""The method, its request, and the field of `AuthChange`."""
+"""For each method that changes users or roles: its name, its request type, and its field in `AuthChange`."""
 
 
 class AuthService:
@@ -46,49 +49,54 @@ class AuthService:
 
     def __init__(self, node: NodeApi, access: Access, passwords: Passwords) -> None:
         self._node = node
-        self._access = access
+        self._access = access  # identifies the caller of each request, and issues tokens
         self._passwords = passwords
         self._limits = request_limits(node.config)
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
+        """Return the service for registration with the gRPC server."""
+        # `limited=False` exempts a method from the limit on in-flight requests.
+        # `needs` says who may call the method while authentication is enabled. By default, only root may.
         return Service(
             ("raftkv.v1.Auth", "etcdserverpb.Auth"),
             (
-                Method("Authenticate", self.authenticate, limited=False, needs=Needs.NOTHING),
-                Method("AuthStatus", self.status, limited=False, needs=Needs.NOTHING),
-                Method("UserGet", self.user_get, limited=False, needs=Needs.USER),
-                Method("RoleGet", self.role_get, limited=False, needs=Needs.USER),
-                Method("UserList", self.user_list, limited=False),
-                Method("RoleList", self.role_list, limited=False),
-                *(self._change(*each) for each in _CHANGES),
+                ServiceMethod("Authenticate", self.authenticate, limited=False, needs=RequiredLogin.NONE),
+                ServiceMethod("AuthStatus", self.status, limited=False, needs=RequiredLogin.NONE),
+                ServiceMethod("UserGet", self.user_get, limited=False, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("RoleGet", self.role_get, limited=False, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("UserList", self.user_list, limited=False),
+                ServiceMethod("RoleList", self.role_list, limited=False),
+                *(self._change_method(*change) for change in _CHANGES),
             ),
         )
 
     async def authenticate(self, raw: bytes, context: Context) -> bytes:
         """Exchange a name and a password for a token."""
         request = pb.AuthenticateRequest.FromString(raw)
-        if self._node.machine.auth.enabled:  # before the read, so that a flood of guesses does not reach other nodes
-            self._passwords.admit(context.peer_host, _copy_user(self._node.machine.auth, request.name).password_hash)
-        _, auth = await self._read(context)
+        if self._node.machine.auth.enabled:
+            password_hash = _copy_user(self._node.machine.auth, request.name).password_hash
+            # Reject or delay password guessing before the costly linearizable read below.
+            # `peer_name` is the client's `host:port`.
+            await self._passwords.throttle(LoginAttempt(context.peer_name, password_hash), request.password)
+        _, auth = await self._read_auth_state(context)
         if not auth.enabled:
             raise AuthNotEnabled
-        # If the password changes during the check, the token has the old revision, and is invalid.
+        # Read the auth revision first, so that a password change during the check invalidates the token.
         user, revision = _copy_user(auth, request.name), auth.revision
-        if not await self._passwords.check(context.peer_host, request.password, user.password_hash):
+        if not await self._passwords.check(LoginAttempt(context.peer_name, user.password_hash), request.password):
             raise AuthFailed
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
 
     async def status(self, raw: bytes, context: Context) -> bytes:
-        """Say whether authentication is on."""
+        """Report whether authentication is enabled."""
         pb.AuthStatusRequest.FromString(raw)
-        _, auth = await self._read(context)
+        _, auth = await self._read_auth_state(context)
         return encode_response(self._node, pb.AuthStatusResponse(enabled=auth.enabled, authRevision=auth.revision))
 
     async def user_get(self, raw: bytes, context: Context) -> bytes:
-        """List the roles of a user, for root and for that user."""
+        """List the roles of a user. Only root and that user may call this."""
         name = pb.AuthUserGetRequest.FromString(raw).name
-        caller, auth = await self._read(context)
+        caller, auth = await self._read_auth_state(context)
         rights = caller.rights()
         caller.require(rights.is_root or auth.users_by_id[rights.user_id].name == name)
         if name not in auth.users:
@@ -96,53 +104,59 @@ class AuthService:
         return encode_response(self._node, pb.AuthUserGetResponse(roles=auth.users[name].roles))
 
     async def role_get(self, raw: bytes, context: Context) -> bytes:
-        """List the permissions of a role, for root and for users that have the role."""
+        """List the permissions of a role. Only root and users with that role may call this."""
         name = pb.AuthRoleGetRequest.FromString(raw).role
-        caller, auth = await self._read(context)
+        caller, auth = await self._read_auth_state(context)
         rights = caller.rights()
         caller.require(rights.is_root or name in auth.users_by_id[rights.user_id].roles)
         if name not in auth.roles:
             raise refused(self._node, RefusalCode.ROLE_NOT_FOUND)
-        everything = [pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")]
-        permissions = everything if name == ROOT else auth.roles[name].keyPermission
+        root_permissions = [pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")]
+        permissions = root_permissions if name == ROOT else auth.roles[name].keyPermission
         return encode_response(self._node, pb.AuthRoleGetResponse(perm=permissions))
 
     async def user_list(self, raw: bytes, context: Context) -> bytes:
         """List the names of all users."""
         pb.AuthUserListRequest.FromString(raw)
-        caller, auth = await self._read(context)
+        caller, auth = await self._read_auth_state(context)
         caller.check_root()
         return encode_response(self._node, pb.AuthUserListResponse(users=sorted(auth.users)))
 
     async def role_list(self, raw: bytes, context: Context) -> bytes:
         """List the names of all roles."""
         pb.AuthRoleListRequest.FromString(raw)
-        caller, auth = await self._read(context)
+        caller, auth = await self._read_auth_state(context)
         caller.check_root()
         return encode_response(self._node, pb.AuthRoleListResponse(roles=sorted(auth.roles)))
 
-    async def _read(self, context: Context) -> tuple[Caller, AuthState]:
-        # Clients with a password log in before a serializable read, which must work during an outage.
+    async def _read_auth_state(self, context: Context) -> tuple[Caller, AuthState]:
+        """Wait until this node has applied all committed entries, then return the caller and the auth state.
+
+        The wait is skipped if there is no leader and the cluster has never had a restriction. Serializable reads must
+        work without a leader, and a client with a password cannot read until its login returns.
+        """
         if self._node.leader or self._node.machine.has_had_restrictions:
             await self._node.read_barrier(deadline_of(context))
         return self._access.caller(context), self._node.machine.auth
 
-    def _change(self, name: str, request_type: Any, field: str) -> Method:
+    def _change_method(self, name: str, request_type: Any, field: str) -> ServiceMethod:
+        """Build the RPC method for one row of `_CHANGES`."""
+
         async def call(raw: bytes, context: Context) -> bytes:
             caller = self._access.caller(context)
             check_size(len(raw), self._limits)
             request = request_type.FromString(raw)
             request.DiscardUnknownFields()
-            self._check(request)
+            self._validate(request)
             if isinstance(request, pb.AuthUserAddRequest | pb.AuthUserChangePasswordRequest):
                 request = await self._with_hashed_password(request)
             payload = AuthChange(**{field: request}).SerializeToString()
             await propose_restriction(self._node, caller, CommandKind.AUTH_CHANGE, payload, deadline_of(context))
             return encode_response(self._node, pb.AuthEnableResponse())  # all these responses have only a header
 
-        return Method(name, call, mutates=True, limited=False)
+        return ServiceMethod(name, call, mutates=True, limited=False)
 
-    def _check(self, request: object) -> None:
+    def _validate(self, request: object) -> None:
         if isinstance(request, pb.AuthUserAddRequest) and not request.name:
             raise refused(self._node, RefusalCode.USER_NAME_EMPTY)
         if isinstance(request, pb.AuthRoleAddRequest) and not request.name:
@@ -150,7 +164,7 @@ class AuthService:
         if isinstance(request, pb.AuthUserAddRequest | pb.AuthRoleAddRequest):
             size = len(request.name.encode())
             if size > NAME_BYTES_MAX:
-                raise InvalidField("name", f"it has {size} bytes; {NAME_BYTES_MAX} are the most")
+                raise InvalidField("name", f"it is {size} bytes long; the maximum is {NAME_BYTES_MAX}")
         if isinstance(request, pb.AuthRoleGrantPermissionRequest) and not request.HasField("perm"):
             raise PermissionNotGiven
 
@@ -160,11 +174,12 @@ class AuthService:
         if isinstance(request, pb.AuthUserAddRequest) and request.options.no_password:
             return StoredUser(name=request.name)
         password_hash = await self._passwords.hash(request.password, request.hashedPassword)
+        # `token_key` is the secret that signs this user's tokens.
         return StoredUser(name=request.name, password_hash=password_hash, token_key=secrets.token_bytes(32))
 
 
 def _copy_user(auth: AuthState, name: str) -> StoredUser:
-    """A copy that later entries do not change; empty if there is no such user."""
+    """Return a copy of the user, unaffected by later log entries. The copy is empty if the user does not exist."""
     user = StoredUser()
     if name in auth.users:
         user.CopyFrom(auth.users[name])

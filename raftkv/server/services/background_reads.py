@@ -1,12 +1,14 @@
-"""Reads of the state that do not block the event loop, because it must go on sending heartbeats.
+"""Serves reads of the state without blocking the event loop, which must keep sending heartbeats.
 
-A short range is read on the event loop. If a range has too many keys for that (`RangeTooLong`), a thread reads it from
-the start, on a consistent view of the state. There are only `THREADS` such threads, so a flood of long reads delays
-nothing but long reads.
+A short range is read directly on the event loop. If the range has too many keys (`RangeTooLong`), the read is
+restarted in a thread, on a *view*: a read-only snapshot of the database. Such reads share `THREADS` threads, so a
+flood of long reads delays only other long reads.
 
-Measured with LevelDB and values of 256 bytes: 3 to 4 µs per key on the event loop, so `LOOP_KEYS_MAX` keys take a third
-of a millisecond. The detour through a thread costs about 90 µs. Larger values take longer, so the limit of keys adapts
-to the size of the answers.
+With LevelDB and 256-byte values, reading one key takes 3 to 4 µs, so `LOOP_KEYS_MAX` keys block the loop for a third of
+a millisecond. Using a thread adds about 90 µs. Larger values take longer, so the limit on the number of keys adapts to
+the size of recent responses.
+
+A `Reader` reads the state machine's keys as of one moment.
 """
 
 from __future__ import annotations
@@ -31,14 +33,14 @@ T = TypeVar("T")
 LOOP_KEYS_MAX = 100
 """A range with more keys than this is never read on the event loop."""
 LOOP_BYTES_MAX = 256 * 1024
-"""If an answer made on the event loop is larger than this, the limit of keys is halved. Otherwise the limit grows by
-one key, up to `LOOP_KEYS_MAX`."""
+"""A response above this size halves the key limit for reads on the event loop. Any other response raises the key limit
+by one, up to `LOOP_KEYS_MAX`."""
 
 THREADS = 2
 FIRST_CHUNK_KEYS = 10
-"""The first chunk of a stream has this many keys, as in etcd 3.7, so it comes fast, whatever the size of the values."""
+"""The number of keys in a stream's first chunk, as in etcd 3.7. It is small so that the chunk arrives quickly."""
 CHUNK_BYTES = 512 * 1024
-"""About the size of the later chunks."""
+"""The target size of later chunks."""
 
 
 class BackgroundReads:
@@ -46,27 +48,30 @@ class BackgroundReads:
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
-        self._threads = concurrent.futures.ThreadPoolExecutor(THREADS, thread_name_prefix="raftkv-reads")
+        self._executor = concurrent.futures.ThreadPoolExecutor(THREADS, thread_name_prefix="raftkv-reads")
         self._closing = False
-        self._loop_keys = LOOP_KEYS_MAX  # the present limit of keys for a read on the event loop, at least 1
+        self._loop_key_limit = LOOP_KEYS_MAX  # the current key limit for reads on the event loop; at least 1
 
     def close(self) -> None:
         """Refuse new reads and wait for running ones, because LevelDB must not be closed while a thread reads it."""
         self._closing = True
-        self._threads.shutdown(wait=True, cancel_futures=True)
+        self._executor.shutdown(wait=True, cancel_futures=True)
 
     async def range(self, request: RangeRequest) -> bytes:
         """Serve a range from the current state.
+
+        `Freshness.resolve` has overwritten `request.max_staleness_us` with an upper bound on the age of this
+        node's state. The response reports that bound as `age_us`.
 
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
         """
         node = self._node
         try:
-            response = node.machine.range(request, self._loop_keys)
+            response = node.machine.range(request, self._loop_key_limit)
         except RangeTooLong:
             header = ResponseHeader()
-            fill_header(node, header)  # here, because a thread must not use the node
+            fill_header(node, header)  # the node must not be accessed from the thread
 
             def read(reader: Reader) -> bytes:
                 response = read_range(reader, request)
@@ -76,19 +81,19 @@ class BackgroundReads:
 
             return await self.in_thread(read)
         fill_header(node, response.header)
-        response.age_us = request.max_staleness_us  # see `Freshness.resolve`
-        answer = response.SerializeToString()
-        if len(answer) > LOOP_BYTES_MAX:
-            self._loop_keys = max(1, self._loop_keys // 2)
-        elif self._loop_keys < LOOP_KEYS_MAX:
-            self._loop_keys += 1
-        return answer
+        response.age_us = request.max_staleness_us
+        response_bytes = response.SerializeToString()
+        if len(response_bytes) > LOOP_BYTES_MAX:
+            self._loop_key_limit = max(1, self._loop_key_limit // 2)
+        elif self._loop_key_limit < LOOP_KEYS_MAX:
+            self._loop_key_limit += 1
+        return response_bytes
 
     def single_key(self, request: RangeRequest) -> bytes:
-        """Serve a range without an end, which is a single key, on the event loop.
+        """Serve a request for a single key (no `range_end`) on the event loop.
 
         Raises:
-            Refused: as `range`.
+            Refused: FUTURE_REVISION or COMPACTED.
         """
         node = self._node
         response = node.machine.range(request)
@@ -108,7 +113,7 @@ class BackgroundReads:
             fill_header(node, response.header)
             return response.SerializeToString()
         header = ResponseHeader()
-        fill_header(node, header)  # here, because a thread must not use the node
+        fill_header(node, header)  # the node must not be accessed from the thread
 
         def read(reader: Reader) -> bytes:
             response = txn.read_txn(reader, request)
@@ -118,7 +123,7 @@ class BackgroundReads:
         return await self.in_thread(read)
 
     async def hash_kv(self, revision: int) -> HashKVResult:
-        """The checksum of the keys at a revision.
+        """Return the checksum of the keys at a revision.
 
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
@@ -148,7 +153,7 @@ class BackgroundReads:
         chunks = _chunks(machine.reader(view), request)
         next_chunk: concurrent.futures.Future[RangeResponse | None] | None = None
 
-        def finish(_: object = None) -> None:  # the parameter is for `add_done_callback`, which passes the future
+        def release_view(_: object = None) -> None:  # `add_done_callback` passes the future
             chunks.close()
             view.close()
 
@@ -164,23 +169,23 @@ class BackgroundReads:
         finally:
             # If the caller was cancelled, the thread may still be reading, so the view is closed after that read.
             if next_chunk is None:
-                finish()
+                release_view()
             else:
-                next_chunk.add_done_callback(finish)
+                next_chunk.add_done_callback(release_view)
 
     async def in_thread(self, read: Callable[[Reader], T]) -> T:
         """Run `read` in a thread, on a view of the current state."""
         return await asyncio.wrap_future(self.begin(read))
 
     def begin(self, read: Callable[[Reader], T]) -> concurrent.futures.Future[T]:
-        """Begin to run `read` in a thread, on a view of the current state.
+        """Like `in_thread`, but return a `concurrent.futures.Future` immediately.
 
         Raises:
-            Stopping: the node stops. If it stops after this call, and before `read` begins, the future is cancelled or
-                fails with this error.
+            Stopping: the node is shutting down. If the shutdown starts while `read` is still queued, the future is
+                cancelled or fails with `Stopping` instead.
         """
         machine = self._node.machine
-        view = machine.store.view()  # this is the event loop, so no entry is half applied
+        view = machine.store.view()  # taken on the event loop, so it never contains a half-applied entry
         reader = machine.reader(view)
         try:
             job = self._submit(lambda: read(reader))
@@ -191,12 +196,12 @@ class BackgroundReads:
         return job
 
     def _submit(self, call: Callable[[], T]) -> concurrent.futures.Future[T]:
-        def checked() -> T:
+        def call_unless_closing() -> T:
             self._check_open()
             return call()
 
         try:
-            return self._threads.submit(checked)
+            return self._executor.submit(call_unless_closing)
         except RuntimeError as fault:  # `close` has shut down the threads
             raise Stopping from fault
 
@@ -206,7 +211,7 @@ class BackgroundReads:
 
 
 def _has_ranges(request: TxnRequest) -> bool:
-    """Whether any part of the transaction reads a range of keys."""
+    """Return whether any part of the transaction reads a range of keys."""
     if any(compare.range_end for compare in request.compare):
         return True
     for op in (*request.success, *request.failure):
@@ -216,21 +221,20 @@ def _has_ranges(request: TxnRequest) -> bool:
 
 
 def _chunks(reader: Reader, request: RangeRequest) -> Generator[RangeResponse, None, None]:
-    """The parts of a range in key order; the last has the header's revision, `count` and `more`."""
+    """Yield a range in chunks, in key order. Only the last chunk sets `header.revision`, `count` and `more`."""
     revision = reader.check_revision(request.revision)
     limit = max(0, request.limit)
     count = 0
-    chunk_keys = FIRST_CHUNK_KEYS
-    pairs: list[tuple[bytes, bytes]] = []  # key, and its encoded revisions, version and lease
+    keys_per_chunk = FIRST_CHUNK_KEYS
+    pairs: list[tuple[bytes, bytes]] = []  # (key, encoded key metadata)
     for pair in _keys_in_range(reader, request, revision):
         count += 1
         if request.count_only or (limit and count > limit):
             continue
-        if len(pairs) == chunk_keys:
+        if len(pairs) == keys_per_chunk:
             chunk = _chunk(reader, request, pairs)
-            # If the next values are as large as these, the next chunk has about CHUNK_BYTES. In any case it has at most
-            # four times as many keys.
-            chunk_keys = max(1, min(CHUNK_BYTES * len(pairs) // chunk.ByteSize(), 4 * chunk_keys))
+            # Aim for CHUNK_BYTES, assuming similar value sizes, but at most quadruple the number of keys.
+            keys_per_chunk = max(1, min(CHUNK_BYTES * len(pairs) // chunk.ByteSize(), 4 * keys_per_chunk))
             pairs = []
             yield chunk
         pairs.append(pair)
@@ -250,8 +254,8 @@ def _chunk(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, bytes
 
 
 def _keys_in_range(reader: Reader, request: RangeRequest, revision: int) -> Iterator[tuple[bytes, bytes]]:
-    """The keys that the request selects, each with its encoded revisions, version and lease."""
+    """Iterate over (key, encoded metadata) for the requested keys. Metadata holds revisions, version and lease."""
     if request.range_end:
-        return reader.walk(*span(request.key, request.range_end), revision)  # `span` gives the first key and the end
+        return reader.walk(*span(request.key, request.range_end), revision)
     key_meta = reader.find(request.key, revision)
     return iter(() if key_meta is None else ((request.key, key_meta),))

@@ -1,19 +1,26 @@
-"""Budgets: how much work of each class may begin in one round of the event loop.
+"""A *budget* limits how much work of one kind, such as writes, may start in one event-loop iteration.
 
-Consensus and keepalives have no budget. They run in every round, so they are on time if rounds are short. The budgets
-keep rounds short however many callers there are, and divide a busy node's time: most for writes, then reads, then new
-watches. Work beyond its budget waits for a later round, in the order of its arrival. A node with nothing else to do
-begins that round at once, so a budget wastes no time.
+Consensus and lease keepalives are not limited. They run in every iteration, so they are on time as long as iterations
+are short. The budgets keep iterations short for any number of callers. They also divide a busy node's time: writes get
+the largest share, followed by reads and new watches. Work beyond its budget waits for a later iteration. An otherwise
+idle node starts that iteration immediately, so a budget wastes no time.
 
-New gRPC calls, watch events and history have budgets of their own: `rpc.held_calls`,
-`watch.buffers.StreamWaker` and `watch.history.HistoryPacer`.
+The SDK sends its requests in batches over a gRPC stream, the *session stream*. All budgets and costs below are
+measured in such requests. Each takes about 30 µs of CPU time.
+
+New gRPC calls, watch events and watch history have separate budgets. See `rpc.held_calls`, `watch.buffers` and
+`watch.history`.
 """
 
 from __future__ import annotations
 
-# In requests of a session stream, each of which takes a node some 30 µs.
 WRITES = 256
 READS = 128
 WATCHES = 64
+INTAKE = 1_024
+"""Admission control checks at most this many session-stream requests per iteration. A check is very cheap.
+This budget must far exceed the others, or excess requests would queue up instead of being rejected."""
 CALL_COST = 4
-"""A request with a gRPC call or a message of its own counts this many times."""
+"""The cost of a request that has its own gRPC call, and of a new watch."""
+MESSAGE_COST = 4
+"""The cost of one message on a session stream, in addition to the requests in the message."""

@@ -1,7 +1,7 @@
-"""Cluster: lists and changes the members. Same as etcd v3 Cluster, plus our own `MemberReplace`.
+"""The Cluster service, which lists and changes the members. It is etcd's v3 Cluster API plus `MemberReplace`.
 
-Any node accepts a change of the members and passes it to the leader. While leadership moves or another change is being
-applied, the node tries again, until the caller's deadline or for `request_timeout_s`, whichever ends first.
+Any node accepts a membership change and forwards it to the leader. If leadership is moving or another change is
+pending, the node retries until the caller's deadline or `request_timeout_s`, whichever comes first.
 """
 
 from __future__ import annotations
@@ -12,26 +12,29 @@ from collections.abc import Awaitable, Callable
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv.raft import errors as raft
-from raftkv.server.auth.access import Access, Caller, Needs
+from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout
 from raftkv.server.grpc_errors import Relayed
 from raftkv.server.members.changes import MemberChanges, members_to_wire
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.services.methods import Context, Method, Service, deadline_of
+from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 
 RETRY_S = 0.05
 """The pause between two attempts."""
 CATCH_UP_S = 0.5
-"""After the leader has made a change, a follower delays its answer until it has applied the change too, so that it then
-lists the new members. It answers after this time in any case."""
-_RETRIED = (raft.NotLeader, raft.ConfChangePending, raft.TransferInProgress)
-"""If this node leads and refuses a change with one of these errors, the change is attempted again."""
-_RETRIED_NAMES = ("NOT_LEADER", "LEADER_CHANGED", "CONF_CHANGE_PENDING", "NO_LEADER")
-"""If another node leads and answers with an error of one of these names, the change is attempted again too."""
+"""After forwarding a change, a follower waits at most this long until the change is applied locally. The client's next
+MemberList on this follower then shows the change."""
+_RETRYABLE_ERRORS = (raft.NotLeader, raft.ConfChangePending, raft.TransferInProgress)
+"""The errors that cause a retry when this node is the leader."""
+_RETRYABLE_ERROR_NAMES = ("NOT_LEADER", "LEADER_CHANGED", "CONF_CHANGE_PENDING", "NO_LEADER")
+"""The errors that cause a retry when another node is the leader."""
 
 
 class ClusterService:
-    """Serves raftkv.v1.Cluster, which has the methods of etcdserverpb.Cluster and `MemberReplace`."""
+    """Serves raftkv.v1.Cluster, which has the methods of etcdserverpb.Cluster and `MemberReplace`.
+
+    `node` is the local node. `access` identifies each caller, because membership changes require root permissions.
+    """
 
     def __init__(self, node: NodeApi, access: Access) -> None:
         self._access = access
@@ -39,74 +42,76 @@ class ClusterService:
         self._changes = MemberChanges(node)
 
     def service(self) -> Service:
-        """The methods that etcd has too, ready to be registered under both names."""
-        changes = [name for name in self._changes.by_name if name != "MemberReplace"]
+        """Return the definition of the etcd-compatible methods, registered under raftkv's and etcd's service names."""
+        method_names = [name for name in self._changes.by_name if name != "MemberReplace"]
+        # `limited=False` exempts a method from the in-flight request limit.
         return Service(
             ("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
             (
-                Method("MemberList", self.member_list, limited=False, needs=Needs.NOTHING),
-                *(Method(name, self._change(name), mutates=True, limited=False) for name in changes),
+                ServiceMethod("MemberList", self.member_list, limited=False, needs=RequiredLogin.NONE),
+                *(ServiceMethod(name, self._make_handler(name), mutates=True, limited=False) for name in method_names),
             ),
         )
 
-    def own_service(self) -> Service:
-        """`MemberReplace`, which etcd does not have, ready to be registered under raftkv's name only."""
-        replace = Method("MemberReplace", self._change("MemberReplace"), mutates=True, limited=False)
+    def raftkv_only_service(self) -> Service:
+        """Return the definition of `MemberReplace`, which is registered only under raftkv's service name."""
+        replace = ServiceMethod("MemberReplace", self._make_handler("MemberReplace"), mutates=True, limited=False)
         return Service(("raftkv.v1.Cluster",), (replace,))
 
     async def member_list(self, raw: bytes, context: Context) -> bytes:
-        """List the members; with `linearizable`, including every change committed before the call."""
+        """List the members. A linearizable request sees every change that was committed before the call."""
         request = MemberListRequest.FromString(raw)
         if request.linearizable:
             await self._node.read_barrier(deadline_of(context))
         response = MemberListResponse(members=members_to_wire(self._node))
-        fill_header(self._node, response.header)  # without a revision, as etcd does in this service
+        fill_header(self._node, response.header)  # as in etcd, this header has no revision
         return response.SerializeToString()
 
-    def _change(self, name: str) -> Callable[[bytes, Context], Awaitable[bytes]]:
-        async def change(raw: bytes, context: Context) -> bytes:
-            return await self._carry_out(self._access.caller(context), name, raw, deadline_of(context))
+    def _make_handler(self, name: str) -> Callable[[bytes, Context], Awaitable[bytes]]:
+        async def handler(raw: bytes, context: Context) -> bytes:
+            return await self._execute_on_leader(self._access.caller(context), name, raw, deadline_of(context))
 
-        return change
+        return handler
 
-    async def _carry_out(self, caller: Caller, name: str, raw: bytes, deadline: float | None) -> bytes:
-        """Have the leader, which may be this node, make a change. `name` is the method, `raw` the request."""
+    async def _execute_on_leader(self, caller: Caller, method_name: str, raw: bytes, deadline: float | None) -> bytes:
+        """Execute the serialized request `raw` locally if this node is the leader, and otherwise forward it."""
         node, loop = self._node, asyncio.get_running_loop()
-        limit = loop.time() + node.config.request_timeout_s  # no attempt goes on after this time
+        retry_deadline = loop.time() + node.config.request_timeout_s
         if deadline is not None:
-            limit = min(limit, deadline)
+            retry_deadline = min(retry_deadline, deadline)
         while True:
-            fault: Exception = NoLeader()  # why this attempt failed; raised if there is no time for another one
+            last_error: Exception = NoLeader()  # raised if there is no time left to retry
             try:
                 if node.leader == node.node_id:
                     caller.check_root()
-                    return await self._changes.by_name[name](raw, limit)
+                    return await self._changes.by_name[method_name](raw, retry_deadline)
                 if node.leader:
-                    # The leader trusts this node's check, so the check must not use an old state.
-                    await node.read_barrier(limit)
+                    # The leader relies on this node's permission check, so bring the local state up to date first.
+                    await node.read_barrier(retry_deadline)
                     caller.check_root()
-                    response = await node.ask_leader(name, raw, limit)
-                    with contextlib.suppress(RequestError):  # if the change removed this node, no leader answers it
-                        await node.read_barrier(min(limit, loop.time() + CATCH_UP_S))
-                    return response + self._own_header()
-            except _RETRIED as refused:
-                fault = refused
-            except Relayed as refused:  # an error with which the leader answered
-                if refused.answer.name not in _RETRIED_NAMES or refused.answer.executed != "no":
+                    response = await node.ask_leader(method_name, raw, retry_deadline)
+                    with contextlib.suppress(RequestError):  # the read fails if the change has removed this node
+                        await node.read_barrier(min(retry_deadline, loop.time() + CATCH_UP_S))
+                    return response + self._encode_local_header()
+            except _RETRYABLE_ERRORS as error:
+                last_error = error
+            except Relayed as error:  # an error returned by the leader
+                # A retry is safe only if the change certainly did not take effect.
+                if error.answer.name not in _RETRYABLE_ERROR_NAMES or error.answer.executed != "no":
                     raise
-                fault = refused
+                last_error = error
             except OSError:  # the leader could not be reached, so nothing was sent
-                fault = RequestTimeout(executed="no")
-            if loop.time() + RETRY_S >= limit:
-                raise fault
+                last_error = RequestTimeout(executed="no")
+            if loop.time() + RETRY_S >= retry_deadline:
+                raise last_error
             await asyncio.sleep(RETRY_S)
 
-    def _own_header(self) -> bytes:
-        """This node's header, encoded, to be appended to an encoded response from the leader.
+    def _encode_local_header(self) -> bytes:
+        """Return this node's serialized header, to be appended to a response from the leader.
 
-        Clients learn from the header which member they are connected to, so it must not be the leader's. All responses
-        of this service have the header in the same field. If a message has that field twice, protobuf keeps the values
-        of the later one.
+        Clients learn from the header which member they are connected to, so this node's header must replace the
+        leader's. Appending achieves that: if a field occurs twice, protobuf keeps the later values.
+        `MemberListResponse` works for every method, because all responses use the same field number for the header.
         """
         response = MemberListResponse()
         fill_header(self._node, response.header)

@@ -1,9 +1,9 @@
-"""Election: clients campaign for a name, and one client at a time is elected, until it resigns or its lease ends.
+"""The Election service: clients campaign for a name, and the winner leads until it resigns or its lease expires.
 
 In this module, "the leader" is the elected client, not the leader of the cluster.
 
-Same as etcd v3 Election, with one difference. After waiting, `Campaign` checks the caller's own key again before it
-answers, as `Lock` does. In etcd a campaign can win with a lease that has ended.
+The API is etcd's v3 Election, with one difference. After waiting, `Campaign` verifies that the caller's key still
+exists, as the Lock service does. In etcd, a candidate whose lease has expired can still win.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from raftkv._pb.election_pb2 import (
     ResignRequest,
     ResignResponse,
 )
-from raftkv.server.auth.access import Access, Caller, Needs
+from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import LeaderNotGiven, NobodyElected, NotElected
 from raftkv.server.limits import Inflight
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.services.lock_queue import KeyGone, LockQueue, range_of
-from raftkv.server.services.methods import Context, Method, Service, deadline_of
+from raftkv.server.services.lock_queue import KeyGone, LockQueue, queue_key_range
+from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.watch.buffers import HistoryGone
 
 OBSERVERS_MAX = 10_000
 OBSERVER_BYTES_MAX = 16 * 1024 * 1024
-"""The most `Observe` streams of a node, and the most bytes of their requests. The limits for all requests in progress
-do not count these streams."""
+"""Per-node limits on the number of `Observe` streams and the total size of their requests. These streams do not count
+toward the general limits on in-flight requests."""
 
 
 class ElectionService:
@@ -42,37 +42,48 @@ class ElectionService:
     def __init__(self, node: NodeApi, access: Access, queue: LockQueue) -> None:
         self._node = node
         self._access = access
-        self._queue = queue
+        self._queue = queue  # candidates queue for a name just as waiters queue for a lock
         self.observers = Inflight(OBSERVERS_MAX, OBSERVER_BYTES_MAX, "election_observers")
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
+        """Return the service definition to register with the server."""
+        # `limited=False` exempts a method from the in-flight request limit. `waits` excludes it from latency metrics.
+        # The node closes an `endless` stream at shutdown.
         return Service(
             ("raftkv.v1.Election", "v3electionpb.Election"),
             (
-                Method("Campaign", self.campaign, mutates=True, limited=False, needs=Needs.USER, waits=True),
-                Method("Proclaim", self.proclaim, mutates=True, needs=Needs.USER),
-                Method("Leader", self.leader, needs=Needs.USER),
-                Method("Observe", stream=self.observe, endless=True, limited=False, needs=Needs.USER),
-                Method("Resign", self.resign, mutates=True, needs=Needs.USER),
+                ServiceMethod(
+                    "Campaign", self.campaign, mutates=True, limited=False, needs=RequiredLogin.ANY_USER, waits=True
+                ),
+                ServiceMethod("Proclaim", self.proclaim, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Leader", self.leader, needs=RequiredLogin.ANY_USER),
+                ServiceMethod(
+                    "Observe", stream=self.observe, endless=True, limited=False, needs=RequiredLogin.ANY_USER
+                ),
+                ServiceMethod("Resign", self.resign, mutates=True, needs=RequiredLogin.ANY_USER),
             ),
         )
 
     async def campaign(self, raw: bytes, context: Context) -> bytes:
-        """Wait until the caller is elected, and answer with its key."""
+        """Wait until the caller is elected, and return its leader key."""
         request = CampaignRequest.FromString(raw)
         caller = self._access.caller(context)
         try:
-            with self._queue.waiters.during(len(raw)):
-                held = await self._queue.acquire(
+            with self._queue.waiters.during(len(raw)):  # counts this call toward the limits on waiting calls
+                held_key = await self._queue.acquire(
                     caller, request.name, request.lease, request.value, deadline_of(context)
                 )
         except KeyGone:
             raise NotElected from None
         response = CampaignResponse()
         leader = response.leader
-        leader.name, leader.key, leader.rev, leader.lease = request.name, held.key, held.create_revision, held.lease
-        response.header.revision = held.revision
+        leader.name, leader.key, leader.rev, leader.lease = (
+            request.name,
+            held_key.key,
+            held_key.create_revision,
+            held_key.lease,
+        )
+        response.header.revision = held_key.revision
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
@@ -84,7 +95,8 @@ class ElectionService:
             raise LeaderNotGiven
         leader = request.leader
         response = ProclaimResponse()
-        try:  # `leader.rev` is the key's create_revision. No key has -1, so a request without `rev` gets NotElected.
+        # `leader.rev` is the key's create_revision. An omitted revision becomes -1, which matches no key.
+        try:
             response.header.revision = await self._queue.proclaim(
                 caller, leader.key, leader.rev or -1, leader.lease, request.value, deadline_of(context)
             )
@@ -94,17 +106,19 @@ class ElectionService:
         return response.SerializeToString()
 
     async def leader(self, raw: bytes, context: Context) -> bytes:
-        """Answer with the key of the current leader."""
+        """Return the key and value of the current leader."""
         request = LeaderRequest.FromString(raw)
         caller = self._access.caller(context)
         # The leader has the oldest of the candidates' keys.
-        kv, revision = await self._queue.oldest(caller, request.name, deadline_of(context), keep_trying=False)
-        if kv is None:
+        leader_kv, revision = await self._queue.oldest(
+            caller, request.name, deadline_of(context), wait_for_quorum=False
+        )
+        if leader_kv is None:
             raise NobodyElected
-        return self._leader_response(kv, revision)
+        return self._leader_response(leader_kv, revision)
 
     async def observe(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
-        """Send the key of the current leader, then each value it proclaims, then the same of every later leader."""
+        """Send the leader's key and value now, and again after every proclamation or leader change."""
         request = LeaderRequest.FromString(raw)
         caller = self._access.caller(context)
         with self.observers.during(len(raw)):
@@ -114,38 +128,39 @@ class ElectionService:
 
     async def _observe(self, caller: Caller, name: bytes, deadline: float | None) -> AsyncGenerator[bytes, None]:
         while True:
-            kv, revision = await self._queue.oldest(caller, name, deadline, keep_trying=True)
-            with self._queue.listen(lambda: caller.check_read(*range_of(name))) as listener:
+            leader_kv, revision = await self._queue.oldest(caller, name, deadline, wait_for_quorum=True)
+            # The listener fails if the caller's read permission is revoked.
+            with self._queue.listen(lambda: caller.check_read(*queue_key_range(name))) as listener:
                 try:
-                    if kv is None:  # wait until a client campaigns
-                        listener.add(*range_of(name), revision + 1)
+                    if leader_kv is None:  # wait until a client campaigns
+                        listener.add(*queue_key_range(name), revision + 1)  # watch the range from this revision on
                         while (await listener.next()).event.type == Event.DELETE:
                             pass
                         continue
-                    yield self._leader_response(kv, revision)
-                    listener.add(kv.key, kv.key + b"\0", revision + 1)
+                    yield self._leader_response(leader_kv, revision)
+                    listener.add(leader_kv.key, leader_kv.key + b"\0", revision + 1)
                     while (change := await listener.next()).event.type == Event.PUT:
                         yield self._leader_response(change.event.kv, change.revision)
-                except HistoryGone:  # changes were missed: start again with the present leader
+                except HistoryGone:  # the changes were compacted, so start over from the current leader
                     continue
 
     async def resign(self, raw: bytes, context: Context) -> bytes:
-        """Delete the caller's key, which ends its leadership or its campaign. Without such a key, nothing happens."""
+        """Delete the caller's key to end its leadership or campaign. Do nothing if the key does not exist."""
         request = ResignRequest.FromString(raw)
         caller = self._access.caller(context)
         if not request.HasField("leader"):
             raise LeaderNotGiven
         leader = request.leader
         response = ResignResponse()
-        create_revision = leader.rev or -1  # no key has the create_revision -1, so nothing is deleted
+        create_revision = leader.rev or -1  # 0 would delete unconditionally, whereas -1 matches no key
         _, response.header.revision = await self._queue.release(
             caller, leader.key, create_revision, deadline_of(context)
         )
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
-    def _leader_response(self, kv: KeyValue, revision: int) -> bytes:
-        response = LeaderResponse(kv=kv)
+    def _leader_response(self, leader_kv: KeyValue, revision: int) -> bytes:
+        response = LeaderResponse(kv=leader_kv)
         response.header.revision = revision
         fill_header(self._node, response.header)
         return response.SerializeToString()

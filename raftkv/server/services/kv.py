@@ -1,9 +1,9 @@
-"""KV: reads by ReadIndex, writes through the log.
+"""The KV service, compatible with etcd v3's KV. Reads use ReadIndex, and writes go through the Raft log.
 
-    Put, DeleteRange, Txn, Compact: parse, check, propose the request's bytes, fill in the header of the result
-    Range, read-only Txn: parse, check, wait for a read index unless the request is serializable, read
+Each handler receives its request as serialized bytes (`raw`), and first parses and validates (*admits*) it. Then:
 
-Same as etcd v3 KV.
+- Put, DeleteRange, Txn and Compact propose these bytes to Raft, and fill in the header of the result.
+- Range and a read-only Txn wait for a read index (`read_barrier`), and then read. A serializable request does not wait.
 """
 
 from __future__ import annotations
@@ -23,48 +23,51 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.server.auth.access import Access, Caller, Needs
+from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import InvalidField, NotSupported, RequestTimeout, TimeoutKind
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
-from raftkv.server.services.methods import Context, Method, Service, deadline_of
-from raftkv.server.services.quota import Quota
+from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
+from raftkv.server.services.quota import StorageQuota
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import PutDone, Refusal, Refused, Result
 from raftkv.state.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_delete, check_put, check_range, check_size, check_txn
 
 SWEEP_POLL_S = 0.02
-"""How often to look whether the state machine has swept, that is, removed the compacted revisions from the disk."""
+"""The polling interval during a *sweep*, which removes compacted revisions from the disk."""
 
 _RESPONSES = (PutResponse, TxnResponse, DeleteRangeResponse, CompactionResponse)
-"""What the state machine returns for the commands of KV, besides `Refusal`, and `PutDone` for a put without `prev_kv`.
-This is a constant, because making such a tuple or union for each put costs more than the rest of `reply`."""
+"""The possible results of a KV command, besides `Refusal` and `PutDone` (for a put without `prev_kv`).
+
+The tuple is a constant because building it for each put would cost more than the rest of `KVService.reply`.
+"""
 
 
 class KVService:
     """Serves raftkv.v1.KV, which has the same methods as etcdserverpb.KV."""
 
-    def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: Quota) -> None:
+    def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: StorageQuota) -> None:
         self._node = node
         self._access = access
         self._reads = reads
-        self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
+        self._quota = quota
         self._limits = request_limits(node.config)
-        self._put_response = PutResponse()  # reused for each put without `prev_kv`: a new message costs more time
+        self._put_response = PutResponse()  # reused for each put without `prev_kv`, to save an allocation
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
+        """Return the service for registration with the gRPC server."""
+        # While authentication is enabled, a method without `needs` is restricted to root.
         return Service(
             ("raftkv.v1.KV", "etcdserverpb.KV"),
             (
-                Method("Range", self.range, needs=Needs.USER),
-                Method("RangeStream", stream=self.range_stream, needs=Needs.USER),
-                Method("Put", self.put, mutates=True, needs=Needs.USER),
-                Method("DeleteRange", self.delete_range, mutates=True, needs=Needs.USER),
-                Method("Txn", self.txn, mutates=True, needs=Needs.USER),
-                Method("Compact", self.compact, mutates=True),
+                ServiceMethod("Range", self.range, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("RangeStream", stream=self.range_stream, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Put", self.put, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("DeleteRange", self.delete_range, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Txn", self.txn, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Compact", self.compact, mutates=True),
             ),
         )
 
@@ -79,17 +82,17 @@ class KVService:
         if not request.serializable:
             await self._node.read_barrier(deadline_of(context))
         else:
-            self._node.local_readers.on_read()  # has the leader notify this node of commits at once
+            self._node.local_readers.on_read()  # ask the leader to announce commits immediately
         caller.check_read(request.key, request.range_end)
 
     async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
-        """Read a range of any length in chunks. Key order only, as in etcd."""
+        """Read a range of any length in chunks. As in etcd, only key order is supported."""
         request = RangeRequest.FromString(raw)
         check_range(request, self._limits)
-        by_key = request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
+        is_key_order = request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
         filters = (request.min_mod_revision, request.max_mod_revision)
-        if not by_key or any(filters) or request.min_create_revision or request.max_create_revision:
-            raise NotSupported("RangeStream has neither an order but by key nor revision filters; use Range")
+        if not is_key_order or any(filters) or request.min_create_revision or request.max_create_revision:
+            raise NotSupported("RangeStream supports only ascending key order and no revision filters; use Range")
         self._quota.check_not_corrupt()
         await self._wait_until_readable(request, context)
         async for chunk in self._reads.stream(request):
@@ -109,7 +112,7 @@ class KVService:
         )
 
     async def txn(self, raw: bytes, context: Context) -> bytes:
-        """Evaluate the comparisons, then carry out the operations for success or those for failure."""
+        """Evaluate the comparisons, then run the success or the failure operations."""
         request = self.admit_txn(raw)
         if is_read_only(request):
             return await self.read_txn(self._access.caller(context), request, deadline_of(context))
@@ -124,10 +127,11 @@ class KVService:
         result = await self._access.caller(context).propose(CommandKind.COMPACT, raw, deadline)
         return await self.compact_reply(raw, result, deadline)
 
-    # The session stream calls these too. `admit_put` and `admit_txn` leave `Quota.check_space` to their callers.
+    # `SessionService` also uses the following methods.
+    # `admit_put` and `admit_txn` leave `StorageQuota.check_space` to their callers.
 
     def admit_range(self, raw: bytes) -> RangeRequest:
-        """Check a range. If it bounds its staleness, decide whether it is read as `serializable`.
+        """Parse and validate a range request. If it has a staleness bound, decide whether a local read satisfies it.
 
         Raises:
             InvalidRequest, Corrupt, DecodeError
@@ -136,11 +140,12 @@ class KVService:
         check_range(request, self._limits)
         self._quota.check_not_corrupt()
         if request.max_staleness_us or request.min_revision:
+            # Make the request serializable if the local state is recent enough, and linearizable otherwise.
             self._node.freshness.resolve(request, self._node.machine.revision)
         return request
 
     def admit_put(self, raw: bytes) -> None:
-        """Check a put, but not whether there is space for it.
+        """Validate a put request, without checking for free space.
 
         Raises:
             InvalidRequest, DecodeError
@@ -150,7 +155,7 @@ class KVService:
         check_put(request, self._limits)
 
     def admit_delete(self, raw: bytes) -> None:
-        """Check a delete.
+        """Validate a delete request.
 
         Raises:
             InvalidRequest, Corrupt, DecodeError
@@ -161,7 +166,7 @@ class KVService:
         self._quota.check_not_corrupt()
 
     def admit_txn(self, raw: bytes) -> TxnRequest:
-        """Check a transaction, but not whether there is space for it.
+        """Parse and validate a transaction, without checking for free space.
 
         Raises:
             InvalidRequest, InvalidField, Corrupt, DecodeError
@@ -174,7 +179,7 @@ class KVService:
         return request
 
     def admit_compact(self, raw: bytes) -> None:
-        """Check a compaction.
+        """Validate a compaction request.
 
         Raises:
             InvalidRequest, Corrupt, DecodeError
@@ -193,14 +198,14 @@ class KVService:
         return await self._reads.txn(request)
 
     async def compact_reply(self, raw: bytes, result: Result, deadline: float | None) -> bytes:
-        """The response to a compaction that was applied; with `physical`, after this node has swept."""
+        """Return the response to an applied compaction. With `physical`, first wait for the removal from disk."""
         response = self.reply(result)
         if CompactionRequest.FromString(raw).physical:
             await self._wait_swept(deadline)
         return response
 
     def reply(self, result: Result) -> bytes:
-        """The response to a command of this service that was applied.
+        """Encode the result of an applied KV command as its response.
 
         Raises:
             Refused: the state machine refused the command.
@@ -213,15 +218,15 @@ class KVService:
             header.revision = result.revision
             fill_header(self._node, header)
             return response.SerializeToString()
-        assert isinstance(result, _RESPONSES), "a result of no command of KV"
+        assert isinstance(result, _RESPONSES), "expected the result of a KV command"
         fill_header(self._node, result.header)
         return result.SerializeToString()
 
     async def _wait_swept(self, deadline: float | None) -> None:
         loop = asyncio.get_running_loop()
-        limit = loop.time() + self._node.config.request_timeout_s if deadline is None else deadline
+        wait_until = loop.time() + self._node.config.request_timeout_s if deadline is None else deadline
         while self._node.machine.sweeping:
-            if loop.time() >= limit:
+            if loop.time() >= wait_until:
                 raise RequestTimeout(TimeoutKind.APPLY, executed="unknown")
             await asyncio.sleep(SWEEP_POLL_S)
 
@@ -230,9 +235,9 @@ def _check_compares(request: TxnRequest) -> None:
     """Refuse comparisons with an unknown operator or target. etcd would evaluate such a comparison as true."""
     for compare in request.compare:
         if not 0 <= compare.result <= Compare.NOT_EQUAL:
-            raise InvalidField("compare.result", f"{compare.result} is none of 0 to {Compare.NOT_EQUAL:d}")
+            raise InvalidField("compare.result", f"{compare.result} is not in the range 0 to {Compare.NOT_EQUAL:d}")
         if not 0 <= compare.target <= Compare.LEASE:
-            raise InvalidField("compare.target", f"{compare.target} is none of 0 to {Compare.LEASE:d}")
+            raise InvalidField("compare.target", f"{compare.target} is not in the range 0 to {Compare.LEASE:d}")
     for op in (*request.success, *request.failure):
         if op.HasField("request_txn"):
             _check_compares(op.request_txn)

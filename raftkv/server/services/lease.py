@@ -1,11 +1,12 @@
-"""Lease: keys that are deleted together when their client stops renewing the lease.
+"""The Lease service. The keys attached to a lease are deleted together when the client stops renewing it.
 
-    LeaseGrant, LeaseRevoke             go through the log
-    LeaseKeepAlive, LeaseTimeToLive     any node asks the leader, which alone knows how long each lease has left: see
-                                        `raftkv.replica.leases.manager`
+    LeaseGrant, LeaseRevoke             are replicated through the Raft log
+    LeaseKeepAlive, LeaseTimeToLive     are forwarded to the leader, the only node that tracks lease deadlines (see
+                                        `raftkv.replica.leases.manager`)
     LeaseLeases                         reads this node's state, linearizably
 
-Same as etcd v3 Lease.
+The API is the same as etcd's v3 Lease. Some methods also serve the Session service, which carries the SDK's requests
+over one stream. In all methods, `raw` is the serialized request.
 """
 
 from __future__ import annotations
@@ -29,48 +30,48 @@ from raftkv._pb.lease_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from raftkv.replica.leases.lessor import LeaseTimeLeft
-from raftkv.server.auth.access import Access, Caller, Needs
+from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import WrongVersion
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
-from raftkv.server.services.methods import Context, Method, Service, Stream, deadline_of
-from raftkv.server.services.quota import Quota
+from raftkv.server.services.methods import Context, Service, ServiceMethod, Stream, deadline_of
+from raftkv.server.services.quota import StorageQuota
 from raftkv.state.commands import CommandKind
 from raftkv.state.leases import TTL_MS_MIN, granted_ttl_ms, keys_of
 from raftkv.state.mvcc import Reader
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.validate import check_lease_grant, check_size
 
-TTL_ELECTIONS_MIN = 3
-"""A lease lasts at least this many election timeouts, so that a failover alone never ends it."""
+TTL_ELECTION_TIMEOUTS_MIN = 3
+"""The minimum TTL in election timeouts, so that a failover alone never makes a lease expire."""
 NEGATIVE_IDS_LEVEL = 2
-"""The feature level from which nodes accept negative lease ids; see `greeting.LEVEL`."""
+"""The first feature level (version of the log entry format) that allows negative lease ids."""
 KEEP_ALIVES_MAX = 4_096
-"""While a stream has this many unanswered keepalives, the node does not read from it."""
+"""The node stops reading from a stream while that stream has this many keepalives in flight."""
 
 
 class LeaseService:
     """Serves raftkv.v1.Lease, which has the same methods as etcdserverpb.Lease."""
 
-    def __init__(self, node: NodeApi, access: Access, quota: Quota, reads: BackgroundReads) -> None:
+    def __init__(self, node: NodeApi, access: Access, quota: StorageQuota, reads: BackgroundReads) -> None:
         self._node = node
         self._access = access
-        self._quota = quota
-        self._reads = reads
+        self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
+        self._reads = reads  # reads this node's state, in a thread if necessary
         self._limits = request_limits(node.config)
-        self._ttl_ms_min = max(TTL_MS_MIN, TTL_ELECTIONS_MIN * node.config.election_ms)
+        self._ttl_ms_min = max(TTL_MS_MIN, TTL_ELECTION_TIMEOUTS_MIN * node.config.election_ms)
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
+        """Return the service definition to register with the server."""
         return Service(
             ("raftkv.v1.Lease", "etcdserverpb.Lease"),
             (
-                Method("LeaseGrant", self.grant, mutates=True, needs=Needs.USER),
-                Method("LeaseRevoke", self.revoke, mutates=True, needs=Needs.USER),
-                Method("LeaseKeepAlive", bidi=self.keep_alive, needs=Needs.USER),
-                Method("LeaseTimeToLive", self.time_to_live, needs=Needs.USER),
-                Method("LeaseLeases", self.leases, needs=Needs.USER),
+                ServiceMethod("LeaseGrant", self.grant, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseRevoke", self.revoke, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseKeepAlive", bidi=self.keep_alive, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseTimeToLive", self.time_to_live, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseLeases", self.leases, needs=RequiredLogin.ANY_USER),
             ),
         )
 
@@ -81,81 +82,88 @@ class LeaseService:
         await self._quota.check_space(len(raw))
         while True:
             result = await self._access.caller(context).propose(CommandKind.LEASE_GRANT, payload, deadline)
-            taken = isinstance(result, Refusal) and result.code is RefusalCode.LEASE_EXISTS
-            if not taken or LeaseGrantRequest.FromString(raw).ID:
+            id_exists = isinstance(result, Refusal) and result.code is RefusalCode.LEASE_EXISTS
+            if not id_exists or LeaseGrantRequest.FromString(raw).ID:
                 return self.reply(result)
-            payload = self.admit_grant(raw)  # the random id was taken, so this one has another
+            payload = self.admit_grant(raw)  # the random id is already in use, so retry with a new one
 
     async def revoke(self, raw: bytes, context: Context) -> bytes:
-        """End a lease and delete its keys."""
+        """Revoke a lease and delete its keys."""
         payload = self.admit_revoke(raw)
         caller = self._access.caller(context)
         return self.reply(await caller.propose(CommandKind.LEASE_REVOKE, payload, deadline_of(context)))
 
     async def keep_alive(self, stream: Stream) -> None:
-        """Renew one lease per request. Answers come in the order of the requests."""
+        """Renew one lease per request. Responses are sent in request order."""
         node = self._node
         caller = self._access.caller(stream.context)
-        requests: deque[asyncio.Future[LeaseTimeLeft]] = deque()  # the unanswered keepalives
-        changed = asyncio.Event()  # set after each change of `requests` or `ended`
-        ended = False  # whether the client sends no more requests
+        pending_renewals: deque[asyncio.Future[LeaseTimeLeft]] = deque()
+        state_changed = asyncio.Event()  # set when `pending_renewals` or `input_closed` changes
+        input_closed = False  # whether the client has half-closed the stream
 
-        async def answer() -> None:
+        async def send_responses() -> None:
             while True:
-                while requests:
-                    left = await requests[0]
-                    requests.popleft()
-                    await stream.write(self.keep_alive_reply(left))
-                    changed.set()
-                if ended:
+                while pending_renewals:
+                    time_left = await pending_renewals[0]
+                    pending_renewals.popleft()
+                    await stream.write(self.keep_alive_reply(time_left))
+                    state_changed.set()
+                if input_closed:
                     return
-                changed.clear()
-                await changed.wait()
+                state_changed.clear()
+                await state_changed.wait()
 
         try:
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(answer())
+                tasks.create_task(send_responses())
                 while (raw := await stream.read()) is not None:
                     self._quota.check_not_corrupt()
                     request = LeaseKeepAliveRequest.FromString(raw)
+                    # If the permission check fails, `confirm` retries it after a read barrier.
                     await caller.confirm(partial(caller.check_renewal, request.ID), None)
-                    requests.append(node.ask_lease(request.ID, renew=True, deadline=deadline_of(stream.context)))
-                    changed.set()
-                    while len(requests) >= KEEP_ALIVES_MAX:
-                        changed.clear()
-                        await changed.wait()
-                ended = True
-                changed.set()
+                    pending_renewals.append(
+                        node.ask_lease(request.ID, renew=True, deadline=deadline_of(stream.context))
+                    )
+                    state_changed.set()
+                    while len(pending_renewals) >= KEEP_ALIVES_MAX:
+                        state_changed.clear()
+                        await state_changed.wait()
+                input_closed = True
+                state_changed.set()
         finally:
-            for future in requests:
+            for future in pending_renewals:
                 node.abandon(future)
 
     async def time_to_live(self, raw: bytes, context: Context) -> bytes:
-        """Answer with the time that a lease has left and, if requested, its keys."""
+        """Return a lease's remaining time and, if requested, its keys."""
         return await self.read_time_to_live(self._access.caller(context), raw, deadline_of(context))
 
     async def read_time_to_live(self, caller: Caller, raw: bytes, deadline: float | None) -> bytes:
-        """As `time_to_live`, for requests from a session stream."""
+        """Implement `time_to_live` without a gRPC context, so that the Session service can use it too."""
         request = LeaseTimeToLiveRequest.FromString(raw)
         node = self._node
         future = node.ask_lease(request.ID, renew=False, deadline=deadline)
         try:
             if request.keys:
                 await node.read_barrier(deadline)
-            left = await future
+            time_left = await future
         finally:
-            node.abandon(future)  # even if it is done: asyncio logs an exception that was neither read nor abandoned
-        readable = caller.rights().read
-        caller.require(not request.keys or node.machine.lease_is_within(request.ID, readable))
+            # This also retrieves the exception of a failed future, which asyncio would otherwise log.
+            node.abandon(future)
+        readable_ranges = caller.rights().read
+        # Listing the keys requires read permission for all keys attached to the lease.
+        caller.require(not request.keys or node.machine.lease_is_within(request.ID, readable_ranges))
         response = LeaseTimeToLiveResponse(ID=request.ID, TTL=-1)
-        if left.granted_ms:  # 0 if the lease does not exist
-            response.TTL = left.remaining_ms // 1000
-            response.ttl_ms = left.remaining_ms
-            response.grantedTTL = left.granted_ms // 1000
+        if time_left.granted_ms:  # 0 if the lease does not exist
+            response.TTL = time_left.remaining_ms // 1000
+            response.ttl_ms = time_left.remaining_ms
+            response.grantedTTL = time_left.granted_ms // 1000
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
-        if left.granted_ms and request.keys:
-            return response.SerializeToString() + await self._reads.in_thread(lambda reader: _keys(reader, request.ID))
+        if time_left.granted_ms and request.keys:
+            return response.SerializeToString() + await self._reads.in_thread(
+                lambda reader: _encode_keys(reader, request.ID)
+            )
         return response.SerializeToString()
 
     async def leases(self, raw: bytes, context: Context) -> bytes:
@@ -166,15 +174,15 @@ class LeaseService:
         response = LeaseLeasesResponse()
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
-        leases = list(node.machine.leases)  # copied on the event loop: 2 ms for 100,000 leases
-        return response.SerializeToString() + await self._reads.in_thread(lambda reader: _statuses(leases))
+        lease_ids = list(node.machine.leases)  # copying 100,000 ids blocks the event loop for 2 ms
+        return response.SerializeToString() + await self._reads.in_thread(lambda reader: _encode_statuses(lease_ids))
 
-    # The session stream calls these too.
+    # The methods below are shared with the Session service.
 
     def admit_grant(self, raw: bytes) -> bytes:
-        """Check a grant. Returns the command to propose.
+        """Validate a grant request, and return the command to propose.
 
-        If the request has no id, the command gets a random one. A time to live that is too short is made longer.
+        A missing id is replaced with a random one, and a TTL below the minimum is raised to the minimum.
 
         Raises:
             InvalidRequest: the request or the time to live is too large.
@@ -184,11 +192,11 @@ class LeaseService:
         request = LeaseGrantRequest.FromString(raw)
         check_lease_grant(request)
         if request.ID < 0 and self._node.feature_level < NEGATIVE_IDS_LEVEL:
-            # An older node would refuse such a grant when it applies it, and its state would then differ.
+            # An older node would refuse to apply such a grant, so its state would differ from the other nodes'.
             raise WrongVersion(
-                "a member runs an older version of raftkv: upgrade all nodes before leases have negative ids"
+                "a member runs an older version of raftkv: upgrade all nodes before using negative lease ids"
             )
-        # A new message, so that no unknown fields get into the log.
+        # Build a new message, so that unknown fields from the client do not end up in the Raft log.
         return LeaseGrantRequest(
             ID=request.ID or secrets.randbelow((1 << 63) - 1) + 1,
             TTL=request.TTL,
@@ -207,37 +215,39 @@ class LeaseService:
         self._quota.check_not_corrupt()
         return LeaseRevokeRequest(ID=request.ID).SerializeToString()
 
-    def keep_alive_reply(self, left: LeaseTimeLeft) -> bytes:
-        """The answer to a keepalive; `left` is what the cluster's leader said about the lease.
+    def keep_alive_reply(self, time_left: LeaseTimeLeft) -> bytes:
+        """Return the serialized keepalive response for the remaining time reported by the leader.
 
         A time to live of 0 means that the lease does not exist.
         """
         node = self._node
-        response = LeaseKeepAliveResponse(ID=left.lease, TTL=left.granted_ms // 1000, ttl_ms=left.granted_ms)
+        response = LeaseKeepAliveResponse(
+            ID=time_left.lease, TTL=time_left.granted_ms // 1000, ttl_ms=time_left.granted_ms
+        )
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         return response.SerializeToString()
 
     def reply(self, result: Result) -> bytes:
-        """The answer to a grant or a revocation, from the result of its command.
+        """Return the serialized response for the result of a grant or revoke command.
 
         Raises:
             Refused: the state machine has refused the command.
         """
         if isinstance(result, Refusal):
             raise Refused(result)
-        assert isinstance(result, LeaseGrantResponse | LeaseRevokeResponse), "a result of no command of Lease"
+        assert isinstance(result, LeaseGrantResponse | LeaseRevokeResponse), "expected a grant or revoke result"
         fill_header(self._node, result.header)
         return result.SerializeToString()
 
 
-# A list may be long, so a thread encodes it, as a response with no other field. The caller puts these bytes after an
-# encoded response with the other fields, and protobuf reads both as one message.
+# These functions run in a thread, because the lists may be long. The caller appends the result to its serialized
+# response. Protobuf parses the concatenation as one message.
 
 
-def _keys(reader: Reader, lease: int) -> bytes:
+def _encode_keys(reader: Reader, lease: int) -> bytes:
     return LeaseTimeToLiveResponse(keys=keys_of(reader, lease)).SerializeToString()
 
 
-def _statuses(leases: list[int]) -> bytes:
-    return LeaseLeasesResponse(leases=[LeaseStatus(ID=lease) for lease in sorted(leases)]).SerializeToString()
+def _encode_statuses(lease_ids: list[int]) -> bytes:
+    return LeaseLeasesResponse(leases=[LeaseStatus(ID=lease) for lease in sorted(lease_ids)]).SerializeToString()

@@ -1,17 +1,17 @@
-"""Lock: mutual exclusion on a name, held through a lease.
+"""The Lock service: named mutexes, each held until it is unlocked or the holder's lease expires.
 
-Same as etcd v3 Lock, with one addition: the answer carries a fencing token (`fence`), the create_revision of the
-holder's key. An unlock that names the token never releases the lock of a later holder.
+The API is etcd's v3 Lock, with one addition: the response carries a fencing token (`fence`), which is the
+create_revision of the holder's key. An Unlock request that includes the token can never release a later holder's lock.
 """
 
 from __future__ import annotations
 
 from raftkv._pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
-from raftkv.server.auth.access import Access, Needs
+from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import InvalidField, WaiterExpired
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.lock_queue import KeyGone, LockQueue
-from raftkv.server.services.methods import Context, Method, Service, deadline_of
+from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 
 
 class LockService:
@@ -23,36 +23,39 @@ class LockService:
         self._queue = queue
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
+        """Return the service definition to register with the server."""
+        # `limited=False` exempts a method from the in-flight request limit. `waits` excludes it from latency metrics.
         return Service(
             ("raftkv.v1.Lock", "v3lockpb.Lock"),
             (
-                Method("Lock", self.lock, mutates=True, limited=False, needs=Needs.USER, waits=True),
-                Method("Unlock", self.unlock, mutates=True, needs=Needs.USER),
+                ServiceMethod("Lock", self.lock, mutates=True, limited=False, needs=RequiredLogin.ANY_USER, waits=True),
+                ServiceMethod("Unlock", self.unlock, mutates=True, needs=RequiredLogin.ANY_USER),
             ),
         )
 
     async def lock(self, raw: bytes, context: Context) -> bytes:
         """Wait until the caller holds the lock.
 
-        If the request has a fence, the client has created its key itself, and the fence is the key's create_revision.
+        Normally this call creates the caller's key in the lock's queue. A client that has already created the key
+        passes the key's create_revision as `request.fence`, and the call then only waits.
         """
         request = LockRequest.FromString(raw)
         caller = self._access.caller(context)
         _check_fence(request.fence)
         if request.fence and not request.lease:
-            raise InvalidField("lease", "0 is no lease, and a key with a fence belongs to one")
+            raise InvalidField("lease", "must not be 0 when fence is set")
         name, lease, deadline = request.name, request.lease, deadline_of(context)
         try:
-            with self._queue.waiters.during(len(raw)):
+            with self._queue.waiters.during(len(raw)):  # waiting calls have their own limits
                 if request.fence:
-                    held = await self._queue.await_turn(caller, name, lease, request.fence, deadline)
+                    held_key = await self._queue.wait_for_existing_key(caller, name, lease, request.fence, deadline)
                 else:
-                    held = await self._queue.acquire(caller, name, lease, None, deadline)
-        except KeyGone:
+                    # Pass None as the value, so that an existing key keeps its value.
+                    held_key = await self._queue.acquire(caller, name, lease, None, deadline)
+        except KeyGone:  # the caller's key was deleted during the wait, for example because its lease expired
             raise WaiterExpired from None
-        response = LockResponse(key=held.key, fence=held.create_revision)
-        response.header.revision = held.revision
+        response = LockResponse(key=held_key.key, fence=held_key.create_revision)
+        response.header.revision = held_key.revision  # a revision at which the key held the lock
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
@@ -69,6 +72,6 @@ class LockService:
 
 
 def _check_fence(fence: int) -> None:
-    """Refuse a negative token. 0 means that the request has none."""
+    """Reject a negative fencing token. 0 is allowed, and means that no token was given."""
     if fence < 0:
-        raise InvalidField("fence", f"{fence} is no token, which are above 0")
+        raise InvalidField("fence", f"{fence} is not a valid fencing token; tokens are positive")

@@ -1,27 +1,36 @@
-"""The queue behind locks and elections.
+"""`LockQueue`, the waiting queue shared by the Lock and Election services.
 
-Each lock and each election has a name. A client that wants to hold the name has a key `<name>/<lease in hex>`. The
-client with the oldest of these keys holds the name.
+Every lock or election has a name. A client queues for it by creating the key `<name>/<lease id in hex>`, and the client
+with the oldest such key holds the lock. Acquiring a lock takes these steps:
 
-    create the key --it is the oldest--> holds
-        | there is an older one                             (raftkv's SDK creates the key itself and only waits here)
-        v
-    wait until the next older key or our own is deleted --> read both keys again, linearizably --> holds
+    1. Create the key. If it is the oldest, the lock is held. (raftkv's SDK performs this step itself.)
+    2. Otherwise, wait until this key or its *predecessor*, the next older key, is deleted.
+    3. Read both keys again, linearizably. If the key exists and has no predecessor, the lock is held.
 
-A waiter watches only its own key and the next older one, so a release wakes one waiter. Each key is attached to its
-lease and deleted with it. So a dead client does not block the queue, and a waiter whose own lease ends learns that at
-once. etcd's client libraries do the same by themselves, with Txn and Watch. Their keys have the same format, so such
-clients can share a queue with clients that call Lock or Campaign.
+Because a waiter watches only those two keys, a release wakes only one waiter. Each key is attached to its lease, so a
+dead client does not block the queue, and a waiter notices immediately when its own lease expires. etcd's client
+libraries implement the same algorithm with Txn and Watch and use the same key format, so they can share a queue with
+clients that call Lock or Campaign.
 
-A call that fails or is cancelled *withdraws* the key it created, that is, deletes it. But its client may already have
-retried, here or at another node. The retry finds the key and *adopts* it: the retry writes the key again, which raises
-the mod_revision. So a call withdraws its key only if the mod_revision has not changed since this node wrote the key.
-And before a call reports the name as held, it *claims* the key by writing it once more. No claim is needed if this node
-wrote the key last, or if the client created the key itself and no call has written it since.
+A failed call has to remove its key, but the client may already have retried with the same key, possibly on another
+node. Three operations make this safe:
 
-Invariants: if a call reports a key as held, then at one revision after the call began the key was the oldest of its
-name and attached to its lease. No call that has ended deletes a key that another call has reported as held.
-See docs/invariants.md, L6 to L9.
+- *Withdraw*: a call that fails or is cancelled deletes its key, but only if the key's mod_revision is unchanged since
+  this node wrote it.
+- *Adopt*: a retry that finds the key already present rewrites it. That changes the mod_revision, so the withdrawal by
+  the earlier call has no effect.
+- *Claim*: before a call reports success, it rewrites the key once more, so that a pending withdrawal by another node
+  has no effect. The call skips the claim when no other node can withdraw the key: either this node wrote the key last,
+  or the key is unchanged since the client itself created it.
+
+A key is *held* while it is the oldest in its queue and is attached to the caller's lease. There are two invariants (see
+L6 to L9 in docs/invariants.md):
+
+1. A call reports a key as held only if the key really was held at some revision after the call started.
+2. A withdrawal never deletes a key that another call has reported as held.
+
+A `Caller` represents the client behind a call: it checks the client's permissions and proposes commands on its behalf.
+The state machine rejects a command by returning a `Refusal`, which is then raised as the exception `Refused`.
 """
 
 from __future__ import annotations
@@ -50,7 +59,7 @@ from raftkv.server.errors import NoLeader, RequestError, RequestTimeout, Stoppin
 from raftkv.server.limits import Inflight, request_limits
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.background_reads import LOOP_KEYS_MAX, BackgroundReads
-from raftkv.server.services.quota import Quota
+from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.buffers import HistoryGone, Listener
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
@@ -59,24 +68,23 @@ from raftkv.state.ranges import RangeTooLong
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.validate import check_size, check_txn
 
-LEASE_MAX = (1 << 63) - 1
-"""The largest lease id."""
+LEASE_ID_MAX = (1 << 63) - 1
 
 ORPHAN_TTL_S = 60
-"""Time to live of the lease that is granted to a call without one. No client keeps it alive. Same as etcd."""
+"""A request without a lease gets one with this TTL, as in etcd. The node never renews that lease."""
 
 WAITERS_MAX = 10_000
-"""How many calls may wait for their turn on one node. They may wait for ever, so the limit for all requests in progress
-does not count them."""
+"""The maximum number of waiting calls per node. They may wait indefinitely, so they do not count toward the general
+limit on in-flight requests."""
 WAITER_BYTES_MAX = 16 * 1024 * 1024
-"""How many bytes the requests of these calls may have together. A node keeps each request as long as its call lasts."""
+"""Waiting calls keep their requests in memory, up to this total size."""
 
 RETRY_S = 0.05
-"""The pause before another attempt when no leader or no quorum answers."""
+"""The pause before a retry when there is no leader or no quorum."""
 
 
-class Held(NamedTuple):
-    """A key that was the oldest of its name at `revision`."""
+class HeldKey(NamedTuple):
+    """A key that was held at `revision`, because it was the oldest key in its queue."""
 
     key: bytes
     create_revision: int
@@ -87,28 +95,33 @@ class Held(NamedTuple):
 
 @dataclass(slots=True)
 class _KeyCalls:
-    """This node's calls of `acquire` for one key, and the withdrawals of the key after failed calls."""
+    """The state shared by this node's concurrent `acquire` calls and withdrawals for one key."""
 
-    calls: int = 0
+    calls: int = 0  # the number of running `acquire` calls
     withdrawals: int = 0
     """How many tasks are withdrawing the key."""
     written_revision: int = 0
-    """Revision of this node's last write of the key. 0 if the key must not be withdrawn, because a call may have
-    reported it as held."""
-    creating: set[asyncio.Task[TxnResponse]] = field(default_factory=set)
+    """The revision at which this node last wrote the key, or 0 to forbid withdrawal. A call sets it to 0 before
+    reporting the key as held."""
+    create_tasks: set[asyncio.Task[TxnResponse]] = field(default_factory=set)
     """Tasks that are creating or adopting the key."""
 
     def on_created(self, response: TxnResponse, lease: int) -> None:
-        """One of the calls has created the key or adopted it."""
+        """Update `written_revision` from the response to a `_create_txn` transaction."""
         revision = response.header.revision
         if response.succeeded:
             self.written_revision = revision
             return
-        own = response.responses[0].response_range.kvs[0]
-        oldest = response.responses[-1].response_range.kvs[0]
-        # If the key belongs to this lease, the call has adopted it. The key may be withdrawn only if no other call has
-        # reported it as held. That is certain if it is not the oldest key, or if `written_revision` is its last write.
-        if own.lease == lease and (oldest.key != own.key or own.mod_revision == self.written_revision):
+        own_kv = response.responses[0].response_range.kvs[0]
+        oldest_kv = response.responses[-1].response_range.kvs[0]
+        # The key already existed. If it is attached to this lease, the call has adopted it. Setting `written_revision`
+        # allows a later withdrawal, which is safe only if no call has reported the key as held.
+        #
+        # Either of these conditions rules out such a report:
+        # - The key is not the oldest, so it has never been held.
+        # - The key's mod_revision still equals `written_revision`. A successful call on this node would have reset
+        #   `written_revision`. A successful call on another node would have changed the mod_revision.
+        if own_kv.lease == lease and (oldest_kv.key != own_kv.key or own_kv.mod_revision == self.written_revision):
             self.written_revision = revision
 
 
@@ -117,41 +130,45 @@ class KeyGone(Exception):
 
 
 class LockQueue:
-    """The queues of all names, for the calls of one node."""
+    """Performs the queue operations for all lock and election calls on one node."""
 
-    def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: Quota, hub: WatchHub) -> None:
+    def __init__(
+        self, node: NodeApi, access: Access, reads: BackgroundReads, quota: StorageQuota, hub: WatchHub
+    ) -> None:
         self._node = node
-        self._access = access
+        self._access = access  # notifies waiting calls when permissions change
         self._reads = reads
-        self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
-        self._hub = hub  # tells waiting calls which keys were deleted
+        self._quota = quota  # rejects requests while a NOSPACE or CORRUPT alarm is active
+        self._hub = hub  # notifies waiting calls when keys are deleted
         self._limits = request_limits(node.config)
-        self._by_key: dict[bytes, _KeyCalls] = {}
-        self._withdrawals: set[asyncio.Task[None]] = set()
-        self._ending = False  # whether `end` was called
+        self._calls_by_key: dict[bytes, _KeyCalls] = {}
+        self._withdrawal_tasks: set[asyncio.Task[None]] = set()
+        self._is_stopping = False
         self.waiters = Inflight(WAITERS_MAX, WAITER_BYTES_MAX, "lock_waiters")
-        """Counts the calls that wait for their turn. The services enter them here."""
+        """Counts and limits the waiting calls. The Lock and Election services register their calls here."""
 
     async def acquire(
         self, caller: Caller, name: bytes, lease: int, value: bytes | None, deadline: float | None
-    ) -> Held:
-        """Create a key for `lease` and wait until it is the oldest of `name`.
+    ) -> HeldKey:
+        """Create a key for `lease` in the queue of `name`, and wait until it is the oldest key.
 
-        If the call fails or is cancelled, the key it created is deleted, unless another call waits for the same key.
+        A failed or cancelled call withdraws its key, unless another call waits for the same key.
         When the node stops, the key stays, so that a retry at another node keeps its place in the queue.
 
         Args:
-            lease: if 0, the call gets a lease of its own.
+            lease: the lease id, or 0 to grant a new lease.
             value: the key's new value; None keeps the value of an existing key.
         Raises:
-            KeyGone: the key was deleted while the call waited, because its lease has ended.
+            KeyGone: the key was deleted while the call waited, for example because its lease expired.
             Refused: the state machine refuses the lease or the key, for example with LEASE_NOT_FOUND.
-            RequestError: the node gave up; `executed` says whether lease or key may have been created.
+            RequestError: the node abandoned the request. If a lease or key may have been created, the error's
+                `executed` attribute is "unknown".
         """
-        # The request is checked before a lease is granted, with the longest possible id in place of a missing one.
-        request = _create_txn(name, lease or LEASE_MAX, value)
+        # Validate before granting a lease. The placeholder `LEASE_ID_MAX` gives the longest possible key.
+        request = _create_txn(name, lease or LEASE_ID_MAX, value)
         check_txn(request, self._limits)
         check_size(request.ByteSize(), self._limits)
+        # Before `confirm` denies permission, it catches up with the leader and checks again.
         await caller.confirm(partial(caller.check_txn, request), deadline)
         await self._quota.check_space()
         has_written = False  # whether this call has created a lease or written a key
@@ -160,18 +177,18 @@ class LockQueue:
                 lease = await self._grant_lease(caller, deadline)
                 has_written = True
             key = _key_of(name, lease)
-            async with self._count_call(key) as key_calls:
+            async with self._track_call(key) as key_calls:
                 response = await self._create_key(caller, key_calls, _create_txn(name, lease, value), lease, deadline)
                 has_written = True
-                held = await self._acquire_created(caller, name, key, lease, response, key_calls, deadline)
-                key_calls.written_revision = 0  # it is reported as held now, so no call may withdraw it
-                return held
+                held_key = await self._finish_acquire(caller, name, key, lease, response, key_calls, deadline)
+                key_calls.written_revision = 0  # the key is about to be reported as held, so forbid withdrawals
+                return held_key
         except RequestError as fault:
             if has_written:
                 fault.executed = "unknown"
             raise
 
-    async def _acquire_created(
+    async def _finish_acquire(
         self,
         caller: Caller,
         name: bytes,
@@ -180,39 +197,38 @@ class LockQueue:
         response: TxnResponse,
         key_calls: _KeyCalls,
         deadline: float | None,
-    ) -> Held:
-        """Wait until the key, which `response` says was created or adopted, is the oldest of `name`."""
+    ) -> HeldKey:
+        """Given the `response` to `_create_txn`, wait until the key is the oldest, and claim it if necessary."""
         revision = response.header.revision
         if response.succeeded:
-            own = KeyValue(key=key, create_revision=revision, lease=lease)
+            own_kv = KeyValue(key=key, create_revision=revision, lease=lease)
         else:
-            own = response.responses[0].response_range.kvs[0]
-        oldest = response.responses[-1].response_range.kvs[0]
-        if oldest.create_revision == own.create_revision and own.lease == lease:
-            return Held(key, own.create_revision, lease, revision, revision)
-        held = await self._wait_until_oldest(caller, name, key, own.create_revision, lease, deadline)
-        if held.mod_revision != key_calls.written_revision:
-            held = await self._claim(caller, held, deadline)
-        return held
+            own_kv = response.responses[0].response_range.kvs[0]
+        oldest_kv = response.responses[-1].response_range.kvs[0]
+        if oldest_kv.create_revision == own_kv.create_revision and own_kv.lease == lease:
+            return HeldKey(key, own_kv.create_revision, lease, revision, revision)
+        held_key = await self._wait_until_oldest(caller, name, key, own_kv.create_revision, lease, deadline)
+        if held_key.mod_revision != key_calls.written_revision:
+            held_key = await self._claim(caller, held_key, deadline)
+        return held_key
 
-    async def await_turn(
+    async def wait_for_existing_key(
         self, caller: Caller, name: bytes, lease: int, create_revision: int, deadline: float | None
-    ) -> Held:
-        """Wait until a key that the client itself has created is the oldest of `name`. The key stays if the call fails.
+    ) -> HeldKey:
+        """Wait until a key that the client has created is the oldest in its queue. This never withdraws the key.
 
         Raises:
             KeyGone: no key with this lease was created at that revision, or it was deleted while the call waited.
-            RequestError: the node gave up.
+            RequestError: the node abandoned the request.
         """
-        held = await self._wait_until_oldest(caller, name, _key_of(name, lease), create_revision, lease, deadline)
-        # If the key was written again after the client created it, that may have been a call of `acquire`, which would
-        # withdraw the key if it failed.
-        return held if held.mod_revision == create_revision else await self._claim(caller, held, deadline)
+        held_key = await self._wait_until_oldest(caller, name, _key_of(name, lease), create_revision, lease, deadline)
+        # A rewritten key needs a claim, because an `acquire` call may have adopted the key and could still withdraw it.
+        return held_key if held_key.mod_revision == create_revision else await self._claim(caller, held_key, deadline)
 
     async def proclaim(
         self, caller: Caller, key: bytes, create_revision: int, lease: int, value: bytes, deadline: float | None
     ) -> int:
-        """Change the value of the key that was created at that revision. Returns the revision of the change.
+        """Set the value of `key` if its create_revision matches, and return the revision of the change.
 
         Raises:
             KeyGone: the key was deleted, and perhaps created again since.
@@ -228,7 +244,7 @@ class LockQueue:
     async def release(
         self, caller: Caller, key: bytes, create_revision: int, deadline: float | None
     ) -> tuple[bool, int]:
-        """Delete the key if it was created at `create_revision`. If that is 0, delete the key whenever it was created.
+        """Delete `key` if its create_revision matches, or unconditionally if `create_revision` is 0.
 
         Returns:
             Whether a key was deleted, and the store's revision after that.
@@ -241,23 +257,27 @@ class LockQueue:
         return deleted, response.header.revision
 
     async def oldest(
-        self, caller: Caller, name: bytes, deadline: float | None, *, keep_trying: bool
+        self, caller: Caller, name: bytes, deadline: float | None, *, wait_for_quorum: bool
     ) -> tuple[KeyValue | None, int]:
-        """Read the oldest key of `name`, linearizably; returns it with the store's revision at that time.
+        """Read the queue of `name` linearizably. Return its oldest key (None if it is empty) and the revision.
 
         Args:
-            keep_trying: while no quorum answers, try again until the deadline.
+            wait_for_quorum: whether to retry until the deadline while there is no quorum.
         """
         request = TxnRequest(success=[_get_oldest(name)])
         check_txn(request, self._limits)
-        response = await self._read(request, deadline, keep_trying=keep_trying)
+        response = await self._read_linearizable(request, deadline, wait_for_quorum=wait_for_quorum)
         caller.check_txn(request)
         kvs = response.responses[0].response_range.kvs
         return (kvs[0] if kvs else None), response.header.revision
 
     @contextlib.contextmanager
     def listen(self, check: Callable[[], None]) -> Iterator[Listener]:
-        """A listener for changes of keys. It fails with `Refused` as soon as `check` finds that a right is gone."""
+        """Yield a listener for key changes.
+
+        `check` verifies the caller's permissions whenever they may have changed. If it raises `Refused`, the listener
+        fails with that error.
+        """
 
         def recheck() -> None:
             try:
@@ -269,19 +289,19 @@ class LockQueue:
             yield listener
 
     def end(self) -> None:
-        """The node stops: let no call wait any longer. The keys of waiting calls stay, for retries at other nodes."""
-        self._ending = True
+        """Make waiting calls fail because the node is stopping. Their keys are kept for retries on other nodes."""
+        self._is_stopping = True
 
     def close(self) -> None:
-        """Stop withdrawing the keys of failed calls; they are deleted when their leases end."""
-        for task in self._withdrawals:
+        """Cancel the pending withdrawals. Their keys will be deleted when their leases expire."""
+        for task in self._withdrawal_tasks:
             task.cancel()
 
     # Creating a key, and withdrawing it after a failure.
 
     async def _grant_lease(self, caller: Caller, deadline: float | None) -> int:
         while True:
-            lease = secrets.randbelow(LEASE_MAX) + 1
+            lease = secrets.randbelow(LEASE_ID_MAX) + 1
             payload = LeaseGrantRequest(ID=lease, TTL=ORPHAN_TTL_S).SerializeToString()
             result = await caller.propose(CommandKind.LEASE_GRANT, payload, deadline)
             if not isinstance(result, Refusal):
@@ -290,14 +310,14 @@ class LockQueue:
                 raise Refused(result)
 
     @contextlib.asynccontextmanager
-    async def _count_call(self, key: bytes) -> AsyncIterator[_KeyCalls]:
-        """Count a call for `key` while it runs. If it fails and is the last one, withdraw the key."""
-        key_calls = self._by_key.setdefault(key, _KeyCalls())
+    async def _track_call(self, key: bytes) -> AsyncIterator[_KeyCalls]:
+        """Track a running call for `key`. If it fails and no other call is using the key, withdraw the key."""
+        key_calls = self._calls_by_key.setdefault(key, _KeyCalls())
         key_calls.calls += 1
         try:
             yield key_calls
         except (asyncio.CancelledError, RequestError, Refused) as fault:
-            must_withdraw = key_calls.calls == 1 and (key_calls.written_revision or key_calls.creating)
+            must_withdraw = key_calls.calls == 1 and (key_calls.written_revision or key_calls.create_tasks)
             if must_withdraw and not isinstance(fault, Stopping):
                 self._spawn_withdrawal(key, key_calls)
             raise
@@ -307,129 +327,138 @@ class LockQueue:
 
     def _drop_if_unused(self, key: bytes, key_calls: _KeyCalls) -> None:
         if not key_calls.calls and not key_calls.withdrawals:
-            del self._by_key[key]
+            del self._calls_by_key[key]
 
     async def _create_key(
         self, caller: Caller, key_calls: _KeyCalls, request: TxnRequest, lease: int, deadline: float | None
     ) -> TxnResponse:
-        # The write has a task of its own, which goes on when the caller is cancelled: the command may be in the log
-        # already, and the key can only be withdrawn once the result is known.
+        # Shield the write from cancellation. The command may already be in the log, and withdrawing the key requires
+        # the revision from its result.
         async def create() -> TxnResponse:
             response = await self._propose(caller, request, deadline)
             key_calls.on_created(response, lease)
             return response
 
         task = asyncio.ensure_future(create())
-        key_calls.creating.add(task)
-        task.add_done_callback(key_calls.creating.discard)
-        # asyncio logs an exception that no caller has read, and the caller may have gone.
+        key_calls.create_tasks.add(task)
+        task.add_done_callback(key_calls.create_tasks.discard)
+        # The caller may have been cancelled. Retrieve the exception so that asyncio does not log it.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await asyncio.shield(task)
 
     def _spawn_withdrawal(self, key: bytes, key_calls: _KeyCalls) -> None:
         key_calls.withdrawals += 1
         task = asyncio.ensure_future(self._withdraw(key, key_calls))
-        self._withdrawals.add(task)
+        self._withdrawal_tasks.add(task)
 
-        def ended(task: asyncio.Task[None]) -> None:
-            self._withdrawals.discard(task)
+        def on_done(task: asyncio.Task[None]) -> None:
+            self._withdrawal_tasks.discard(task)
             key_calls.withdrawals -= 1
             self._drop_if_unused(key, key_calls)
 
-        task.add_done_callback(ended)
+        task.add_done_callback(on_done)
 
     async def _withdraw(self, key: bytes, key_calls: _KeyCalls) -> None:
-        while key_calls.creating and not key_calls.calls:
-            await asyncio.wait(key_calls.creating)
+        while key_calls.create_tasks and not key_calls.calls:
+            await asyncio.wait(key_calls.create_tasks)
         # Try until the key is deleted or a new call uses it. This can take a while, because the call may have failed
         # for lack of a leader. Proposing the transaction twice does no harm.
-        while (written := key_calls.written_revision) and not key_calls.calls:
+        while (written_revision := key_calls.written_revision) and not key_calls.calls:
             try:
-                await self._propose(Caller.of_node(self._node), _withdraw_txn(key, written), None)
+                await self._propose(Caller.of_node(self._node), _withdraw_txn(key, written_revision), None)
             except (Refused, Stopping):
-                return  # the key is deleted when its lease ends
+                return  # the key will be deleted when its lease expires
             except RequestError:
                 await asyncio.sleep(RETRY_S)
             else:
-                key_calls.written_revision = 0 if key_calls.written_revision == written else key_calls.written_revision
+                key_calls.written_revision = (
+                    0 if key_calls.written_revision == written_revision else key_calls.written_revision
+                )
 
-    async def _claim(self, caller: Caller, held: Held, deadline: float | None) -> Held:
-        """Write the key again, so that no call that wrote it earlier withdraws it."""
-        response = await self._propose(caller, _claim_txn(held.key, held.create_revision, held.lease), deadline)
+    async def _claim(self, caller: Caller, held_key: HeldKey, deadline: float | None) -> HeldKey:
+        """Rewrite the key, so that earlier calls can no longer withdraw it."""
+        response = await self._propose(
+            caller, _claim_txn(held_key.key, held_key.create_revision, held_key.lease), deadline
+        )
         if not response.succeeded:
             raise KeyGone
         revision = response.header.revision
-        return held._replace(revision=revision, mod_revision=revision)
+        return held_key._replace(revision=revision, mod_revision=revision)
 
     # Waiting and reading.
 
     async def _wait_until_oldest(
         self, caller: Caller, name: bytes, key: bytes, create_revision: int, lease: int, deadline: float | None
-    ) -> Held:
-        request = _own_and_older_txn(name, key, create_revision)
+    ) -> HeldKey:
+        request = _own_and_predecessor_txn(name, key, create_revision)
         check_txn(request, self._limits)
 
-        def check() -> None:
-            caller.check_read(*range_of(name))
+        def check_permissions() -> None:
+            caller.check_read(*queue_key_range(name))
             caller.require(caller.rights().write.covers(key))
 
-        await caller.confirm(check, deadline)
-        start = self._node.mark()  # what this node had appended to the log when the call began
+        await caller.confirm(check_permissions, deadline)
+        start_mark = self._node.mark()  # the end of the Raft log at the start of this call
         has_read = False
         while True:
-            if self._ending:
+            if self._is_stopping:
                 raise Stopping
-            # A stale state is good enough to choose the key to wait for. Only the answer must be linearizable. That
-            # takes no round of heartbeats if this node leads and has applied an entry that it appended after the call
-            # began. The release that woke this waiter can be such an entry.
-            linearizable = self._node.is_after(start)
+            # The first read may be stale, because it only selects the predecessor to wait for. The read that decides
+            # the result must be linearizable. That normally takes a round trip to a quorum.
+            #
+            # The leader can skip the round trip once it has applied an entry that it appended after `start_mark`. Its
+            # state then contains every write committed before this call started. Typically, that entry is the release
+            # that woke this waiter.
+            linearizable = self._node.is_after(start_mark)
             if has_read and not linearizable:
                 linearizable = True
-                response = await self._read(request, deadline, keep_trying=True)
+                response = await self._read_linearizable(request, deadline, wait_for_quorum=True)
             else:
                 self._quota.check_not_corrupt()
                 response = await self._read_local(request)
-            check()
+            check_permissions()
             has_read = True  # from now on, read linearizably
-            own = response.responses[0].response_range.kvs
-            older = response.responses[1].response_range.kvs
-            exists = bool(own) and own[0].create_revision == create_revision and own[0].lease == lease
-            if exists and older:
+            own_kvs = response.responses[0].response_range.kvs
+            predecessor_kvs = response.responses[1].response_range.kvs
+            exists = bool(own_kvs) and own_kvs[0].create_revision == create_revision and own_kvs[0].lease == lease
+            if exists and predecessor_kvs:
                 revision = response.header.revision
                 # Wait until either key is deleted. If the listener missed changes (HistoryGone), read again at once.
-                with contextlib.suppress(HistoryGone), self.listen(check) as listener:
-                    for awaited in (older[0].key, key):
-                        listener.add(awaited, awaited + b"\0", revision + 1, no_put=True)
+                with contextlib.suppress(HistoryGone), self.listen(check_permissions) as listener:
+                    for watched_key in (predecessor_kvs[0].key, key):
+                        listener.add(watched_key, watched_key + b"\0", revision + 1, no_put=True)
                     await listener.next()
             elif linearizable:
                 if not exists:
                     raise KeyGone
-                return Held(key, create_revision, lease, response.header.revision, own[0].mod_revision)
+                return HeldKey(key, create_revision, lease, response.header.revision, own_kvs[0].mod_revision)
 
-    async def _read(self, request: TxnRequest, deadline: float | None, *, keep_trying: bool) -> TxnResponse:
-        """Read at one revision, linearizably."""
+    async def _read_linearizable(
+        self, request: TxnRequest, deadline: float | None, *, wait_for_quorum: bool
+    ) -> TxnResponse:
+        """Execute the ranges in `request` at a single revision, linearizably."""
         loop = asyncio.get_running_loop()
         while True:
             self._quota.check_not_corrupt()
-            if self._ending:
+            if self._is_stopping:
                 raise Stopping
             try:
-                await self._node.read_barrier(deadline)
+                await self._node.read_barrier(deadline)  # Raft's ReadIndex
                 break
             except (RequestTimeout, NoLeader):
-                if not keep_trying or (deadline is not None and loop.time() >= deadline):
+                if not wait_for_quorum or (deadline is not None and loop.time() >= deadline):
                     raise
                 await asyncio.sleep(RETRY_S)
         return await self._read_local(request)
 
     async def _read_local(self, request: TxnRequest) -> TxnResponse:
-        """Read this node's state at one revision. The request has only ranges. If one is long, a thread reads them."""
+        """Execute the ranges in `request` on the local state at a single revision. Large reads run in a thread."""
         machine = self._node.machine
         response = TxnResponse()
         try:
             for op in request.success:
                 response.responses.add(response_range=machine.range(op.request_range, LOOP_KEYS_MAX))
-        except RangeTooLong:
+        except RangeTooLong:  # more than LOOP_KEYS_MAX keys, too many to read on the event loop
             return TxnResponse.FromString(await self._reads.txn(request))
         response.header.revision = machine.revision
         return response
@@ -442,24 +471,24 @@ class LockQueue:
         return result
 
 
-# The keys of a name, and the transactions on them.
+# Helpers that build the keys and transactions of a queue.
 
 
 def _key_of(name: bytes, lease: int) -> bytes:
     return b"%s/%x" % (name, lease)
 
 
-def range_of(name: bytes) -> tuple[bytes, bytes]:
-    """(key, range_end) of all keys of a name."""
+def queue_key_range(name: bytes) -> tuple[bytes, bytes]:
+    """Return the (key, range_end) that covers the queue of `name`."""
     prefix = name + b"/"
     return prefix, prefix_end(prefix)
 
 
 def _create_txn(name: bytes, lease: int, value: bytes | None) -> TxnRequest:
-    """Create the key, or adopt it if it exists.
+    """Build a transaction that creates the key, or adopts it if it exists.
 
-    The last response has the oldest key of the name. If the key existed, the first response has the key as it was
-    before the adoption.
+    The transaction's last response contains the oldest key in the queue. If the key already existed, the first response
+    contains the key as it was before the adoption.
 
     Args:
         value: the key's new value; None keeps the value of an existing key.
@@ -467,17 +496,17 @@ def _create_txn(name: bytes, lease: int, value: bytes | None) -> TxnRequest:
     key = _key_of(name, lease)
     put = PutRequest(key=key, value=value or b"", lease=lease)
     # If the key is attached to another lease, it belongs to another client and stays as it is.
-    adopt = PutRequest(key=key, value=value or b"", ignore_value=value is None, ignore_lease=True)
-    adopted = TxnRequest(compare=[_has_lease(key, lease)], success=[RequestOp(request_put=adopt)])
+    adopt_put = PutRequest(key=key, value=value or b"", ignore_value=value is None, ignore_lease=True)
+    adopt_txn = TxnRequest(compare=[_has_lease(key, lease)], success=[RequestOp(request_put=adopt_put)])
     return TxnRequest(
         compare=[_created_at(key, 0)],  # true if the key does not exist
         success=[RequestOp(request_put=put), _get_oldest(name)],
-        failure=[_get(key), RequestOp(request_txn=adopted), _get_oldest(name)],
+        failure=[_get(key), RequestOp(request_txn=adopt_txn), _get_oldest(name)],
     )
 
 
 def _claim_txn(key: bytes, create_revision: int, lease: int) -> TxnRequest:
-    """Write the key again with the same value, if neither its create_revision nor its lease has changed."""
+    """Build a transaction that rewrites the key unchanged. The create_revision and lease must still match."""
     put = PutRequest(key=key, ignore_value=True, ignore_lease=True)
     return TxnRequest(
         compare=[_created_at(key, create_revision), _has_lease(key, lease)], success=[RequestOp(request_put=put)]
@@ -494,22 +523,22 @@ def _release_txn(key: bytes, create_revision: int) -> TxnRequest:
 
 
 def _withdraw_txn(key: bytes, mod_revision: int) -> TxnRequest:
-    """Delete the key, if it was not written after `mod_revision`."""
+    """Build a transaction that deletes the key unless it was written after `mod_revision`."""
     unchanged = Compare(target=Compare.MOD, result=Compare.EQUAL, key=key, mod_revision=mod_revision)
     return TxnRequest(compare=[unchanged], success=[_delete(key)])
 
 
-def _own_and_older_txn(name: bytes, key: bytes, create_revision: int) -> TxnRequest:
-    """Read the key, and the next older one of its name."""
-    older = _get_oldest(name)
-    older.request_range.sort_order = RangeRequest.DESCEND
-    older.request_range.max_create_revision = create_revision - 1
-    older.request_range.keys_only = True
-    return TxnRequest(success=[_get(key), older])
+def _own_and_predecessor_txn(name: bytes, key: bytes, create_revision: int) -> TxnRequest:
+    """Build a transaction that reads the key and its predecessor."""
+    get_predecessor = _get_oldest(name)
+    get_predecessor.request_range.sort_order = RangeRequest.DESCEND
+    get_predecessor.request_range.max_create_revision = create_revision - 1
+    get_predecessor.request_range.keys_only = True
+    return TxnRequest(success=[_get(key), get_predecessor])
 
 
 def _get_oldest(name: bytes) -> RequestOp:
-    key, range_end = range_of(name)
+    key, range_end = queue_key_range(name)
     return RequestOp(
         request_range=RangeRequest(
             key=key, range_end=range_end, sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND, limit=1

@@ -1,6 +1,9 @@
-"""Maintenance: requests of operators to a single node. Same as etcd v3 Maintenance.
+"""The Maintenance service: administrative requests to a single node, as in etcd's v3 Maintenance API.
 
-Status, Hash and HashKV need no quorum: a node answers them from its own state. Status lists the alarms in that state.
+Status, Hash and HashKV work without a quorum, because they use only the node's local state. Status also reads the
+alarms locally.
+
+Each handler receives its serialized request as `raw`.
 """
 
 from __future__ import annotations
@@ -28,11 +31,11 @@ from raftkv._pb.maintenance_pb2 import (
     StatusRequest,
     StatusResponse,
 )
-from raftkv.server.auth.access import Access, Needs
+from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import InvalidField, NotLeader, NotSupported
 from raftkv.server.node_api import NodeApi, SpooledSnapshot, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
-from raftkv.server.services.methods import Context, Method, Service, deadline_of
+from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal, Refused
 
@@ -40,14 +43,13 @@ ETCD_VERSION = "3.6.0"
 """raftkv behaves as this version of etcd. Clients parse it to decide which features to use."""
 
 NO_LEADER_REASONS = {"no leader", "starting"}
-"""Values of `NodeApi.not_serving_reasons` that Status leaves out, because it reports a missing leader in etcd's
-words."""
+"""Status reports "etcdserver: no leader" instead of these `NodeApi.not_serving_reasons`."""
 
 BLOB_BYTES = 32 * 1024
 """How much of a snapshot one message carries."""
-PAYLOAD_UNIT = 512
-"""A snapshot is padded to a multiple of this many bytes, and the 32 bytes of its checksum follow. etcdctl accepts no
-other size."""
+ALIGNMENT_BYTES = 512
+"""A snapshot is padded to a multiple of this many bytes, and the 32 bytes of its checksum follow. etcdctl rejects a
+snapshot whose size does not fit this pattern."""
 
 
 class MaintenanceService:
@@ -55,22 +57,24 @@ class MaintenanceService:
 
     def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads) -> None:
         self._node = node
-        self._access = access
+        self._access = access  # authentication and permissions
         self._reads = reads
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
+        """Return the service definition to register with the server."""
+        # `limited=False` exempts a method from the in-flight request limit.
+        # `needs` is the login that a method requires while authentication is enabled. The default is root.
         return Service(
             ("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
             (
-                Method("Alarm", self.alarm, mutates=True, limited=False, needs=Needs.USER),
-                Method("Status", self.status, limited=False, needs=Needs.NOTHING),
-                Method("Defragment", self.defragment, limited=False),
-                Method("Hash", self.hash, limited=False),
-                Method("HashKV", self.hash_kv, limited=False),
-                Method("Snapshot", stream=self.snapshot, limited=False),
-                Method("MoveLeader", self.move_leader, mutates=True, limited=False),
-                Method("Downgrade", self.downgrade, limited=False),
+                ServiceMethod("Alarm", self.alarm, mutates=True, limited=False, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Status", self.status, limited=False, needs=RequiredLogin.NONE),
+                ServiceMethod("Defragment", self.defragment, limited=False),
+                ServiceMethod("Hash", self.hash, limited=False),
+                ServiceMethod("HashKV", self.hash_kv, limited=False),
+                ServiceMethod("Snapshot", stream=self.snapshot, limited=False),
+                ServiceMethod("MoveLeader", self.move_leader, mutates=True, limited=False),
+                ServiceMethod("Downgrade", self.downgrade, limited=False),
             ),
         )
 
@@ -78,38 +82,38 @@ class MaintenanceService:
         """List the alarms of all nodes, or activate or deactivate one."""
         request = AlarmRequest.FromString(raw)
         if request.action not in AlarmRequest.AlarmAction.values():
-            raise InvalidField("action", f"{request.action} is none of GET (0), ACTIVATE (1), DEACTIVATE (2)")
+            raise InvalidField("action", f"{request.action} is not one of GET (0), ACTIVATE (1), DEACTIVATE (2)")
         if request.alarm not in AlarmType.values():
-            raise InvalidField("alarm", f"{request.alarm} is none of NONE (0), NOSPACE (1), CORRUPT (2)")
+            raise InvalidField("alarm", f"{request.alarm} is not one of NONE (0), NOSPACE (1), CORRUPT (2)")
         node = self._node
         await node.read_barrier(deadline_of(context))  # so that alarms and members are current
-        before = node.machine.alarms  # pairs of member id and alarm type
+        alarms_before = node.machine.alarms  # pairs of member id and alarm type
         if request.action == AlarmRequest.GET:
-            shown = [
-                alarm
-                for alarm in sorted(before)
-                if request.memberID in (0, alarm[0]) and request.alarm in (NONE, alarm[1])
+            reported_alarms = [
+                (member_id, alarm_type)
+                for member_id, alarm_type in sorted(alarms_before)
+                if request.memberID in (0, member_id) and request.alarm in (NONE, alarm_type)
             ]
         else:
             if request.action == AlarmRequest.ACTIVATE and request.alarm == NONE:
-                raise InvalidField("alarm", "NONE (0) cannot be activated; NOSPACE (1) or CORRUPT (2) can")
+                raise InvalidField("alarm", "NONE (0) cannot be activated; use NOSPACE (1) or CORRUPT (2)")
             caller = self._access.caller(context)
             result = await caller.propose(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
             if isinstance(result, Refusal):
                 raise Refused(result)
             if request.action == AlarmRequest.ACTIVATE:
-                shown = [(request.memberID, request.alarm)]
+                reported_alarms = [(request.memberID, request.alarm)]
             else:
-                shown = sorted(before - node.machine.alarms)
+                reported_alarms = sorted(alarms_before - node.machine.alarms)
         response = AlarmResponse(
-            alarms=[AlarmMember(memberID=member, alarm=AlarmType.ValueType(kind)) for member, kind in shown]
+            alarms=[AlarmMember(memberID=member, alarm=AlarmType.ValueType(kind)) for member, kind in reported_alarms]
         )
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         return response.SerializeToString()
 
     async def status(self, raw: bytes, context: Context) -> bytes:
-        """Answer with the state of this node."""
+        """Return the status of this node."""
         StatusRequest.FromString(raw)
         node = self._node
         status = node.status()
@@ -124,14 +128,15 @@ class MaintenanceService:
             raftAppliedIndex=status.applied,
             isLearner=status.is_learner,
             storageVersion=ETCD_VERSION,
-            exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),
+            exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),  # warns of unprotected public ports
         )
         if not status.leader:
             response.errors.append("etcdserver: no leader")
-        own = next((member for member in node.members() if member.member_id == node.node_id), None)
+        local_member = next((member for member in node.members() if member.member_id == node.node_id), None)
         reasons = set(node.not_serving_reasons) - NO_LEADER_REASONS
-        if own is not None and own.standing:  # says why this node's votes and acknowledgements do not count
-            reasons.add(own.standing)
+        # `standing` is the reason, if any, why the cluster ignores this node's votes.
+        if local_member is not None and local_member.standing:
+            reasons.add(local_member.standing)
         response.errors.extend(f"raftkv: {reason}" for reason in sorted(reasons))
         response.errors.extend(
             f"memberID:{member} alarm:{AlarmType.Name(AlarmType.ValueType(kind))}"
@@ -142,13 +147,13 @@ class MaintenanceService:
         return response.SerializeToString()
 
     async def defragment(self, raw: bytes, context: Context) -> bytes:
-        """Let LevelDB free the space of compacted and deleted data. Unlike an etcd member, the node goes on serving."""
+        """Reclaim the disk space of compacted and deleted data. Unlike in etcd, the node keeps serving meanwhile."""
         DefragmentRequest.FromString(raw)
         await self._node.defragment()
-        return DefragmentResponse().SerializeToString()  # without a header, as etcd
+        return DefragmentResponse().SerializeToString()  # no header, as in etcd
 
     async def hash(self, raw: bytes, context: Context) -> bytes:
-        """Answer with a checksum of the keys and their history: the one of `HashKV` at the latest revision."""
+        """Return the same checksum as `HashKV` does for the latest revision."""
         HashRequest.FromString(raw)
         result = await self._reads.hash_kv(0)
         response = HashResponse(hash=result.hash)
@@ -157,9 +162,9 @@ class MaintenanceService:
         return response.SerializeToString()
 
     async def hash_kv(self, raw: bytes, context: Context) -> bytes:
-        """Answer with a checksum of the keys and their history up to a revision.
+        """Return a checksum of the keys and their history up to a revision.
 
-        It is equal on all nodes that have the same compact revision.
+        Nodes with the same compact revision return the same checksum.
         """
         request = HashKVRequest.FromString(raw)
         result = await self._reads.hash_kv(request.revision)
@@ -171,27 +176,27 @@ class MaintenanceService:
         return response.SerializeToString()
 
     async def snapshot(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
-        """Send the state in blobs, then the SHA-256 of the whole as the last blob."""
+        """Stream a backup of the state in blobs. The final blob is the SHA-256 of all preceding ones."""
         SnapshotRequest.FromString(raw)
         node = self._node
         caller = self._access.caller(context)
-        spool = await node.spool_snapshot()  # a copy of the state, in a file
+        snapshot_file = await node.spool_snapshot()  # copies the current state into a file
         try:
-            caller.check_root()  # again, because the copy may be of a newer state
+            caller.check_root()  # the permission may have been revoked since the call began
             digest = hashlib.sha256()
-            total = -(-spool.size_bytes // PAYLOAD_UNIT) * PAYLOAD_UNIT
-            sent = 0
-            while sent < total:
-                blob = await asyncio.to_thread(_blob, spool, sent, total)
+            padded_size = -(-snapshot_file.size_bytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES  # round up
+            sent_bytes = 0
+            while sent_bytes < padded_size:
+                blob = await asyncio.to_thread(_read_blob, snapshot_file, sent_bytes, padded_size)
                 digest.update(blob)
-                sent += len(blob)
-                yield self._blob_response(blob, total - sent)
+                sent_bytes += len(blob)
+                yield self._blob_response(blob, padded_size - sent_bytes)
             yield self._blob_response(digest.digest(), 0)
         finally:
-            spool.close()
+            snapshot_file.close()
 
-    def _blob_response(self, blob: bytes, remaining: int) -> bytes:
-        response = SnapshotResponse(remaining_bytes=remaining, blob=blob, version=ETCD_VERSION)
+    def _blob_response(self, blob: bytes, remaining_bytes: int) -> bytes:
+        response = SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=ETCD_VERSION)
         response.header.revision = self._node.machine.revision
         fill_header(self._node, response.header)
         return response.SerializeToString()
@@ -204,15 +209,15 @@ class MaintenanceService:
             raise NotLeader
         if request.targetID != node.node_id:  # a transfer to itself succeeds at once, as in etcd
             await node.transfer_leadership(request.targetID, deadline_of(context))
-        return MoveLeaderResponse().SerializeToString()  # without a header, as etcd
+        return MoveLeaderResponse().SerializeToString()  # no header, as in etcd
 
     async def downgrade(self, raw: bytes, context: Context) -> bytes:
-        """Refuse: there is no earlier version of raftkv."""
+        """Reject the request, because downgrades are not supported."""
         raise NotSupported("Downgrade: there is no earlier version of raftkv to go back to")
 
 
-def _blob(spool: SpooledSnapshot, offset: int, total: int) -> bytes:
-    """The blob at `offset`. Zeros follow the content of the file, up to `total` bytes."""
-    length = min(BLOB_BYTES, total - offset)
-    blob = spool.read(offset, min(length, spool.size_bytes - offset))
+def _read_blob(snapshot_file: SpooledSnapshot, offset: int, padded_size: int) -> bytes:
+    """Return the blob at `offset`, treating the file as zero-padded to `padded_size` bytes."""
+    length = min(BLOB_BYTES, padded_size - offset)
+    blob = snapshot_file.read(offset, min(length, snapshot_file.size_bytes - offset))
     return blob.ljust(length, b"\0")

@@ -1,9 +1,11 @@
 """The layer between gRPC and the methods of the services.
 
-A method takes the bytes of a request and returns the bytes of the response; some methods have streams of these. This
-layer counts each call, enforces the limits (`admission`), refuses callers that require a leader while there is none or
-that may not call the method, and turns exceptions into a gRPC status by the table in `grpc_errors`. It uses no gRPC
-interceptors: a single one would cost a put more than this whole layer.
+A method takes the bytes of a request and returns the bytes of the response. Streaming methods use streams instead.
+This layer counts each call, limits in-flight requests and request rates (`Admission`), and checks the caller's login
+(`Access`). During a leader outage, it rejects calls that require a leader. It also converts exceptions to a gRPC
+status (see `grpc_errors`).
+
+The layer uses no gRPC interceptors, because one interceptor would cost more per put than this whole layer.
 """
 
 from __future__ import annotations
@@ -18,9 +20,9 @@ from dataclasses import dataclass, field
 import grpc
 
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
-from raftkv.server.auth.access import Access, Needs, token_of
+from raftkv.server.auth.access import Access, RequiredLogin, token_of
 from raftkv.server.errors import DeadlineExceeded, NoLeader
-from raftkv.server.grpc_errors import Answer, abort, answer_to
+from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
 from raftkv.server.limits import Inflight, unlimited
 from raftkv.server.measures import Histogram
 from raftkv.server.node_api import NodeApi
@@ -32,49 +34,56 @@ from raftkv.state.results import Refused
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
 
-__all__ = ["Context", "Method", "MethodCounts", "MethodRegistry", "Needs", "Service", "Stream", "deadline_of"]
+__all__ = [
+    "Context",
+    "MethodCounts",
+    "MethodRegistry",
+    "RequiredLogin",
+    "Service",
+    "ServiceMethod",
+    "Stream",
+    "deadline_of",
+]
 
-ANSWER_EARLY_S = 0.05
-"""The node stops working for a caller this long before the caller's deadline. If the caller grants less than ten times
-this, the node stops when a tenth of the time is left."""
+DEADLINE_MARGIN_S = 0.05
+"""The node abandons a request this long before the caller's deadline. The margin is capped at 10% of the timeout."""
 
 
 def requires_leader(context: Context) -> bool:
-    """Whether the caller would rather fail than wait for a leader; clientv3's `WithRequireLeader`."""
+    """Return whether the caller would rather fail than wait for a leader, as with clientv3's `WithRequireLeader`."""
     return context.header("hasleader") == "true"
 
 
 def deadline_of(context: Context) -> float | None:
-    """The time (`loop.time()`) until which to work for the caller, or None if it has set no deadline.
+    """Return the `loop.time()` at which to abandon the request, or None if the caller has set no deadline.
 
     This is a little before the caller's own deadline, so that the caller still learns whether its request was proposed.
 
     Raises:
         DeadlineExceeded: the deadline has passed, so nothing may be proposed.
     """
-    remaining = context.time_remaining()
-    if remaining is None:
+    remaining_s = context.time_remaining()
+    if remaining_s is None:
         return None
-    if remaining <= 0:
+    if remaining_s <= 0:
         raise DeadlineExceeded
-    return asyncio.get_running_loop().time() + remaining - min(ANSWER_EARLY_S, remaining / 10)
+    return asyncio.get_running_loop().time() + remaining_s - min(DEADLINE_MARGIN_S, remaining_s / 10)
 
 
 @dataclass(frozen=True, slots=True)
-class Method:
+class ServiceMethod:
     """One RPC.
 
     Attributes:
-        name: as in the .proto.
-        call: a unary method: from request bytes to response bytes.
+        name: the method's name in the .proto file.
+        call: a unary method, which maps request bytes to response bytes.
         stream: a method with one request and a stream of responses.
         bidi: a method that reads requests and writes responses by itself; the stream ends when it returns.
-        endless: the responses of `stream` do not end by themselves, so a node that stops ends the call.
-        mutates: the method may change replicated state, so an error must say whether it did.
-        limited: the limits on requests in progress apply. They never apply to a `bidi`, which may have limits of its
-            own.
-        needs: who may call it while authentication is on. Calls for any USER count against their caller's rates.
-        waits: a call may wait for other clients, so its duration says nothing about the node.
+        endless: `stream` never finishes by itself, so the node closes the call when it shuts down.
+        mutates: the method may change replicated state, so an error must say whether the call was executed.
+        limited: the limits on in-flight requests apply. A `bidi` method ignores this flag.
+        needs: the login required while authentication is enabled. Rate limits apply only if this is ANY_USER.
+        waits: the method may wait for other clients, for example to acquire a lock. The latency metrics exclude it.
     """
 
     name: str
@@ -84,39 +93,39 @@ class Method:
     endless: bool = False
     mutates: bool = False
     limited: bool = True
-    needs: Needs = Needs.ROOT
+    needs: RequiredLogin = RequiredLogin.ROOT
     waits: bool = False
 
 
 @dataclass(slots=True)
 class MethodCounts:
-    """Counts the calls of one method and how they ended, under all names of its service together.
+    """Counts one method's calls and their outcomes, across all names of its service.
 
     started = ok + sum(failed) + calls that are still running
     """
 
     labels: tuple[str, str, str]
-    """The type of the method, the last name of its service, and its own name."""
+    """The metric labels: RPC type (such as "unary"), service name (etcd's, if it has one), and method name."""
     started: int = 0
     ok: int = 0
     failed: Counter[grpc.StatusCode] = field(default_factory=Counter)
     reasons: Counter[str] = field(default_factory=Counter)
-    """The errors by their names in `grpc_errors`."""
+    """The number of errors with each name, such as "NO_LEADER"."""
     durations: Histogram = field(default_factory=Histogram)
-    """Of unary calls."""
+    """The latencies of unary calls, in seconds."""
 
-    def add_error(self, answer: Answer) -> None:
+    def add_error(self, answer: ErrorStatus) -> None:
         self.failed[answer.code] += 1
         self.reasons[answer.name] += 1
 
 
 @dataclass(frozen=True, slots=True)
 class Service:
-    """A service under all its names."""
+    """A gRPC service, which may be served under both raftkv's and etcd's name for it."""
 
     names: tuple[str, ...]
-    """Full names; raftkv's own comes first."""
-    methods: Sequence[Method]
+    """The fully qualified names; raftkv's own comes first."""
+    methods: Sequence[ServiceMethod]
 
 
 class MethodRegistry:
@@ -126,7 +135,7 @@ class MethodRegistry:
         self._node = node
         self._access = access
         self._admission = admission
-        self.streams = Streams(node)
+        self.streams = Streams(node)  # interrupts open streams at shutdown or when the leader is lost
         self.counts: dict[str, MethodCounts] = {}  # by "raftkv.v1.Service/Method"
 
     def add(self, server: MethodServer, service: Service) -> None:
@@ -135,23 +144,24 @@ class MethodRegistry:
         for name in service.names:
             server.add_registered_method_handlers(name, handlers)
 
-    def _handler(self, service: Service, method: Method) -> grpc.RpcMethodHandler[bytes, bytes]:
+    def _handler(self, service: Service, method: ServiceMethod) -> grpc.RpcMethodHandler[bytes, bytes]:
         kind = "unary" if method.call else "bidi_stream" if method.bidi else "server_stream"
         counts = self.counts[f"{service.names[0]}/{method.name}"] = MethodCounts((kind, service.names[-1], method.name))
-        # No (de)serializers: the request's bytes are proposed as they came.
+        # No (de)serializers: the request's bytes are proposed unchanged.
         if method.call is not None:
             return grpc.unary_unary_rpc_method_handler(self._unary(method, method.call, counts))
         if method.bidi is not None:
             return grpc.stream_stream_rpc_method_handler(self._bidi(method, method.bidi, counts))
-        assert method.stream is not None, f"{method.name} has neither call, stream nor bidi"
+        assert method.stream is not None, f"{method.name} must define one of call, stream or bidi"
         return grpc.unary_stream_rpc_method_handler(self._stream(method, method.stream, counts))
 
     def _unary(
-        self, method: Method, call: Callable[[bytes, Context], Awaitable[bytes]], counts: MethodCounts
+        self, method: ServiceMethod, call: Callable[[bytes, Context], Awaitable[bytes]], counts: MethodCounts
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
         node, inflight, rates = self._node, self._inflight_of(method), self._rates_of(method)
+        # A budget limits how much work may start in one event-loop iteration. Each call takes CALL_COST from it.
         budget = self._admission.write_budget if method.mutates else self._admission.read_budget
-        has_budget = method.limited or method.waits
+        uses_budget = method.limited or method.waits
 
         def begin(request: bytes, context: Context) -> Awaitable[bytes]:
             traceparent = context.header("traceparent")
@@ -161,6 +171,7 @@ class MethodRegistry:
             trace = RequestTrace(traceparent, method.name, node.config.name)
             try:
                 with trace:
+                    # `finish` returns the encoded trace, which protobuf merges into the response's header.
                     return await handle(request, context) + trace.finish()
             finally:
                 if not trace.is_finished:
@@ -168,10 +179,10 @@ class MethodRegistry:
 
         async def handle(request: bytes, context: Context) -> bytes:
             counts.started += 1
-            began = time.monotonic()
+            started_at = time.monotonic()
             size = len(request)
             try:
-                inflight.enter(size)
+                inflight.enter(size, is_unary=True)
                 try:
                     if not node.leader and requires_leader(context):
                         raise NoLeader
@@ -179,29 +190,32 @@ class MethodRegistry:
                         await self._admit(method, context)
                     if rates:
                         rates.admit(caller := self._access.caller(context), size)
-                    if has_budget and not budget.take(CALL_COST):
+                    if uses_budget and not budget.take(CALL_COST):
                         await budget.wait(CALL_COST)
                     response = await call(request, context)
                     if rates:
-                        rates.answered(caller, len(response))
+                        rates.answered(caller, len(response))  # counts the response toward the caller's rate limit
                 finally:
                     inflight.leave(size)
             except asyncio.CancelledError:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
-            except Exception as fault:  # of any kind: the client gets a status, never a traceback
+            except Exception as fault:  # the client gets a status, never a traceback
                 await self._fail(fault, method, counts, context, size)
                 raise AssertionError("abort does not return") from fault
             finally:
                 if not method.waits:
-                    counts.durations.observe(time.monotonic() - began)
+                    counts.durations.observe(time.monotonic() - started_at)
             counts.ok += 1
             return response
 
         return begin
 
     def _stream(
-        self, method: Method, stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]], counts: MethodCounts
+        self,
+        method: ServiceMethod,
+        stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]],
+        counts: MethodCounts,
     ) -> Callable[[bytes, Context], AsyncGenerator[bytes, None]]:
         inflight, rates = self._inflight_of(method), self._rates_of(method)
 
@@ -214,8 +228,7 @@ class MethodRegistry:
                     await self._admit(method, context)
                     if rates:
                         rates.admit(caller := self._access.caller(context), size)
-                    # The interrupt ends the block below if the stream is endless and the node stops. It also ends the
-                    # block if the caller requires a leader and there has been none for too long.
+                    # Shutdown cancels an endless stream. A long leader outage cancels a stream that requires a leader.
                     with self.streams.open(
                         requires_leader=requires_leader(context), endless=method.endless
                     ) as interrupt:
@@ -223,7 +236,7 @@ class MethodRegistry:
                             async for response in responses:
                                 yield response
                                 if rates:
-                                    await rates.pace(caller, len(response))
+                                    await rates.pace(caller, len(response))  # sleeps while over the rate limit
                 finally:
                     inflight.leave(size)
             except (asyncio.CancelledError, GeneratorExit):
@@ -236,7 +249,7 @@ class MethodRegistry:
         return handle
 
     def _bidi(
-        self, method: Method, bidi: Callable[[Stream], Awaitable[None]], counts: MethodCounts
+        self, method: ServiceMethod, bidi: Callable[[Stream], Awaitable[None]], counts: MethodCounts
     ) -> Callable[[object, Context], Awaitable[None]]:
         async def handle(_: object, context: Context) -> None:
             counts.started += 1
@@ -246,14 +259,15 @@ class MethodRegistry:
                     try:
                         await self._admit(method, context)
                     except Refused:
-                        await stream.read()  # grpcio loses a status that arrives while it writes the first request
+                        # Wait for the first request. A grpcio client that is still sending would lose the status.
+                        await stream.read()
                         raise
                     await bidi(stream)
             except asyncio.CancelledError:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
             except Exception as fault:
-                first = _first_of(fault)
+                first = _first_exception(fault)
                 if isinstance(first, ClientGone):
                     counts.failed[grpc.StatusCode.CANCELLED] += 1
                     raise asyncio.CancelledError from fault
@@ -262,33 +276,35 @@ class MethodRegistry:
 
         return handle
 
-    def _inflight_of(self, method: Method) -> Inflight:
+    def _inflight_of(self, method: ServiceMethod) -> Inflight:
         if not method.limited:
             return unlimited()
         return self._admission.inflight if method.mutates else self._admission.inflight_reads
 
-    def _rates_of(self, method: Method) -> Rates | None:
-        return self._admission.rates if method.needs is Needs.USER else None
+    def _rates_of(self, method: ServiceMethod) -> Rates | None:
+        return self._admission.rates if method.needs is RequiredLogin.ANY_USER else None
 
-    async def _admit(self, method: Method, context: Context) -> None:
-        if method.needs is not Needs.NOTHING:
+    async def _admit(self, method: ServiceMethod, context: Context) -> None:
+        """Raise `Refused` unless the caller has the login that `method` needs."""
+        if method.needs is not RequiredLogin.NONE:
             await self._access.admit(context, method.needs, deadline_of(context))
 
     async def _fail(
-        self, fault: Exception, method: Method, counts: MethodCounts, context: Context, size: int | None = None
+        self, fault: Exception, method: ServiceMethod, counts: MethodCounts, context: Context, size: int | None = None
     ) -> None:
-        """End the call with the status for `fault`. Always raises, as `abort` does."""
+        """Fail the call with the status for `fault`. Always raises, as `abort` does."""
         if isinstance(fault, NodeFatal | StateDamaged):
-            self._node.fatal(fault)  # ends the process, except in tests
-        answer = answer_to(fault, method=method.name, mutates=method.mutates, request_bytes=size)
+            self._node.fatal(fault)  # exits the process, except in tests
+        answer = status_for_error(fault, method=method.name, mutates=method.mutates, request_bytes=size)
+        fault.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `fault`
         counts.add_error(answer)
         if (trace := current_trace.get()) is not None:
             trace.finish(answer.name)
         await abort(context, answer)
 
 
-def _first_of(fault: Exception) -> Exception:
-    """The first exception in the group that a TaskGroup has raised, or `fault` itself if it is no group."""
+def _first_exception(fault: Exception) -> Exception:
+    """Return the first exception in a TaskGroup's exception group, or `fault` itself if it is not a group."""
     while isinstance(fault, ExceptionGroup):
         fault = fault.exceptions[0]
     return fault

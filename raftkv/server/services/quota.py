@@ -1,13 +1,11 @@
-"""The storage quota, and the alarms that stop writes.
+"""Enforces the storage quota and the NOSPACE and CORRUPT alarms before a write is proposed.
 
-    write fits --> proposed
-    write does not fit --> old revisions are compacted --> write fits now --> proposed
-                                                       --> write still does not fit --> the alarm NOSPACE is proposed
+The expected size of the state is its current size plus the size of this node's in-flight requests. A write *fits* if
+the expected size is below the quota and the disk is not full. A write that fits is proposed immediately. Other writes
+wait, in arrival order, while old revisions are compacted.
 
-Once the alarm is applied, every node refuses writes that need space, until an operator deactivates the alarm.
-
-A write fits if the state and the requests in progress on this node stay below the quota, and the disk is not full.
-Writes that do not fit wait in the order in which they came.
+If a write still does not fit after that, the node activates the NOSPACE alarm. Every node then rejects writes that need
+space, until an operator deactivates the alarm.
 """
 
 from __future__ import annotations
@@ -21,97 +19,98 @@ from raftkv.server.node_api import NodeApi
 from raftkv.state.commands import CommandKind
 
 OVERHEAD_BYTES = 128
-"""About what a put needs beyond the size of its request: the key a second time, and metadata."""
+"""The approximate space that a put needs in addition to its request size, for metadata and a second copy of the key."""
 LONG_CALLS_BYTES = 64 << 10
-"""Up to this many bytes of the requests in progress may belong to long calls that write nothing. A write that waits for
-space does not count them."""
+"""`_fits` ignores this many bytes of in-flight requests. Otherwise a write might wait for long-running calls that write
+nothing."""
 APPLIED_POLL_S = 0.005
-"""How often a write that waits for space checks whether the writes before it have been applied."""
+"""How often `_fits` checks whether earlier writes have been applied."""
 
 
-class Quota:
-    """Says whether a write may be proposed."""
+class StorageQuota:
+    """Decides whether a write may be proposed."""
 
     def __init__(self, node: NodeApi, inflight: Inflight) -> None:
         self._node = node
-        self._inflight = inflight
+        self._inflight = inflight  # the number and total size of this node's in-flight requests
         self._limit_bytes = node.config.quota_backend_bytes
-        self._waiting = 0  # writes that did not fit at first
-        self._waiting_bytes = 0  # of their requests, which `inflight` counts too
-        self._turn = asyncio.Lock()  # lets these writes try one after the other
+        self._waiting_writes = 0  # the number of writes in `wait_for_space`
+        self._waiting_bytes = 0  # their total size, which is also included in `inflight.bytes`
+        self._queue_lock = asyncio.Lock()  # serves the waiting writes one at a time
 
     def check_not_corrupt(self) -> None:
         """Refuse the request if nodes disagree about the data.
 
         Raises:
-            Corrupt: the alarm CORRUPT is active, or the data of this node was found to differ.
+            Corrupt: the CORRUPT alarm is active, or this node's state machine has diverged (`machine.differs`).
         """
         machine = self._node.machine
         if machine.differs or (machine.alarms and machine.corrupt):
             raise Corrupt
 
     async def check_space(self, size: int = 0) -> None:
-        """Refuse a write that needs space if there is none.
+        """Return once there is space for a write, compacting old revisions if necessary.
 
         Args:
-            size: bytes of the request, which `inflight` counts already.
+            size: the size of the request in bytes. The request must already be counted in `inflight`.
         Raises:
-            Corrupt, NoSpace: the alarm of this name is active. If no space can be freed, the call activates NOSPACE.
+            Corrupt, NoSpace: the corresponding alarm is active, or this call has just activated NOSPACE.
             RequestTimeout: space could not be freed in time; nothing was done.
         """
         if self.is_reached():
             await self.wait_for_space(size)
 
     async def wait_for_space(self, size: int) -> None:
-        """As `check_space`, if `is_reached` has returned True."""
-        cost = size + OVERHEAD_BYTES
-        self._waiting += 1
+        """Run the slow path of `check_space`. Call this only after `is_reached` has returned True."""
+        needed_bytes = size + OVERHEAD_BYTES
+        self._waiting_writes += 1
         self._waiting_bytes += size
         try:
-            async with asyncio.timeout(self._node.config.request_timeout_s), self._turn:
+            async with asyncio.timeout(self._node.config.request_timeout_s), self._queue_lock:
                 self._check_alarms()
-                await self._node.make_room(self._limit_bytes - cost)
-                if not await self._fits(cost):
-                    await self._refuse()
+                await self._node.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
+                if not await self._fits(needed_bytes):
+                    await self._raise_no_space_alarm()
         except TimeoutError:
             raise RequestTimeout(executed="no") from None
         finally:
-            self._waiting -= 1
+            self._waiting_writes -= 1
             self._waiting_bytes -= size
 
     def is_reached(self) -> bool:
-        """Whether a write may be too large for the space left. If so, `wait_for_space` must decide about it.
+        """Return whether a write might not fit. If so, the caller must call `wait_for_space`.
 
-        The write is among the requests in progress, which `inflight` counts.
+        The write must already be counted in `inflight`.
 
         Raises:
-            Corrupt, NoSpace: the alarm of this name is active.
+            Corrupt, NoSpace: the corresponding alarm is active.
         """
         node, inflight = self._node, self._inflight
         machine = node.machine
         if machine.alarms or machine.differs:
             self._check_alarms()
         size = machine.size
-        used = size.bytes if size.known else node.used_bytes()  # unknown until the node has counted its keys
-        used += inflight.bytes + inflight.requests * OVERHEAD_BYTES
-        return used >= self._limit_bytes or self._waiting > 0 or node.disk_is_full
+        # Until the size of the state has been measured, use the size on disk as an estimate.
+        used_bytes = size.bytes if size.known else node.used_bytes()
+        used_bytes += inflight.bytes + inflight.requests * OVERHEAD_BYTES
+        return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.disk_is_full
 
     def _check_alarms(self) -> None:
         self.check_not_corrupt()
         if any(kind == NOSPACE for _, kind in self._node.machine.alarms):
             raise NoSpace
 
-    async def _fits(self, cost: int) -> bool:
-        """Whether there is room for a write. If that depends on earlier writes, wait until they are applied."""
+    async def _fits(self, needed_bytes: int) -> bool:
+        """Return whether a write fits. If that depends on earlier in-flight writes, wait until they are applied."""
         node, inflight = self._node, self._inflight
-        while not node.disk_is_full and (used := node.used_bytes() + cost) < self._limit_bytes:
-            if used + inflight.bytes - self._waiting_bytes < self._limit_bytes + LONG_CALLS_BYTES:
+        while not node.disk_is_full and (used_bytes := node.used_bytes() + needed_bytes) < self._limit_bytes:
+            if used_bytes + inflight.bytes - self._waiting_bytes < self._limit_bytes + LONG_CALLS_BYTES:
                 return True
             await asyncio.sleep(APPLIED_POLL_S)
         return False
 
-    async def _refuse(self) -> None:
-        """Activate the alarm NOSPACE, and refuse the write."""
+    async def _raise_no_space_alarm(self) -> None:
+        """Activate the NOSPACE alarm, and then raise `NoSpace`."""
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node.node_id, alarm=NOSPACE)
-        await self._node.propose(CommandKind.ALARM, alarm.SerializeToString(), None)
+        await self._node.propose(CommandKind.ALARM, alarm.SerializeToString(), None)  # no deadline
         raise NoSpace

@@ -1,4 +1,9 @@
-"""Proposes changes of users, roles and quotas, once every member can apply them."""
+"""Proposes changes to *restrictions*: users, roles and quotas.
+
+Older raftkv versions cannot apply these commands. In the handshake between peers (the *greeting*), each member
+announces its *feature level*. The level says which commands the member supports. A cluster's first restriction must
+wait until every member's level is high enough.
+"""
 
 from __future__ import annotations
 
@@ -15,19 +20,21 @@ from raftkv.state.store import MemoryStore
 
 GREETING_POLL_S = 0.05
 GREETING_POLLS = 40
-"""A node that has just started waits for this many polls to hear the feature level of all members."""
+"""How many times to poll for the members' feature levels, which a freshly started node does not know yet."""
 
 
 async def propose_restriction(
     node: NodeApi, caller: Caller, kind: CommandKind, payload: bytes, deadline: float | None
 ) -> Result:
-    """Have such a change applied.
+    """Propose a command that changes users, roles or quotas on behalf of the client `caller`. Return its result.
 
     Raises:
-        Refused: by the state machine.
-        WrongVersion: it would be the cluster's first one, and a member is not known to understand it.
+        Refused: the state machine rejected the command.
+        WrongVersion: this would be the cluster's first restriction, and some member is not known to support it.
     """
-    result = None if node.machine.has_had_restrictions else await _without_log(node, kind, payload, deadline)
+    result = (
+        None if node.machine.has_had_restrictions else await _prepare_first_restriction(node, kind, payload, deadline)
+    )
     if result is None:
         result = await caller.propose(kind, payload, deadline)
     if isinstance(result, Refusal):
@@ -35,19 +42,32 @@ async def propose_restriction(
     return result
 
 
-def _all_understand(node: NodeApi) -> bool:
+def _all_members_support_restrictions(node: NodeApi) -> bool:
+    # `feature_level` is the highest level that all members are known to support.
     return node.machine.has_had_restrictions or node.feature_level >= RESTRICTIONS_LEVEL
 
 
-async def _without_log(node: NodeApi, kind: CommandKind, payload: bytes, deadline: float | None) -> Result | None:
-    """The result of a command that changes nothing, as older versions answer it too. None: it may be proposed now."""
+async def _prepare_first_restriction(
+    node: NodeApi, kind: CommandKind, payload: bytes, deadline: float | None
+) -> Result | None:
+    """Decide whether to propose a command in a cluster that has never had restrictions.
+
+    Return None if the command should be proposed. Otherwise return the result to send to the client.
+
+    An empty state machine has no restrictions either, so a trial run on one predicts the result. A no-op, such as
+    deleting an unknown user, is not proposed. It gets the same result as in older raftkv versions. Any other command
+    waits until all members support restrictions.
+    """
     await node.read_barrier(deadline)
-    empty = StateMachine(MemoryStore())
-    [[result]] = empty.apply(1, 1, [Group(0, 0, ((0, kind, payload),))])
-    if not empty.has_had_restrictions and not node.machine.has_had_restrictions:
-        return result  # an older version may still return, and would hash such an entry differently
+    scratch_machine = StateMachine(MemoryStore())
+    # The index, term and ids are placeholders.
+    [[result]] = scratch_machine.apply(1, 1, [Group(0, 0, ((0, kind, payload),))])
+    if not scratch_machine.has_had_restrictions and not node.machine.has_had_restrictions:
+        # Keep the no-op out of the log, because a member may still be rolled back to an older version. That version
+        # would hash the entry differently, and the member's state would appear corrupt.
+        return result
     for _ in range(GREETING_POLLS):
-        if _all_understand(node):
+        if _all_members_support_restrictions(node):
             return None
         await asyncio.sleep(GREETING_POLL_S)
     raise WrongVersion(

@@ -1,13 +1,10 @@
-"""The service `raftkv.v1.Session`, which only the SDK uses: many requests and many answers in one message.
+"""The Session service: one gRPC stream that carries the SDK's requests and responses in batches.
 
-A message and a task each cost more than the request itself. So most requests need no task, and answers that are ready
-at the same time leave in one message. `session_stream` does both; this module says what each method does.
+Batching matters because handling a gRPC message takes more CPU time than serving a request. `session_stream`
+implements the batching. This module has the handler for each request method.
 
-A client can open a session and number its mutations in it. Such a mutation is logged as a SESSION_CALL. It is executed
-once, however often it is sent.
-
-The calls for a put: `SessionStreamHandler` -> `SessionService._put` -> `NodeApi.submit_for`. The node gives the result
-to the `Request`, which is a `Waiter`.
+A client can open a *session* and give each of its mutations a sequence number. Such a mutation enters the Raft log
+wrapped in a SESSION_CALL command, and is executed only once even if the client retries it.
 """
 
 from __future__ import annotations
@@ -18,7 +15,7 @@ from functools import cached_property
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
-from raftkv.server.auth.access import Access, Needs
+from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import NoSpace
 from raftkv.server.limits import Inflight, unlimited
 from raftkv.server.node_api import NodeApi
@@ -26,9 +23,9 @@ from raftkv.server.services.admission import Admission
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.kv import KVService
 from raftkv.server.services.lease import LeaseService
-from raftkv.server.services.methods import Method, MethodCounts, Service, Stream
-from raftkv.server.services.quota import Quota
-from raftkv.server.services.session_stream import Request, RequestHandler, Route, SessionStreamHandler
+from raftkv.server.services.methods import MethodCounts, Service, ServiceMethod, Stream
+from raftkv.server.services.quota import StorageQuota
+from raftkv.server.services.session_stream import RequestHandler, Route, SessionStreamHandler, StreamRequest
 from raftkv.state.commands import CommandKind, encode_session_call
 from raftkv.state.results import Done, Refusal, Refused, Result
 from raftkv.state.txn import is_read_only, needs_space
@@ -45,10 +42,17 @@ class SessionService:
         kv: KVService,
         lease: LeaseService,
         reads: BackgroundReads,
-        quota: Quota,
+        quota: StorageQuota,
         admission: Admission,
         counts: dict[str, MethodCounts],
     ) -> None:
+        """
+        Args:
+            access: identifies the user behind a stream (its `caller`).
+            reads: reads this node's state, in a thread if necessary.
+            admission: holds the limits on in-flight requests and on request rates.
+            counts: the request counters of each gRPC method, by method name.
+        """
         self._node = node
         self._access = access
         self._kv = kv
@@ -62,7 +66,10 @@ class SessionService:
 
     @cached_property
     def _routes(self) -> dict[int, Route]:
-        """Made for the first stream, when the methods of all services have their counts."""
+        """Each method's handler, counters and limits, by method number.
+
+        The routes are built lazily, after all services have registered their counters.
+        """
         writes, reads, rates = self._admission.inflight, self._admission.inflight_reads, self._admission.rates
 
         def route(name: str, handler: RequestHandler, inflight: Inflight | None) -> Route:
@@ -84,33 +91,36 @@ class SessionService:
         }
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
-        return Service(("raftkv.v1.Session",), (Method("Stream", bidi=self.stream, mutates=True, needs=Needs.USER),))
+        """Return the service for registration with the gRPC server."""
+        return Service(
+            ("raftkv.v1.Session",),
+            (ServiceMethod("Stream", bidi=self.stream, mutates=True, needs=RequiredLogin.ANY_USER),),
+        )
 
     async def stream(self, stream: Stream) -> None:
-        """Serve the stream of one client until it ends."""
+        """Serve the stream of one client until the stream closes."""
         caller = self._access.caller(stream.context)
         await SessionStreamHandler(self._node, caller, self._reads, self._admission, stream, self._routes).run_to_end()
 
-    # `request.stream` is the stream's handler. Its method `run` answers with what a coroutine returns, `wait` with the
-    # result of a future, and `read` with a range.
+    # Request handlers. `payload` is the serialized request, such as a PutRequest. `message` is the payload's envelope.
+    # `request` tracks the call until the response is sent. The `admit_*` methods validate payloads.
 
-    def _put(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _put(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._kv.admit_put(payload)
         self._mutate(request, message, CommandKind.PUT, payload, self._kv.reply, grows=True)
 
-    def _delete_range(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _delete_range(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._kv.admit_delete(payload)
         self._mutate(request, message, CommandKind.DELETE_RANGE, payload, self._kv.reply)
 
-    def _txn(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _txn(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         txn = self._kv.admit_txn(payload)
         if is_read_only(txn):
             request.stream.run(request, self._kv.read_txn(request.stream.caller, txn, request.deadline))
         else:
             self._mutate(request, message, CommandKind.TXN, payload, self._kv.reply, grows=needs_space(txn))
 
-    def _compact(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _compact(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         deadline = request.deadline
         self._kv.admit_compact(payload)
         kind, command = _session_command(message, CommandKind.COMPACT, payload)
@@ -121,46 +131,45 @@ class SessionService:
 
         request.stream.run(request, compact())
 
-    def _range(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _range(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         request.stream.read(request, self._kv.admit_range(payload))
 
-    def _lease_grant(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
-        # If the request has no lease id, `admit_grant` picks a random one. In the rare case that another lease has this
-        # id, the grant is refused.
+    def _lease_grant(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
+        # `admit_grant` may pick a random lease id. If that id is already in use, the grant is refused.
         command = self._lease.admit_grant(payload)
         self._mutate(request, message, CommandKind.LEASE_GRANT, command, self._lease.reply, grows=True)
 
-    def _lease_revoke(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _lease_revoke(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         command = self._lease.admit_revoke(payload)
         self._mutate(request, message, CommandKind.LEASE_REVOKE, command, self._lease.reply)
 
-    def _lease_keep_alive(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _lease_keep_alive(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._quota.check_not_corrupt()
         lease = LeaseKeepAliveRequest.FromString(payload).ID
-        request.stream.caller.check_renewal(lease)
-        renewed = self._node.ask_lease(lease, renew=True, deadline=request.deadline)
-        request.stream.wait(request, renewed, self._lease.keep_alive_reply)
+        request.stream.caller.check_renewal(lease)  # requires write permission for the lease's keys
+        renewal = self._node.ask_lease(lease, renew=True, deadline=request.deadline)
+        request.stream.wait(request, renewal, self._lease.keep_alive_reply)
 
-    def _lease_time_to_live(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         request.stream.run(request, self._lease.read_time_to_live(request.stream.caller, payload, request.deadline))
 
-    def _open(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+    def _open(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         check_session_open(SessionOpen.FromString(payload))
-        request.reply = _opened
+        request.reply = _encode_open_response
         kind, command = request.stream.caller.command(CommandKind.SESSION_OPEN, payload)
         self._node.submit_for(request, kind, command, request.deadline)
 
-    def _close(self, request: Request, message: pb.SessionRequest, payload: bytes) -> None:
-        asked = SessionExpire.FromString(payload)
-        # `proposer_term` stays 0: only a leader that ends expired sessions sets it.
-        command = SessionExpire(sessions=asked.sessions).SerializeToString(deterministic=True)
-        request.reply = _closed
+    def _close(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
+        close_request = SessionExpire.FromString(payload)
+        # `proposer_term` stays 0. That field is set only when the leader expires sessions itself.
+        command = SessionExpire(sessions=close_request.sessions).SerializeToString(deterministic=True)
+        request.reply = _encode_close_response
         kind, command = request.stream.caller.command(CommandKind.SESSION_EXPIRE, command)
         self._node.submit_for(request, kind, command, request.deadline)
 
     def _mutate(
         self,
-        request: Request,
+        request: StreamRequest,
         message: pb.SessionRequest,
         kind: CommandKind,
         payload: bytes,
@@ -168,40 +177,42 @@ class SessionService:
         *,
         grows: bool = False,
     ) -> None:
-        """Have a command executed, and answer the request with its result.
+        """Submit a command, and respond with its result.
 
-        If the client has sent the request before, that attempt may have been executed before space ran out
-        (`perhaps_done`). So the command is submitted again even if there is no space. If the earlier attempt was
-        executed, the state machine returns the stored answer; otherwise it refuses the command because of the alarm.
-        Such requests are few, so each may cost a log entry.
+        `message.perhaps_done` marks a retry whose earlier attempt may have been executed. Such a retry is submitted
+        even if the store is full, because the client must learn the outcome. If the earlier attempt was executed, the
+        state machine returns the stored result. Otherwise the NOSPACE alarm rejects the command. These retries are
+        rare, so a log entry for each is acceptable.
 
         Args:
-            reply: makes the answer from the result.
-            grows: whether the command needs space.
+            reply: encodes the result as the response.
+            grows: whether the command needs space in the store.
         """
         kind, payload = _session_command(message, kind, payload)
         auth = self._node.machine.auth
-        # Authentication may be on when the command is applied. A certificate's user cannot log in and try again then.
+        # Authentication may be enabled before the command is applied, and a command without an identity is then
+        # rejected. A client with a password recovers by logging in and retrying. A client with only a certificate
+        # cannot log in, so its identity is attached even while authentication is disabled.
         if auth.enabled or (auth.users and request.stream.caller.common_name):
             kind, payload = request.stream.caller.command(kind, payload)
         if grows:
             perhaps_done = message.perhaps_done and message.session > 0
             try:
-                lacks_space = self._quota.is_reached()
+                lacks_space = self._quota.is_reached()  # raises NoSpace if the alarm is already active
             except NoSpace:
                 if not perhaps_done:
                     raise
                 lacks_space = False
             if lacks_space:
-                call = self._propose_when_it_fits(request, kind, payload, reply, perhaps_done=perhaps_done)
+                call = self._wait_for_space_and_propose(request, kind, payload, reply, perhaps_done=perhaps_done)
                 request.stream.run(request, call)
                 return
         request.reply = reply
         self._node.submit_for(request, kind, payload, request.deadline)
 
-    async def _propose_when_it_fits(
+    async def _wait_for_space_and_propose(
         self,
-        request: Request,
+        request: StreamRequest,
         kind: CommandKind,
         payload: bytes,
         reply: Callable[[Result], bytes],
@@ -217,24 +228,24 @@ class SessionService:
 
 
 def _session_command(message: pb.SessionRequest, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:
-    """The command for a mutation. If the message has a session and a sequence number, a SESSION_CALL contains it."""
+    """Return the command for a mutation, wrapped in a SESSION_CALL if the message has a session and sequence number."""
     session, seq = message.session, message.seq
     if not (session or seq):
         return kind, payload
-    first_incomplete = message.first_incomplete  # the client has the answers to all lower sequence numbers
+    first_incomplete = message.first_incomplete  # the client has the responses to all lower sequence numbers
     check_session_call(session, seq, first_incomplete, kind)
     return CommandKind.SESSION_CALL, encode_session_call(session, seq, first_incomplete, kind, payload)
 
 
-def _opened(result: Result) -> bytes:
+def _encode_open_response(result: Result) -> bytes:
     if isinstance(result, Refusal):
         raise Refused(result)
-    assert isinstance(result, SessionOpened), "a result of another command"
+    assert isinstance(result, SessionOpened), "expected the result of SESSION_OPEN"
     return result.SerializeToString()
 
 
-def _closed(result: Result) -> bytes:
+def _encode_close_response(result: Result) -> bytes:
     if isinstance(result, Refusal):
         raise Refused(result)
-    assert isinstance(result, Done), "a result of another command"
+    assert isinstance(result, Done), "expected the result of SESSION_EXPIRE"
     return b""

@@ -1,21 +1,26 @@
-"""One session stream: requests arrive, their answers leave, and both are bounded.
+"""Serves one session stream: the bidirectional gRPC stream over which the SDK sends batches of requests.
 
-    a request arrives -> its `RequestHandler` begins it -> it is answered -> the answer is sent
-         ^                                                                       |
-         +-------------------- while there is no room, nothing is read ----------+
+Each request goes through these steps:
 
-A request takes up room until its answer is sent. So if a client does not read its answers, its requests are not read.
+1. `_admit` checks the node's limits, and rejects the request if it exceeds one.
+2. `_start` passes the request to its `RequestHandler`.
+3. `_send` sends the response. Responses that become ready in the same iteration share one message.
 
-A task costs more than a request. So a request gets a task (`run`) only if it may read many keys or has to wait more
-than once. While there is room, the requests of a message begin as soon as the message arrives (`_begin_at_once`). The
-answers that are ready in one round of the event loop leave in one message in the next round (`_send`).
+A *budget* limits the node's work per event-loop iteration, and defers the rest. Step 1 uses the intake budget. Step 2
+uses the read or write budget. A batch costs one unit per request, plus `MESSAGE_COST`.
+
+A request counts against the stream's capacity until its response is sent. So if a client stops reading responses, the
+node stops reading that client's requests.
+
+An asyncio task costs more than a typical request. So a request runs in its own task only if it might read many keys or
+must wait more than once.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -25,33 +30,34 @@ import grpc
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.rpc.budget import Budget
-from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.auth.access import Caller
-from raftkv.server.errors import InvalidField, NotSupported, Stopping
-from raftkv.server.grpc_errors import answer_to
+from raftkv.server.errors import DeadlineExceeded, InvalidField, NotSupported, Stopping, TooManyRequests
+from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.limits import Inflight, unlimited
 from raftkv.server.node_api import NodeApi
-from raftkv.server.services.admission import Admission, Rates
+from raftkv.server.services.admission import Admission, Rates, build_rejection, to_session_error
 from raftkv.server.services.background_reads import BackgroundReads
-from raftkv.server.services.budgets import CALL_COST
-from raftkv.server.services.methods import ANSWER_EARLY_S, MethodCounts, Stream
+from raftkv.server.services.budgets import MESSAGE_COST
+from raftkv.server.services.methods import DEADLINE_MARGIN_S, MethodCounts, Stream
 from raftkv.server.tracing import RequestTrace
 from raftkv.state.results import Result
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
 
 REQUESTS_MAX = 4_096
-"""The most requests of one stream whose answers are not sent yet."""
+"""The capacity of a stream: the maximum number of requests whose responses have not been sent."""
 BYTES_MAX = 64 << 20
-"""The most bytes of such requests and their answers."""
+"""The maximum total size of a stream's in-flight requests and unsent responses."""
 MESSAGE_BYTES_MAX = 1 << 20
-"""Answers are split into messages of about this size; a single answer may be larger."""
+"""Responses are batched into messages of about this size. A single response may be larger."""
 ANSWERS_BYTES_MAX = 16 << 20
-"""While this much waits to be sent, no further reads begin, because their answers may be large."""
+"""Reads pause when unsent responses reach this size, because a read's response may be large."""
+READS_PER_MESSAGE = 50
+"""Responses are sent after this many reads, so that the client processes them while the node serves more reads."""
 RANGE_READS_MAX = 16
-"""The most reads of more than one key that one stream runs at once."""
+"""The maximum number of concurrent multi-key reads per stream."""
 REQUESTS_AT_ONCE = 256
-"""After this many requests of one message, other tasks may run."""
+"""The maximum number of requests that are admitted or started without checking the budget again."""
 
 MUTATIONS = frozenset(
     (
@@ -61,71 +67,75 @@ MUTATIONS = frozenset(
         pb.SESSION_METHOD_COMPACT,
         pb.SESSION_METHOD_LEASE_GRANT,
         pb.SESSION_METHOD_LEASE_REVOKE,
-        pb.SESSION_METHOD_OPEN,
+        pb.SESSION_METHOD_OPEN,  # a session deduplicates retried writes
         pb.SESSION_METHOD_CLOSE,
     )
 )
-"""The methods that may change replicated state. If one fails, the error says whether it has changed anything."""
+"""The methods that may change replicated state. Their errors report whether the request was executed."""
 
 
-class Request:
-    """One request of a stream, until it is answered. It is also the `Waiter` for the command that carries it out."""
+class StreamRequest:
+    """An in-flight request. It has the methods of a future, so that the node can deliver a result to it directly."""
 
-    __slots__ = ("deadline", "future", "id", "method", "reply", "route", "size", "stream", "trace")
+    __slots__ = ("deadline", "future", "id", "method", "range_request", "reply", "route", "size", "stream", "trace")
 
     def __init__(self, stream: SessionStreamHandler, message: pb.SessionRequest, size: int) -> None:
         self.stream = stream
         self.id = message.id
         self.method = message.method
-        self.route = stream.routes.get(self.method, _UNKNOWN)
+        self.route = stream.routes.get(self.method, _UNKNOWN_ROUTE)
         self.trace: RequestTrace | None = None
-        self.size = size  # of the payload
-        self.deadline: float | None = None  # as `loop.time()`; None if the client has set no limit
-        self.reply: Callable[[Any], bytes] = bytes  # makes the answer from the result
-        self.future: asyncio.Future[Any] | None = None  # what the request waits for, unless that is a command
+        self.size = size  # the payload's length
+        self.deadline: float | None = None  # in `loop.time()`; None if the client has set no timeout
+        self.reply: Callable[[Any], bytes] = bytes  # encodes the result as the response
+        self.future: asyncio.Future[Any] | None = None  # None if the node delivers the result directly
+        self.range_request: RangeRequest | None = None  # set for a linearizable read that waits without a future
 
     def done(self) -> bool:
-        """Always False. The node calls this before it gives a result. By then it has forgotten dropped requests."""
+        """Return False. The node never sees a cancelled request, because `_drop` withdraws it from the node."""
         return False
 
     def set_result(self, result: Result, /) -> None:
-        """Answer the request; the command was applied."""
-        self.stream.finish(self, result)
+        """Complete the request after its command was applied, or a quorum has confirmed its read."""
+        if self.range_request is None:
+            self.stream.finish(self, result)
+        else:
+            self.stream.on_read_confirmed(self, self.range_request)
 
     def set_exception(self, fault: Exception, /) -> None:
-        """Answer the request with an error."""
+        """Respond with an error."""
         self.stream.fail(self, fault)
 
     def cancel(self) -> None:
-        """Do nothing: the request was dropped."""
+        """Do nothing. By the time the node calls this, the stream has already cleaned up."""
 
 
-RequestHandler = Callable[[Request, pb.SessionRequest, bytes], None]
-"""Begins a request, given its message and the payload. It submits a command with the request as its `Waiter`, or calls
-`wait`, `run` or `read` of the stream. An exception that it raises is the answer.
+RequestHandler = Callable[[StreamRequest, pb.SessionRequest, bytes], None]
+"""Starts a request, given its `SessionRequest` and payload. The handler submits a command to the node, or calls the
+stream's `wait`, `run` or `read`. An exception from the handler becomes an error response.
 
-The payload is passed on because each access to that field of a message copies it. The handler must not keep the
-message: that would keep all messages that arrived with it in memory."""
+The payload is a separate argument because each access to `SessionRequest.payload` copies it. The handler must not
+retain the `SessionRequest`, because that would keep its whole batch in memory."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """How the requests of one method are begun, counted and limited."""
+    """How the requests of one method are started, counted and limited."""
 
     handler: RequestHandler
-    counts: MethodCounts
-    inflight: Inflight
-    rates: Rates | None
+    counts: MethodCounts  # how many requests have started, succeeded and failed
+    inflight: Inflight  # limits the number and total size of in-flight requests
+    rates: Rates | None  # limits each caller's requests and bytes per second
 
 
-def _refuse_unknown(request: Request, message: pb.SessionRequest, payload: bytes) -> None:
+def _refuse_unknown(request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
     raise NotSupported(f"the session stream has no method {request.method}")
 
 
-_UNKNOWN = Route(_refuse_unknown, MethodCounts(("", "", "")), unlimited(), None)
+_UNKNOWN_ROUTE = Route(_refuse_unknown, MethodCounts(("", "", "")), unlimited(), None)
 _METHOD_NAMES = {number: name for name, number in pb.SessionMethod.items()}
 _WITHOUT_HEADER = (pb.SESSION_METHOD_OPEN, pb.SESSION_METHOD_CLOSE)
-"""The answers to these have no header that could carry the steps of a trace."""
+"""The responses of these methods have no header that could carry trace data."""
 
 
 class SessionStreamHandler:
@@ -141,76 +151,83 @@ class SessionStreamHandler:
         routes: Mapping[int, Route],
     ) -> None:
         self._node = node
-        self.caller = caller
+        self.caller = caller  # the client's identity and permissions
         self._reads = reads
         self._admission = admission
         self._stream = stream
         self.routes = routes
         self._loop = asyncio.get_running_loop()
-        self._unanswered: dict[int, Request] = {}  # by id
-        self._count = 0  # requests whose answers are not sent yet
-        self._bytes = 0  # of the unanswered requests, and of the answers to be sent
-        self._turn_left = 0  # how much more may begin in this round, after the stream has waited for a budget
-        self._has_room = asyncio.Event()  # set when `_count` or `_bytes` falls
-        self._ready_reads: deque[tuple[Request, RangeRequest]] = deque()  # may be served from this node's state
-        self._range_reads = 0  # how many reads of more than one key run
-        self._answers: deque[tuple[int, bytes, pb.SessionError | None]] = deque()  # request id, payload or error
-        self._answers_bytes = 0
-        self._send_due = False  # whether `_send` runs in the next round of the event loop
+        self._in_flight: dict[int, StreamRequest] = {}  # by id
+        self._pending_count = 0  # requests whose responses have not been sent
+        self._pending_bytes = 0  # the size of in-flight requests and unsent responses
+        # Admitted requests that wait for the read or write budget.
+        self._deferred: OrderedDict[StreamRequest, pb.SessionRequest] = OrderedDict()
+        self._deferred_task: asyncio.Task[None] | None = None  # runs `_start_deferred`
+        self._capacity_freed = asyncio.Event()  # set when `_pending_count` or `_pending_bytes` decreases
+        # Reads that can now be served from this node's state.
+        self._ready_reads: deque[tuple[StreamRequest, RangeRequest]] = deque()
+        self._range_reads = 0  # the number of running multi-key reads
+        self._responses: deque[tuple[int, bytes, pb.SessionError | None]] = deque()  # (request id, payload, error)
+        self._responses_bytes = 0
+        self._has_unsent_rejections = False  # rejections are sent without waiting for the next event-loop iteration
+        self._is_send_scheduled = False  # whether `_send` runs in the next event-loop iteration
         self._wake_writer = asyncio.Event()  # set when `_write` has something to do
-        self._fault: Exception | None = None  # what is wrong with the last message
-        self._requests_ended = False  # whether the client sends no more requests
-        self._is_closed = False  # whether everything is answered, or the client has gone
+        self._fault: Exception | None = None  # the error that an invalid message has caused
+        self._requests_ended = False  # whether the client has finished sending
+        self._is_closed = False  # whether all responses are sent, or the client has disconnected
         self._tasks: asyncio.TaskGroup
 
     async def run_to_end(self) -> None:
-        """Serve the stream until the client sends no more and everything is answered.
+        """Serve the stream until the client has finished sending and all responses are sent.
 
         Raises:
-            Stopping: the node stops; everything is answered.
+            Stopping: the node is shutting down. All responses have been sent.
         """
         stopping: Stopping | None = None
         try:
             async with asyncio.TaskGroup() as self._tasks:
                 self._tasks.create_task(self._write())
                 try:
-                    # `feed` passes each message to `_begin_at_once`, and returns a message that this method refuses.
-                    while (raw := await self._stream.feed(self._begin_at_once)) is not None:
+                    # `feed` returns only the messages that `_admit_immediately` declines.
+                    while (raw := await self._stream.feed(self._admit_immediately)) is not None:
                         if self._fault is not None:
                             raise self._fault
-                        await self._begin_with_pauses(pb.SessionRequests.FromString(raw))
+                        await self._admit_with_pauses(pb.SessionRequests.FromString(raw))
                 except Stopping as fault:
                     stopping = fault
                 self._requests_ended = True
                 self._wake_writer.set()
         finally:
-            for request_id in list(self._unanswered):
+            for request_id in list(self._in_flight):
                 self._drop(request_id)
         if stopping is not None:
             raise stopping
 
     # Requests.
 
-    def _begin_at_once(self, raw: bytes) -> bool:
-        """Begin the requests of a message; called as soon as the message arrives.
+    def _admit_immediately(self, raw: bytes) -> bool:
+        """Admit the requests of a message synchronously, and return whether the message was handled.
 
-        Returns False without beginning any if they lack room or budget, or if there are more than `REQUESTS_AT_ONCE`.
-        `run_to_end` then passes them to `_begin_with_pauses`. If the message is invalid, the method sets `_fault` and
-        returns False.
+        No request is admitted if the batch exceeds the stream's capacity or `REQUESTS_AT_ONCE`, or if the intake budget
+        is spent. `run_to_end` then falls back to `_admit_with_pauses`. An invalid message sets `_fault`.
         """
         try:
             batch = pb.SessionRequests.FromString(raw)
             requests = batch.requests
             count = len(requests)
-            if count > REQUESTS_AT_ONCE or self._count + count > REQUESTS_MAX or self._bytes + len(raw) > BYTES_MAX:
+            if (
+                count > REQUESTS_AT_ONCE
+                or self._pending_count + count > REQUESTS_MAX
+                or self._pending_bytes + len(raw) > BYTES_MAX
+            ):
                 return False
-            if count and not self._budget_of(requests[0]).take(count + CALL_COST):
-                if count + CALL_COST > self._turn_left:
-                    return False
-                self._turn_left -= count + CALL_COST
-                self._budget_of(requests[0]).overdraw(count + CALL_COST)
+            if not self._admission.intake_budget.take(count + MESSAGE_COST):
+                return False
+            has_budget = count > 0 and self._take_budget(requests[0], count)
             for message in requests:
-                self._begin(message)
+                self._admit(message, has_budget)
+            if self._has_unsent_rejections:
+                self._send()
         except Exception as fault:  # noqa: BLE001 - `run_to_end` raises it
             self._fault = fault
             return False
@@ -218,52 +235,85 @@ class SessionStreamHandler:
             self._drop(request_id)
         return True
 
-    async def _begin_with_pauses(self, batch: pb.SessionRequests) -> None:
-        """Begin the requests of a message, each as soon as there is room for it."""
+    async def _admit_with_pauses(self, batch: pb.SessionRequests) -> None:
+        """Admit the requests of a message, waiting for the intake budget and the stream's capacity as needed."""
         for number, message in enumerate(batch.requests):
             if number % REQUESTS_AT_ONCE == 0:
-                await self._budget_of(message).wait(min(len(batch.requests) - number, REQUESTS_AT_ONCE) + CALL_COST)
-            while self._count >= REQUESTS_MAX or self._bytes >= BYTES_MAX:
-                self._has_room.clear()
-                await self._has_room.wait()
-            self._begin(message)
+                count = min(len(batch.requests) - number, REQUESTS_AT_ONCE)
+                await self._admission.intake_budget.wait(count + MESSAGE_COST)
+                has_budget = self._take_budget(message, count)
+            while self._pending_count >= REQUESTS_MAX or self._pending_bytes >= BYTES_MAX:
+                self._capacity_freed.clear()
+                await self._capacity_freed.wait()
+            self._admit(message, has_budget)
         for request_id in batch.cancelled:
             self._drop(request_id)
-        # Small messages that have gathered meanwhile share this turn, so that their answers leave together.
-        self._turn_left = REQUESTS_AT_ONCE - len(batch.requests)
-        self._loop.call_soon(self._end_turn)
 
-    def _end_turn(self) -> None:
-        self._turn_left = 0
+    def _take_budget(self, first: pb.SessionRequest, count: int) -> bool:
+        """If `count` requests may start now, charge their budget and return True. Deferred requests go first."""
+        return not self._deferred and self._budget_of(first).take(count + MESSAGE_COST)
+
+    async def _start_deferred(self) -> None:
+        """Start the deferred requests in order, as the budgets allow."""
+        while self._deferred:
+            first_message = next(iter(self._deferred.values()))
+            budget, charged_count = self._budget_of(first_message), min(len(self._deferred), REQUESTS_AT_ONCE)
+            await budget.wait(charged_count + MESSAGE_COST)
+            # Requests that arrived during the wait join the batch, so that their responses share a message.
+            count = min(len(self._deferred), REQUESTS_AT_ONCE)
+            budget.overdraw(max(0, count - charged_count))
+            now = self._loop.time()
+            for _ in range(count):
+                request, message = self._deferred.popitem(last=False)
+                if request.deadline is not None and request.deadline <= now:
+                    self.fail(request, DeadlineExceeded())
+                else:
+                    self._start(request, message, message.payload)
 
     def _budget_of(self, first: pb.SessionRequest) -> Budget:
-        """The budget for requests that begin together. The first one decides, because that is cheap."""
+        """Return the write or read budget for a batch. For speed, only the batch's first request is examined."""
         return self._admission.write_budget if first.method in MUTATIONS else self._admission.read_budget
 
-    def _begin(self, message: pb.SessionRequest) -> None:
+    def _admit(self, message: pb.SessionRequest, has_budget: bool) -> None:
+        """Admit or reject a request. An admitted request starts now if it has budget, and is deferred otherwise."""
         payload = message.payload
         size = len(payload)
-        request = Request(self, message, size)
-        if request.id in self._unanswered:
+        request = StreamRequest(self, message, size)
+        if request.id in self._in_flight:
             raise InvalidField("requests.id", f"{request.id} is under way already")
-        self._count += 1
+        self._pending_count += 1
         route = request.route
         route.counts.started += 1
         if message.traceparent and request.method not in _WITHOUT_HEADER:
+            # `labels[2]` is the method's name.
             request.trace = RequestTrace(message.traceparent, route.counts.labels[2], self._node.config.name)
         try:
             route.inflight.enter(size)
-        except Exception as fault:  # noqa: BLE001 - the client gets it as the answer
+        except TooManyRequests as fault:
             self._queue_error(request, fault)
             return
-        self._bytes += size
-        self._unanswered[request.id] = request
-        try:
-            if route.rates is not None:
+        self._pending_bytes += size
+        self._in_flight[request.id] = request
+        if route.rates is not None:
+            try:
                 route.rates.admit(self.caller, size)
-            if timeout_ms := message.timeout_ms:
-                wait_s = timeout_ms / 1000
-                request.deadline = self._loop.time() + wait_s - min(ANSWER_EARLY_S, wait_s / 10)
+            except TooManyRequests as fault:
+                self.fail(request, fault)
+                return
+        if timeout_ms := message.timeout_ms:
+            wait_s = timeout_ms / 1000
+            # Time out slightly before the client does, so that the client still receives the error.
+            request.deadline = self._loop.time() + wait_s - min(DEADLINE_MARGIN_S, wait_s / 10)
+        if has_budget or request.method == pb.SESSION_METHOD_LEASE_KEEP_ALIVE:
+            self._start(request, message, payload)
+            return
+        self._deferred[request] = message
+        if self._deferred_task is None or self._deferred_task.done():
+            self._deferred_task = self._tasks.create_task(self._start_deferred())
+
+    def _start(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
+        route = request.route
+        try:
             if request.trace is None:
                 route.handler(request, message, payload)
             else:
@@ -273,109 +323,122 @@ class SessionStreamHandler:
             self.fail(request, fault)
 
     def _drop(self, request_id: int) -> None:
-        """End a request that the client no longer waits for."""
-        request = self._unanswered.get(request_id)
+        """Cancel a request that the client no longer waits for."""
+        request = self._in_flight.get(request_id)
         if request is None:
             return
         self._remove(request)
+        self._deferred.pop(request, None)
         request.route.counts.failed[grpc.StatusCode.CANCELLED] += 1
         if request.trace is not None:
             request.trace.finish("CANCELLED")
-        self._count -= 1
-        self._has_room.set()
+        self._pending_count -= 1
+        self._capacity_freed.set()
         if isinstance(request.future, asyncio.Task):
             request.future.cancel()
         else:
             self._node.abandon(request if request.future is None else request.future)
 
-    def _remove(self, request: Request) -> None:
-        """Forget a request that has its answer or needs none. Its payload no longer counts."""
-        del self._unanswered[request.id]
-        self._bytes -= request.size
+    def _remove(self, request: StreamRequest) -> None:
+        """Stop counting a completed or cancelled request as in flight."""
+        del self._in_flight[request.id]
+        self._pending_bytes -= request.size
         request.route.inflight.leave(request.size)
 
     # For request handlers.
 
-    def wait(self, request: Request, future: asyncio.Future[Any], reply: Callable[[Any], bytes]) -> None:
-        """Answer the request when a future of the node is done; `reply` makes the answer from its result."""
+    def wait(self, request: StreamRequest, future: asyncio.Future[Any], reply: Callable[[Any], bytes]) -> None:
+        """Respond when the node completes `future`. `reply` encodes the result as the response."""
         request.future = future
         request.reply = reply
 
         def on_done(future: asyncio.Future[Any]) -> None:
-            if self._is_waiting(request, future):
+            if self._needs_result(request, future):
                 self.finish(request, future.result())
 
         future.add_done_callback(on_done)
 
-    def run(self, request: Request, call: Coroutine[Any, Any, bytes]) -> asyncio.Task[None]:
-        """Answer the request with what a coroutine returns. The returned task ends with the request."""
+    def run(self, request: StreamRequest, call: Coroutine[Any, Any, bytes]) -> asyncio.Task[None]:
+        """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task."""
 
         async def answer() -> None:
             try:
                 payload = await call
-            except Exception as fault:  # noqa: BLE001 - as in `_begin`
+            except Exception as fault:  # noqa: BLE001 - as in `_start`
                 self.fail(request, fault)
             else:
                 self._remove(request)
-                self._queue_answer(request, payload, None)
+                self._queue_response(request, payload, None)
 
         task = request.future = self._tasks.create_task(answer())
         task.add_done_callback(lambda _: call.close())  # a task that is cancelled at once never starts `call`
         return task
 
-    def read(self, request: Request, range_request: RangeRequest) -> None:
-        """Answer the request with a range: linearizably, unless it is `serializable`."""
+    def read(self, request: StreamRequest, range_request: RangeRequest) -> None:
+        """Respond with a range of keys. The read is linearizable unless `serializable` is set."""
         if range_request.serializable:
-            self._node.local_readers.on_read()
+            self._node.local_readers.on_read()  # local reads need the leader to report commits promptly
             self._queue_read(request, range_request)
+            return
+        if request.trace is None:
+            request.range_request = range_request
+            self._node.submit_read_for(request, request.deadline)  # the node will call `request.set_result`
             return
 
         def on_done(future: asyncio.Future[object]) -> None:
-            if self._is_waiting(request, future):
+            if self._needs_result(request, future):
                 self._queue_read(request, range_request)
 
         future = request.future = self._node.submit_read(request.deadline)
         future.add_done_callback(on_done)
 
-    def finish(self, request: Request, result: Any) -> None:
-        """Answer a request; its `reply` makes the answer from `result`."""
+    def finish(self, request: StreamRequest, result: Any) -> None:
+        """Respond with `result`, encoded by `request.reply`."""
         self._remove(request)
         try:
             payload = request.reply(result)
-        except Exception as fault:  # noqa: BLE001 - as in `_begin`
+        except Exception as fault:  # noqa: BLE001 - as in `_start`
             self._queue_error(request, fault)
         else:
-            self._queue_answer(request, payload, None)
+            self._queue_response(request, payload, None)
 
-    def fail(self, request: Request, fault: Exception) -> None:
-        """Answer a request with an error."""
+    def fail(self, request: StreamRequest, fault: Exception) -> None:
+        """Respond with an error."""
         self._remove(request)
         self._queue_error(request, fault)
 
-    def _is_waiting(self, request: Request, future: asyncio.Future[Any]) -> bool:
-        """Whether the request waits for the result of this future, which is done. If it failed, so does the request."""
-        if future.cancelled() or self._unanswered.get(request.id) is not request:
+    def _needs_result(self, request: StreamRequest, future: asyncio.Future[Any]) -> bool:
+        """Return whether `future` succeeded and the request is still in flight. If `future` failed, send its error."""
+        if future.cancelled() or self._in_flight.get(request.id) is not request:
             return False
         fault = future.exception()
         if fault is None:
             return True
-        assert isinstance(fault, Exception), "a base exception"
+        assert isinstance(fault, Exception), "the future failed with a BaseException that is not an Exception"
         self.fail(request, fault)
         return False
 
     # Reads.
 
-    def _queue_read(self, request: Request, range_request: RangeRequest) -> None:
+    def on_read_confirmed(self, request: StreamRequest, range_request: RangeRequest) -> None:
+        """Queue a confirmed linearizable read for `_send`. Running the read here would delay consensus."""
+        self._ready_reads.append((request, range_request))
+        if not self._is_send_scheduled:
+            self._send_soon()
+
+    def _queue_read(self, request: StreamRequest, range_request: RangeRequest) -> None:
         self._ready_reads.append((request, range_request))
         self._run_reads()
 
     def _run_reads(self) -> None:
-        """Carry out the reads in `_ready_reads`, as far as the limits allow."""
+        """Run the reads in `_ready_reads`, as far as the limits allow."""
         if self._is_closed:
-            return  # each read that is cancelled now makes room for another, but no client waits for an answer
-        while self._ready_reads and self._answers_bytes < ANSWERS_BYTES_MAX and self._range_reads < RANGE_READS_MAX:
+            return  # after a disconnect, cancelling one read must not start the next
+        while self._ready_reads and self._responses_bytes < ANSWERS_BYTES_MAX and self._range_reads < RANGE_READS_MAX:
+            if len(self._responses) >= READS_PER_MESSAGE:
+                return  # this method is called again after the queued responses are sent
             request, range_request = self._ready_reads.popleft()
-            if self._unanswered.get(request.id) is not request:
+            if self._in_flight.get(request.id) is not request:
                 continue
             if range_request.range_end:
                 self._range_reads += 1
@@ -384,11 +447,11 @@ class SessionStreamHandler:
             try:
                 self.caller.check_read(range_request.key, b"")
                 payload = self._reads.single_key(range_request)
-            except Exception as fault:  # noqa: BLE001 - as in `_begin`
+            except Exception as fault:  # noqa: BLE001 - as in `_start`
                 self.fail(request, fault)
             else:
                 self._remove(request)
-                self._queue_answer(request, payload, None)
+                self._queue_response(request, payload, None)
 
     async def _read_range(self, request: RangeRequest) -> bytes:
         self.caller.check_read(request.key, request.range_end)
@@ -398,66 +461,63 @@ class SessionStreamHandler:
         self._range_reads -= 1
         self._send_soon()
 
-    # Answers.
+    # Responses.
 
-    def _queue_error(self, request: Request, fault: Exception) -> None:
+    def _queue_error(self, request: StreamRequest, fault: Exception) -> None:
+        """Count the error and queue it as the response."""
         if isinstance(fault, NodeFatal | StateDamaged):
             self._node.fatal(fault)
-        method = request.method
-        name = _METHOD_NAMES.get(method) or str(method)
-        with request.trace or contextlib.nullcontext():
-            answer = answer_to(fault, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
+        if isinstance(fault, TooManyRequests) and fault.executed == "no":  # `executed` is "no" or "unknown"
+            answer, error = build_rejection(fault.limit, fault.retry_after_s)
+            self._has_unsent_rejections = True
+        else:
+            method = request.method
+            name = _METHOD_NAMES.get(method) or str(method)
+            with request.trace or contextlib.nullcontext():
+                answer = status_for_error(fault, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
+            error = to_session_error(answer)
         request.route.counts.add_error(answer)
         if request.trace is not None:
             request.trace.finish(answer.name)
-        details = dict(answer.details)
-        error = pb.SessionError(
-            code=answer.code.value[0],
-            message=answer.text,
-            reason=answer.name,
-            executed=answer.executed,
-            retry_after_ms=int(details.pop(RETRY_AFTER_TRAILER, 0)),
-            more=details,
-        )
-        self._queue_answer(request, b"", error)
+        self._queue_response(request, b"", error)
 
-    def _queue_answer(self, request: Request, payload: bytes, error: pb.SessionError | None) -> None:
+    def _queue_response(self, request: StreamRequest, payload: bytes, error: pb.SessionError | None) -> None:
         if error is None:
             route = request.route
             route.counts.ok += 1
             if request.trace is not None:
-                payload += request.trace.finish()
+                payload += request.trace.finish()  # appends the encoded trace data
             size = len(payload)
             if route.rates is not None:
                 route.rates.answered(self.caller, size)
         else:
             size = len(error.message)
-        self._answers.append((request.id, payload, error))
-        self._answers_bytes += size
-        self._bytes += size
-        if not self._send_due:
+        self._responses.append((request.id, payload, error))
+        self._responses_bytes += size
+        self._pending_bytes += size
+        if not self._is_send_scheduled:
             self._send_soon()
 
     def _send_soon(self) -> None:
-        if not self._send_due:
-            self._send_due = True
+        if not self._is_send_scheduled:
+            self._is_send_scheduled = True
             self._loop.call_soon(self._send)
 
     def _send(self) -> None:
-        """Send the answers that the client takes at once; `_write` sends the others."""
-        self._send_due = False
+        """Send responses until flow control blocks the stream. `_write` sends the remaining responses."""
         self._run_reads()
-        while self._answers and not self._stream.blocked:
+        self._is_send_scheduled = self._has_unsent_rejections = False
+        while self._responses and not self._stream.blocked:
             self._stream.send(self._next_message())
             self._run_reads()
-        if self._answers or self._requests_ended:
+        if self._responses or self._requests_ended:
             self._wake_writer.set()
 
     async def _write(self) -> None:
-        """Send answers as fast as the client takes them, until the last one."""
+        """Send responses as flow control allows, until the client has finished and every response is sent."""
         try:
-            while self._answers or self._unanswered or not self._requests_ended:
-                if not self._answers:
+            while self._responses or self._in_flight or not self._requests_ended:
+                if not self._responses:
                     self._wake_writer.clear()
                     await self._wake_writer.wait()
                     continue
@@ -470,9 +530,9 @@ class SessionStreamHandler:
         message = pb.SessionResponses()
         add = message.responses.add
         count = size = 0
-        answers = self._answers
-        while answers and size < MESSAGE_BYTES_MAX:
-            request_id, payload, error = answers.popleft()
+        responses = self._responses
+        while responses and size < MESSAGE_BYTES_MAX:
+            request_id, payload, error = responses.popleft()
             if error is None:
                 add(id=request_id, payload=payload)
                 size += len(payload)
@@ -480,8 +540,8 @@ class SessionStreamHandler:
                 add(id=request_id, error=error)
                 size += len(error.message)
             count += 1
-        self._answers_bytes -= size
-        self._bytes -= size
-        self._count -= count
-        self._has_room.set()
+        self._responses_bytes -= size
+        self._pending_bytes -= size
+        self._pending_count -= count
+        self._capacity_freed.set()
         return message.SerializeToString()

@@ -1,14 +1,14 @@
-"""Keeps track of streams, which are long-lived calls, and ends them when the node can no longer serve them.
+"""Tracks a node's streaming calls, and terminates them when the node can no longer serve them.
 
-A stream ends with `NoLeader` if its caller requires a leader and three checks in a row found none, as in etcd. It ends
-with `Stopping` when the node stops. A method that reads requests gets these errors from `Stream.read`; a method that
-only sends responses is interrupted at its current await.
+As in etcd, a stream fails with `NoLeader` after three consecutive periodic checks have found no leader. This applies
+only if the client requires a leader (clientv3's `WithRequireLeader`). A stream fails with `Stopping` when the node
+shuts down. A handler that reads requests receives these errors from `Stream.read`. A send-only handler is
+interrupted at its current await.
 
-etcd's clientv3 gives up a watch on the first `NoLeader`, so a normal election must not cause one. When a leader dies,
-its clients open their streams again at a follower. A follower in etcd accepts them, because it notices only after an
-election timeout that the leader is dead. A follower in raftkv knows within milliseconds that there is no leader, but
-accepts such a stream all the same and waits for the next leader. It refuses the stream only if it has known no leader
-for one of etcd's election timeouts.
+etcd's clientv3 abandons a watch on the first `NoLeader`, so a normal election must not cause that error. When a leader
+dies, its clients reopen their streams on a follower. An etcd follower accepts these streams, because it needs an
+election timeout to notice that the leader is dead. A raftkv follower notices within milliseconds. To behave like etcd,
+it keeps accepting new streams for at least 1 s, which is etcd's default election timeout.
 """
 
 from __future__ import annotations
@@ -17,37 +17,37 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
 
-from raftkv.rpc.methods import Context
+from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
 from raftkv.server.errors import NoLeader, RequestError, Stopping
 from raftkv.server.node_api import NodeApi
 
 CHECKS_WITHOUT_LEADER_MAX = 3
-"""After this many checks in a row without a leader, each stream whose caller requires a leader ends."""
+"""Streams that require a leader fail after this many consecutive checks have found no leader."""
 CHECK_INTERVAL_S_MIN = 1.0
 """etcd checks once per election timeout, which is 1 s by default. raftkv's election timeout is shorter, but clients
 expect etcd's timing."""
 
 
 class Interrupt:
-    """Lets another task end the code that runs under `guard`."""
+    """Lets one task raise an exception inside another task's `async with interrupt.guard()` block."""
 
     def __init__(self) -> None:
-        self.fault: RequestError | None = None  # the error that the guarded code ends with
-        self._timeout: asyncio.Timeout | None = None  # of the active guard
+        self.fault: RequestError | None = None  # the exception to raise
+        self._timeout: asyncio.Timeout | None = None  # used to cancel the active block
 
     def set(self, fault: RequestError) -> None:
-        """End the code under `guard` with `fault`. Code that enters a guard later gets the same fault.
+        """Raise `fault` in the active `guard` block and in all later ones.
 
-        If a fault is set already, nothing changes.
+        Only the first call has an effect.
         """
         if self.fault is None:
             self.fault = fault
             if self._timeout is not None:
-                self._timeout.reschedule(0.0)  # this time has passed, so the timeout ends the code at once
+                self._timeout.reschedule(0.0)  # a deadline in the past fires immediately
 
     @contextlib.asynccontextmanager
     async def guard(self) -> AsyncIterator[None]:
-        """End the code inside with the fault as soon as one is set. Only one guard may be active at a time."""
+        """Run a block that `set` can interrupt. Only one such block may be active at a time."""
         if self.fault is not None:
             raise self.fault
         try:
@@ -62,49 +62,50 @@ class Interrupt:
 
 
 class Stream:
-    """A bidirectional call, as its method sees it. One task may read while another writes."""
+    """A handler's interface to a bidirectional call. One task may read while another writes."""
 
     def __init__(self, context: Context, interrupt: Interrupt) -> None:
         self.context = context
         self._interrupt = interrupt
 
     async def read(self) -> bytes | None:
-        """The next request; None if the client has sent its last one.
+        """Return the next request, or None if the client has half-closed the stream.
 
         Raises:
             NoLeader: the client requires a leader, and there has been none for a while.
-            Stopping: the node stops. The method should answer the requests it has already read, and return soon.
+            Stopping: the node is shutting down. The handler should finish the requests it has read, and then return.
         """
         async with self._interrupt.guard():
             return await self.context.read()
 
     async def feed(self, take: Callable[[bytes], bool]) -> bytes | None:
-        """As `read`, but each request goes to `take` as soon as it arrives. Returns the first that `take` refuses.
+        """Pass each arriving request to the callback `take`. Return the first unhandled request.
 
-        `take` returns whether it has handled the request, and must not raise.
+        `take` returns whether it has handled the request, and must not raise. Errors and the end of the stream are
+        reported as in `read`.
         """
         async with self._interrupt.guard():
             return await self.context.feed(take)
 
     async def wait_end(self) -> None:
-        """Wait for the end of the call. Raises an error in any case: the errors of `read`, or `ClientGone`."""
+        """Wait until the call terminates. This always raises one of the errors listed for `read` and `write`."""
         async with self._interrupt.guard():
             await self.context.wait_end()
 
     @property
     def blocked(self) -> bool:
-        """Whether responses wait, because the client does not read or the socket is full."""
+        """Whether responses are backed up. The cause is a slow client or a full socket buffer."""
         return self.context.blocked
 
     def send(self, *responses: bytes) -> None:
-        """Send responses at once, in one write. Only for a stream that is not blocked."""
+        """Send responses in one write, without waiting. The stream must not be `blocked`."""
         self.context.send(*responses)
 
     async def write(self, *responses: bytes) -> None:
         """Send responses in one write, and wait while the stream is blocked.
 
         Raises:
-            ClientGone: the client has left the call.
+            ClientGone: the client has cancelled the call or disconnected.
         """
         await self.context.write(*responses)
 
@@ -115,22 +116,24 @@ class Streams:
     def __init__(self, node: NodeApi) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._endless: set[Interrupt] = set()  # of the streams that only end when the client or the node ends them
-        self._requiring_leader: set[Interrupt] = set()  # of the streams that end if there is no leader for too long
-        self._missed = 0  # checks in a row that found no leader
+        self._interrupt_on_stop: set[Interrupt] = set()
+        self._interrupt_without_leader: set[Interrupt] = set()
+        self._checks_without_leader = 0  # consecutive checks
         self._check_scheduled = False
         self._stopping = False
 
     @contextlib.contextmanager
     def open(self, *, requires_leader: bool, endless: bool) -> Iterator[Interrupt]:
-        """Register a stream while it lasts. The stream must run under the interrupt's guard, which may end it early.
+        """Register a stream for the duration of the block, and yield the `Interrupt` that can terminate it.
+
+        The stream's handler must do its waiting inside `Interrupt.guard`.
 
         Args:
-            requires_leader: the caller would rather fail than wait for a leader.
-            endless: the stream does not end by itself, so it is ended when the node stops.
+            requires_leader: the client would rather fail than wait for a leader.
+            endless: the stream never finishes by itself, so it must be interrupted at shutdown.
         Raises:
-            NoLeader: the caller requires a leader, and there has been none for an election timeout of etcd.
-            Stopping: the node stops and takes no new streams.
+            NoLeader: the client requires a leader, and there has been none for a whole check interval.
+            Stopping: the node is shutting down.
         """
         if self._stopping:
             raise Stopping
@@ -138,20 +141,20 @@ class Streams:
             raise NoLeader
         interrupt = Interrupt()
         if endless:
-            self._endless.add(interrupt)
+            self._interrupt_on_stop.add(interrupt)
         if requires_leader:
-            self._requiring_leader.add(interrupt)
+            self._interrupt_without_leader.add(interrupt)
             self._schedule_check()
         try:
             yield interrupt
         finally:
-            self._endless.discard(interrupt)
-            self._requiring_leader.discard(interrupt)
+            self._interrupt_on_stop.discard(interrupt)
+            self._interrupt_without_leader.discard(interrupt)
 
     def end(self) -> None:
-        """The node stops: end all endless streams, and refuse new ones."""
+        """Interrupt all endless streams and reject new streams, because the node is shutting down."""
         self._stopping = True
-        for interrupt in self._endless:
+        for interrupt in self._interrupt_on_stop:
             interrupt.set(Stopping())
 
     def _schedule_check(self) -> None:
@@ -165,10 +168,10 @@ class Streams:
 
     def _check_leader(self) -> None:
         self._check_scheduled = False
-        self._missed = 0 if self._node.leader else self._missed + 1
-        if self._missed >= CHECKS_WITHOUT_LEADER_MAX:
-            for interrupt in self._requiring_leader:
+        self._checks_without_leader = 0 if self._node.leader else self._checks_without_leader + 1
+        if self._checks_without_leader >= CHECKS_WITHOUT_LEADER_MAX:
+            for interrupt in self._interrupt_without_leader:
                 interrupt.set(NoLeader())
-        # While there is no leader, the checks go on even without streams, so that `_missed` is right for the next one.
-        if self._requiring_leader or (self._missed and not self._stopping):
+        # While there is no leader, keep checking even without streams, so that the count is right for new streams.
+        if self._interrupt_without_leader or (self._checks_without_leader and not self._stopping):
             self._schedule_check()

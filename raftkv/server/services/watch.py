@@ -1,12 +1,11 @@
-"""Watch: changes of keys as they happen, or from a past revision on.
+"""The Watch service, which streams changes to keys, starting now or at a past revision.
 
-    stream.read --create, cancel, progress--> the hub and the stream's buffer --pop--> stream.write
+The node's `WatchHub` puts each change into the `StreamBuffer` of every stream that watches the key. Each stream has one
+task that reads requests (create, cancel, progress) and one that writes the buffered responses. A stalled client
+therefore costs only a bounded buffer and a waiting task.
 
-The hub (`raftkv.server.watch.hub`) passes each change to the watches of its key. Each stream has a task that reads
-requests and one that writes responses, so a client that does not read costs only a bounded buffer and a waiting task.
-
-Same as etcd v3 Watch, including the error texts. One thing differs: a watch that lags behind may get many revisions in
-one response.
+The API is etcd's v3 Watch, including the error messages. The one difference is that a lagging watch may receive many
+revisions in a single response.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import random
 from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from raftkv.server.auth.access import Access, Caller, Needs
+from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.config import MIB
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.grpc_errors import REFUSALS
@@ -24,7 +23,7 @@ from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.admission import Admission, Rates
 from raftkv.server.services.budgets import CALL_COST
-from raftkv.server.services.methods import Method, Service, Stream
+from raftkv.server.services.methods import Service, ServiceMethod, Stream
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.keys import span
@@ -33,67 +32,69 @@ from raftkv.state.validate import DEFAULT_LIMITS, InvalidRequest, RequestLimits,
 
 STREAMS_MAX = 10_000
 WATCHES_MAX = 200_000
-"""A node refuses further streams and watches when it has this many."""
+"""Per-node limits. Further streams and watches are rejected."""
 KEY_BYTES_MAX = 256 * MIB
-"""Once all watched keys on a node have this length together, the node refuses new watches."""
+"""The node rejects new watches once the total length of all watched keys reaches this limit."""
 
 WRITE_BYTES = 4096
-"""Small responses of a stream are written together, up to about this size. There may be many of them, because a change
-goes to each watch of its key in a response of its own."""
+"""Small responses are batched into writes of about this size. One change produces a response per matching watch."""
 
-TURN_BYTES = 64 * 1024
+YIELD_AFTER_BYTES = 64 * 1024
 """After writing this many bytes, a stream lets other streams write."""
 
 INVALID_ID = -1
-"""Watch id of a watch that could not be created, and of a progress report on all watches of a stream."""
+"""The watch id in a response to a failed creation, and in a progress report that covers the whole stream."""
 
-# Why a watch is refused. The client gets these texts as `cancel_reason`.
+# The `cancel_reason` messages for rejected watches.
 DUPLICATE_ID = "mvcc: duplicate watch ID provided on the WatchStream"
 EMPTY_RANGE = "mvcc: watcher range is empty"
 COMPACTED = "etcdserver: mvcc: required revision has been compacted"
-TOO_MANY = f"raftkv: too many watches on this node, {WATCHES_MAX} are the most"
-TOO_LONG = f"raftkv: the keys watched on this node have {KEY_BYTES_MAX // MIB} MiB together, and that is the most"
+TOO_MANY_WATCHES = f"raftkv: too many watches on this node; the limit is {WATCHES_MAX}"
+KEYS_TOO_LARGE = f"raftkv: the keys watched on this node have reached the limit of {KEY_BYTES_MAX // MIB} MiB in total"
 
 
 class WatchService:
     """Serves raftkv.v1.Watch, which has the same method as etcdserverpb.Watch."""
 
     def __init__(self, node: NodeApi, access: Access, hub: WatchHub, admission: Admission) -> None:
-        self._admission = admission
+        self._admission = admission  # the node's limits on client load
         self._node = node
-        self._access = access
+        self._access = access  # authentication and permissions
         self._hub = hub
         self._waker = StreamWaker(asyncio.get_running_loop().call_soon)  # wakes streams that have responses to write
         self._limits = request_limits(node.config)
-        self._headers: dict[tuple[int, int, int], bytes] = {}  # results of `_header`, by revision, term and leader
-        self.streams = 0  # how many are open
+        self._header_cache: dict[tuple[int, int, int], bytes] = {}  # results of `_header`, by revision, term and leader
+        self.streams = 0  # the number of open streams
 
     def service(self) -> Service:
-        """The service, ready to be registered."""
-        # As in etcd, any caller may open the stream, and each watch is checked.
-        method = Method("Watch", bidi=self.watch, limited=False, needs=Needs.NOTHING)
+        """Return the service definition to register with the server."""
+        # As in etcd, anyone may open the stream. Permissions are checked for each watch.
+        # `limited=False` exempts the stream from the limits on in-flight requests.
+        method = ServiceMethod("Watch", bidi=self.watch, limited=False, needs=RequiredLogin.NONE)
         return Service(("raftkv.v1.Watch", "etcdserverpb.Watch"), (method,))
 
     async def watch(self, stream: Stream) -> None:
-        """Serve one stream until the client cancels it or it fails. If the client only half-closes the stream, its
-        watches go on."""
-        caller = await self._access.admit(stream.context, Needs.NOTHING, None)
+        """Serve one stream until it is cancelled or fails. Its watches stay active after the client half-closes it."""
+        # `admit` identifies the user. `None` means no deadline.
+        caller = await self._access.admit(stream.context, RequiredLogin.NONE, None)
         if self.streams >= STREAMS_MAX:
             raise TooManyRequests("watch_streams_max")
         self.streams += 1
-        rates = self._admission.rates
+        rate_limiter = self._admission.rates
         buffer = StreamBuffer(self._hub, self._waker, self._header)
         watches = _Watches(self._hub, buffer, self._limits, self._node.config.watch_progress_notify_interval)
         try:
+            # `rechecking` runs the callback whenever users or roles change.
             with self._access.rechecking(partial(watches.cancel_forbidden, caller)):
                 async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(_write(stream, buffer, caller, rates))
+                    tasks.create_task(_write_responses(stream, buffer, caller, rate_limiter))
                     while (raw := await stream.read()) is not None:
-                        if rates:
-                            await rates.pace(caller, len(raw), requests=1)
+                        if rate_limiter:
+                            await rate_limiter.pace(caller, len(raw), requests=1)
+                        # Each event-loop iteration has a limited budget for watch requests.
                         await self._admission.watch_budget.wait(CALL_COST)
                         await watches.handle_for(caller, WatchRequest.FromString(raw))
-                        await buffer.wait_room()
+                        await buffer.wait_for_capacity()
                     await stream.wait_end()
         except BaseExceptionGroup as faults:
             raise faults.exceptions[0] from None
@@ -103,60 +104,65 @@ class WatchService:
             buffer.close()
 
     def _header(self, revision: int) -> bytes:
-        """The bytes of a response that has only a header."""
+        """Return a serialized response that contains only a header."""
         node = self._node
-        key = (revision, node.term, node.leader)
-        found = self._headers.get(key)
-        if found is None:
+        cache_key = (revision, node.term, node.leader)
+        header_bytes = self._header_cache.get(cache_key)
+        if header_bytes is None:
             response = WatchResponse()
             response.header.revision = revision
             fill_header(node, response.header)
-            found = response.SerializeToString()
-            if len(self._headers) >= 64:  # most responses have the latest revision, so few of these are used again
-                self._headers.clear()
-            self._headers[key] = found
-        return found
+            header_bytes = response.SerializeToString()
+            # Old entries are rarely needed, since most responses have the latest revision.
+            if len(self._header_cache) >= 64:
+                self._header_cache.clear()
+            self._header_cache[cache_key] = header_bytes
+        return header_bytes
 
 
-async def _write(stream: Stream, buffer: StreamBuffer, caller: Caller, rates: Rates | None) -> None:
+async def _write_responses(stream: Stream, buffer: StreamBuffer, caller: Caller, rate_limiter: Rates | None) -> None:
     """Write the responses in `buffer` to the stream, until this task is cancelled."""
-    written = 0  # bytes in this turn
+    bytes_since_yield = 0
     while True:
-        parts: list[bytes] = []
-        size = 0
-        while size < WRITE_BYTES and (popped := tuple(buffer.pop())):
-            parts += popped
-            size += sum(map(len, popped))
-        if parts:
-            await stream.write(*parts)
-            if rates:
-                await rates.pace(caller, size)
-            written += size
-            if written >= TURN_BYTES:
+        batch: list[bytes] = []
+        batch_bytes = 0
+        while batch_bytes < WRITE_BYTES and (fragments := tuple(buffer.pop())):
+            batch += fragments
+            batch_bytes += sum(map(len, fragments))
+        if batch:
+            await stream.write(*batch)
+            if rate_limiter:
+                await rate_limiter.pace(caller, batch_bytes)
+            bytes_since_yield += batch_bytes
+            if bytes_since_yield >= YIELD_AFTER_BYTES:
                 buffer.yield_turn()
-        if not parts or written >= TURN_BYTES:
-            written = 0
+        if not batch or bytes_since_yield >= YIELD_AFTER_BYTES:
+            bytes_since_yield = 0
             await buffer.wait()
 
 
 def _status_text(fault: Refused) -> str:
-    """A status as Go prints it. etcd's clients compare `cancel_reason` with this text."""
-    row = REFUSALS[fault.refusal.code]
-    return f"rpc error: code = {row.code.name.title().replace('_', '')} desc = {row.text}"
+    """Format an error as grpc-go does, because etcd clients compare `cancel_reason` with that exact text."""
+    status = REFUSALS[fault.refusal.code]  # the gRPC code and message for this error
+    return f"rpc error: code = {status.code.name.title().replace('_', '')} desc = {status.text}"
 
 
 class _Watches:
     """The watches of one stream, by id."""
 
     def __init__(
-        self, hub: WatchHub, buffer: StreamBuffer, limits: RequestLimits = DEFAULT_LIMITS, silence_s: float = 600.0
+        self,
+        hub: WatchHub,
+        buffer: StreamBuffer,
+        limits: RequestLimits = DEFAULT_LIMITS,
+        progress_interval_s: float = 600.0,
     ) -> None:
         """
         Args:
-            silence_s: after this long without a response, a watch with `progress_notify` gets a progress report.
+            progress_interval_s: a watch with `progress_notify` gets a progress report after being idle this long.
         """
         self._limits = limits
-        self._silence_s = silence_s
+        self._progress_interval_s = progress_interval_s
         self._hub = hub
         self._buffer = buffer
         self._by_id: dict[int, Watcher] = {}
@@ -166,11 +172,14 @@ class _Watches:
         buffer.on_cancelled = self._on_cancelled
 
     async def handle_for(self, caller: Caller, request: WatchRequest) -> None:
-        """Carry out a request, unless it creates a watch on keys that the caller may not read."""
+        """Like `handle`, but reject a new watch on keys that the caller may not read."""
         if request.HasField("create_request"):
-            create = request.create_request
+            create_request = request.create_request
             try:
-                await caller.confirm(partial(caller.check_read, create.key or b"\0", create.range_end), None)
+                # `confirm` retries a failed check after this node has caught up with the leader.
+                await caller.confirm(
+                    partial(caller.check_read, create_request.key or b"\0", create_request.range_end), None
+                )
             except Refused as fault:
                 self._refuse(_status_text(fault))
                 return
@@ -185,16 +194,16 @@ class _Watches:
                 self._cancel(watch_id, _status_text(fault))
 
     def handle(self, request: WatchRequest) -> None:
-        """Carry out a request; an unknown kind is ignored.
+        """Execute a create, cancel or progress request. Unknown kinds of request are ignored.
 
-        A progress request gets no answer while a watch of the stream still lacks changes.
+        A progress request is also ignored while any watch on the stream is still catching up.
         """
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
             self._create(request.create_request)
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id)
-        elif kind == "progress_request" and all(map(self._hub.has_all, self._by_id.values())):
+        elif kind == "progress_request" and all(map(self._hub.is_up_to_date, self._by_id.values())):
             self._buffer.respond(self._revision(), watch_id=INVALID_ID)
 
     def close(self) -> None:
@@ -203,21 +212,21 @@ class _Watches:
             self._timer.cancel()
 
     def _revision(self) -> int:
-        """The store's revision. A watch that has all changes has them up to this one."""
+        """Return the current revision. Caught-up watches have received all changes up to this revision."""
         return self._hub.current_revision()
 
     def _create(self, request: WatchCreateRequest) -> None:
         revision = self._revision()
-        reason = self._refusal(request)
+        reason = self._rejection_reason(request)
         if reason:
             self._refuse(reason)
             return
-        watch_id = request.watch_id or self._free_id()
+        watch_id = request.watch_id or self._allocate_id()
         self._buffer.respond(revision, watch_id=watch_id, created=True)
         filters = request.filters
         watch = self._hub.add(
             self._buffer,
-            *span(request.key or b"\0", request.range_end),
+            *span(request.key or b"\0", request.range_end),  # (first key, exclusive end or None)
             start_revision=request.start_revision,
             prev_kv=request.prev_kv,
             no_put=WatchCreateRequest.NOPUT in filters,
@@ -232,8 +241,8 @@ class _Watches:
     def _refuse(self, reason: str) -> None:
         self._buffer.respond(self._revision(), watch_id=INVALID_ID, created=True, canceled=True, cancel_reason=reason)
 
-    def _refusal(self, request: WatchCreateRequest) -> str:
-        """Why the watch cannot be created; empty if it can."""
+    def _rejection_reason(self, request: WatchCreateRequest) -> str:
+        """Return the reason why the watch cannot be created, or "" if it can."""
         try:
             check_watch(request, self._limits)
         except InvalidRequest as fault:
@@ -246,12 +255,12 @@ class _Watches:
         if request.watch_id and request.watch_id in self._by_id:
             return DUPLICATE_ID
         if len(self._hub) >= WATCHES_MAX:
-            return TOO_MANY
+            return TOO_MANY_WATCHES
         if self._hub.key_bytes >= KEY_BYTES_MAX:
-            return TOO_LONG
+            return KEYS_TOO_LARGE
         return ""
 
-    def _free_id(self) -> int:
+    def _allocate_id(self) -> int:
         while self._next_id in self._by_id:
             self._next_id += 1
         self._next_id += 1
@@ -272,16 +281,17 @@ class _Watches:
 
     def _schedule_progress_report(self) -> None:
         if self._timer is None and self._with_progress_notify:
-            self._buffer.recently_sent.clear()  # from now on, it collects the ids of watches that are sent something
-            delay_s = self._silence_s * random.uniform(1.0, 1.1)  # so that not all streams report at once
+            self._buffer.recently_sent.clear()  # start tracking which watches get a response during this interval
+            # Jitter, so that streams do not all report at once.
+            delay_s = self._progress_interval_s * random.uniform(1.0, 1.1)
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._report_progress)
 
     def _report_progress(self) -> None:
         self._timer = None
         for watch_id in sorted(self._with_progress_notify - self._buffer.recently_sent):
             watch = self._by_id[watch_id]
-            if self._buffer.room() <= 0:
-                break  # the client does not read; once it does, the queued responses tell it more than a report would
-            if self._hub.has_all(watch) and not self._buffer.has_pending(watch):
+            if self._buffer.free_bytes() <= 0:
+                break  # the client is not reading, and its queued responses will show the progress anyway
+            if self._hub.is_up_to_date(watch) and not self._buffer.has_pending(watch):
                 self._buffer.respond(self._revision(), watch_id=watch_id)
         self._schedule_progress_report()

@@ -1,6 +1,8 @@
 """Receives snapshots from a leader.
 
-A new state directory is built from the received data, and from those blocks of the present state that have not changed.
+A snapshot is divided into blocks of key-value pairs. The leader sends only the blocks that this node does not already
+have. The receiver combines them with the unchanged blocks of its current state to build a new *state directory*: a
+subdirectory of the data directory that holds the state machine's database.
 """
 
 from __future__ import annotations
@@ -16,80 +18,84 @@ from raftkv.raft.types import NodeId, SnapshotMeta, Term
 from raftkv.rpc.call import Call
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.peers import codec
-from raftkv.server.snapshots.transfer import acknowledge, receive, signs_of_life
+from raftkv.server.snapshots.transfer import acknowledge, receive, sending_keepalives
 from raftkv.server.snapshots.worker_process import WorkerProcess
-from raftkv.server.tasks import in_stoppable_thread, in_thread
+from raftkv.server.tasks import in_stoppable_thread, to_thread_uncancellable
 from raftkv.storage.errors import NodeFatal, SnapshotFailed
-from raftkv.storage.set_aside import drop_evidence, open_evidence
+from raftkv.storage.set_aside import close_evidence, open_evidence
 
 
 class OnReceived(Protocol):
-    """Called when a snapshot is complete and verified, in the directory `state_name` of the data directory."""
+    """Called when a snapshot is complete and verified. `state_name` is the name of the new state directory."""
 
     def __call__(self, sender: NodeId, term: Term, meta: SnapshotMeta, state_name: str) -> None: ...
 
 
 class SnapshotReceiver:
-    """Serves `Peer.Snapshot`, one transfer at a time."""
+    """Implements the gRPC method `Peer.Snapshot`. Only one transfer runs at a time."""
 
     def __init__(
         self, check_caller: Callable[[Call], NodeId], storage: NodeStorage, raft: Raft, on_received: OnReceived
     ) -> None:
         """
         Args:
-            check_caller: returns the caller's id; raises `CallStatus` if the caller is no member.
+            check_caller: returns the caller's id, or raises `CallStatus` if the caller is not a member.
             storage: this node's state and data directory.
-            raft: knows this node's term.
-            on_received: gets each complete snapshot.
+            raft: provides this node's current term.
+            on_received: called for each complete snapshot.
         """
         self._check_caller = check_caller
         self._storage = storage
         self._raft = raft
         self._on_received = on_received
         self._lock = asyncio.Lock()  # held while a snapshot arrives and a state is built from it
-        self._transfer: asyncio.Task[object] | None = None  # the transfer that a new one may cancel
+        self._cancellable_transfer: asyncio.Task[object] | None = None  # cancelled if a new transfer starts
 
     async def snapshot(self, call: Call) -> None:
-        """Receive one snapshot. If another one is still arriving, cancel that transfer."""
+        """Receive one snapshot. Cancel any earlier transfer that is still receiving data."""
         sender = self._check_caller(call)
         call.accept()
         message = await call.read()
         if message is None:
             return
-        head = raft_pb2.SnapshotChunk.FromString(message)  # says which snapshot it is, and holds no data
-        # A sender that does not list blocks is of the first release, and would misunderstand a sign of life.
-        async with signs_of_life(call) if head.lists_blocks else contextlib.nullcontext():
-            if self._transfer is not None:
-                self._transfer.cancel()  # the sender of that snapshot has lost the connection, or no longer leads
-            self._transfer = asyncio.current_task()
+        header = raft_pb2.SnapshotChunk.FromString(message)  # the first chunk describes the snapshot and has no data
+        # A sender without `lists_blocks` runs raftkv's first release, which would misinterpret keepalives.
+        async with sending_keepalives(call) if header.lists_blocks else contextlib.nullcontext():
+            if self._cancellable_transfer is not None:
+                self._cancellable_transfer.cancel()  # its sender has disconnected or is no longer the leader
+            self._cancellable_transfer = asyncio.current_task()
             async with self._lock:
                 try:
-                    await self._receive(sender, head, call)
+                    await self._receive(sender, header, call)
                 except SnapshotFailed as fault:
                     acknowledge(call, raft_pb2.SnapshotAck(error=str(fault)))
-                except NodeFatal as fault:
+                except NodeFatal as fault:  # this node can no longer trust its disk
                     self._storage.exit_fatal(fault)
 
-    async def _receive(self, sender: NodeId, head: raft_pb2.SnapshotChunk, call: Call) -> None:
+    async def _receive(self, sender: NodeId, header: raft_pb2.SnapshotChunk, call: Call) -> None:
         storage = self._storage
-        # If the present state is empty, it may have replaced a state that differed from the other nodes' and was set
-        # aside as evidence. Most blocks of that old state are right and need not be sent.
-        evidence = None if storage.machine.applied_index else await in_thread(open_evidence, storage.directory)
-        view = (evidence or storage.state).view()
+        # A corrupt node restarts with an empty state and keeps the old state as *evidence*. Most blocks of the evidence
+        # are still correct, so the leader need not send them.
+        corrupt_state = (
+            None if storage.machine.applied_index else await to_thread_uncancellable(open_evidence, storage.directory)
+        )
+        state_view = (corrupt_state or storage.state).view()  # a read-only, point-in-time view of the database
         try:
-            incoming = await receive(call, head, storage.directory, view)
+            snapshot = await receive(call, header, storage.directory, state_view)
         finally:
-            view.close()
-            if evidence is not None:
-                drop_evidence(evidence)
-        if incoming is None:
+            state_view.close()
+            if corrupt_state is not None:
+                close_evidence(corrupt_state)
+        if snapshot is None:
             return
-        if self._transfer is asyncio.current_task():
-            self._transfer = None  # everything has arrived: from now on, a new sender waits until the state is built
+        if self._cancellable_transfer is asyncio.current_task():
+            # All data has arrived, so a new transfer must wait instead of cancelling this task.
+            self._cancellable_transfer = None
         worker = WorkerProcess()
-        # `finish` verifies the snapshot, and `build` makes a state from it. `end` stops them if this task is cancelled.
-        state_name = await in_stoppable_thread(worker.end, incoming.finish, worker.build)
-        # This node's term may be higher by now. A snapshot has only committed state, so it is valid under any leader.
-        term = max(head.term, self._raft.term)
-        self._on_received(sender, term, codec.meta_from_wire(head.meta), state_name)
-        acknowledge(call, raft_pb2.SnapshotAck(offset=head.total_bytes, done=True))
+        # Verify the data and build the state directory. A cancellation kills the worker process.
+        state_name = await in_stoppable_thread(worker.end, snapshot.finish, worker.build)
+        # Our term may have advanced during the transfer. The snapshot is still valid, since it holds only committed
+        # state.
+        term = max(header.term, self._raft.term)
+        self._on_received(sender, term, codec.meta_from_wire(header.meta), state_name)
+        acknowledge(call, raft_pb2.SnapshotAck(offset=header.total_bytes, done=True))

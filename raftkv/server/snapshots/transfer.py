@@ -1,21 +1,20 @@
-"""The protocol of one snapshot transfer, which is one call of `Peer.Snapshot`.
+"""Both sides of the snapshot transfer protocol. Each transfer is one call to the gRPC method `Peer.Snapshot`.
 
-    sender                               receiver
-    which snapshot; lists_blocks    -->
-                                    <--  wants_list
-    list of its blocks              -->  checks which of them its own state has
-                                    <--  wants          } until it has everything
-    data, or a recipe and data      -->                 }
-                                    <--  done           once it has built a state
+A *block* is a sequence of consecutive records in the snapshot. A transfer has these steps:
 
-A *block* is a run of the snapshot's records; see `raftkv.storage.snapshot_format`. A *want* is a range of the snapshot
-that the receiver lacks. If the range is one block, and the receiver's own state has other data for the same keys, the
-receiver cuts that data into pieces and adds their digests to the want. The sender then answers with a *recipe*: which
-pieces to use, and which bytes to put between them.
+1. The sender sends a header. Its flag `lists_blocks` offers a list of the snapshot's blocks.
+2. The receiver asks for that list with the flag `wants_list`, and checks which blocks it already has.
+3. The receiver sends *wants*, which are requests for the byte ranges that it lacks. The sender responds with the data.
+   This step repeats until the receiver has every block.
+4. The receiver builds its new state, and then responds with the flag `done`.
 
-Nodes of the first release know neither `lists_blocks` nor `wants_list`. If the sender or the receiver is such a node,
-the receiver names an offset instead. The sender then sends all bytes from that offset on, each chunk after the
-acknowledgement of the previous one.
+If the receiver has a different version of a block, only the difference is sent, much as in rsync. The receiver splits
+its own block into *pieces* and includes their digests in the want. The sender responds with a *recipe*. The recipe
+says which pieces to reuse, and which new bytes to insert.
+
+*Legacy* nodes, which run raftkv's first release, support neither `lists_blocks` nor `wants_list`. If either side is a
+legacy node, the receiver responds to the header with an offset. The sender then sends the whole file from that offset,
+and waits for an acknowledgement after each chunk.
 """
 
 from __future__ import annotations
@@ -33,23 +32,25 @@ from raftkv._pb import raft_pb2
 from raftkv.raft.types import Term
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.peers import codec
-from raftkv.server.tasks import in_thread
+from raftkv.server.tasks import to_thread_uncancellable
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshot_assembly import AssembledSnapshot, Want
 from raftkv.storage.snapshot_format import Records
 from raftkv.storage.snapshots import IncomingSnapshot, SnapshotFile
 
 CHUNK_BYTES: Final = 256 << 10
-"""The most data in one message."""
+"""The maximum amount of snapshot data in one message."""
+BYTES_PER_S_MAX: Final = 64 << 20
+"""The sender pauses between chunks to stay below this rate, so that its event loop has time for clients."""
 REQUESTED_BYTES_MIN: Final = 4 << 20
-"""A receiver requests more blocks while it waits for fewer bytes than this."""
-WORKING_EVERY_S: Final = 2.0
+"""The receiver requests more blocks whenever it is waiting for fewer bytes than this."""
+KEEPALIVE_INTERVAL_S: Final = 2.0
 """How often a receiver reports that it is still working."""
 SILENCE_S: Final = 10.0
-"""A receiver that is silent for this long has failed."""
-BUILT_BYTES_PER_S: Final = 1 << 20
-"""A receiver of the first release is silent while it builds the state. So the sender waits longer: one more second for
-this many bytes of the snapshot."""
+"""The transfer fails if the receiver is silent for this long."""
+LEGACY_BUILD_BYTES_PER_S: Final = 1 << 20
+"""The assumed speed at which a legacy receiver builds its state. Such a receiver is silent while building, so the
+sender extends its timeout by the estimated build time."""
 
 
 class OutgoingTransfer:
@@ -62,7 +63,7 @@ class OutgoingTransfer:
         self._file = file
 
     async def run(self, term: Term) -> None:
-        """Send the snapshot; returns when the receiver has built a state from it.
+        """Send the snapshot, and wait until the receiver has built its new state from it.
 
         Raises:
             SnapshotFailed, CallStatus: the transfer failed.
@@ -78,23 +79,25 @@ class OutgoingTransfer:
                 lists_blocks=True,
             )
         )
-        ack = await self._read()
+        ack = await self._read_ack()
         if ack.wants_list:
-            await self._send_wanted()
+            await self._send_requested_blocks()
         else:
             await self._send_from(ack.offset)
 
-    async def _send_wanted(self) -> None:
+    async def _send_requested_blocks(self) -> None:
         """Send the list of blocks, then the blocks that the receiver wants."""
-        block_list = await in_thread(self._file.blocks)
+        block_list = await to_thread_uncancellable(self._file.blocks)
         for start in range(0, len(block_list), CHUNK_BYTES):
             part = block_list[start : start + CHUNK_BYTES]
-            last = start + CHUNK_BYTES >= len(block_list)
-            await self._send(raft_pb2.SnapshotChunk(list=part, crc32c=crc32c(part), last=last))
-        while not (ack := await self._read()).done:
+            is_last = start + CHUNK_BYTES >= len(block_list)
+            await self._send(raft_pb2.SnapshotChunk(list=part, crc32c=crc32c(part), last=is_last))
+        while not (ack := await self._read_ack()).done:
             for want in ack.wants:
                 if want.pieces:
-                    recipe, data = await in_thread(self._file.recipe, want.offset, want.length, want.pieces)
+                    recipe, data = await to_thread_uncancellable(
+                        self._file.recipe, want.offset, want.length, want.pieces
+                    )
                     await self._send(
                         raft_pb2.SnapshotChunk(offset=want.offset, data=data, crc32c=crc32c(data), recipe=recipe)
                     )
@@ -103,24 +106,25 @@ class OutgoingTransfer:
 
     async def _send_range(self, offset: int, end: int) -> None:
         while offset < end:
-            chunk = await in_thread(self._file.read, offset, min(CHUNK_BYTES, end - offset))
+            chunk = await to_thread_uncancellable(self._file.read, offset, min(CHUNK_BYTES, end - offset))
             await self._send(raft_pb2.SnapshotChunk(offset=offset, data=chunk.data, crc32c=chunk.crc32c))
             offset += len(chunk.data)
+            await asyncio.sleep(len(chunk.data) / BYTES_PER_S_MAX)
 
     async def _send_from(self, offset: int) -> None:
-        """Send all bytes from `offset` on, to a receiver of the first release."""
+        """Send the file to a legacy receiver, starting at `offset`."""
         size = self._file.size
         while offset < size:
-            chunk = await in_thread(self._file.read, offset, CHUNK_BYTES)
+            chunk = await to_thread_uncancellable(self._file.read, offset, CHUNK_BYTES)
             end = offset + len(chunk.data)
             await self._send(
                 raft_pb2.SnapshotChunk(offset=offset, data=chunk.data, crc32c=chunk.crc32c, last=end >= size)
             )
-            await self._read()
+            await self._read_ack()
             offset = end
         self._call.half_close()
-        if not (await self._read(SILENCE_S + size / BUILT_BYTES_PER_S)).done:
-            raise SnapshotFailed("the receiver did not take it")
+        if not (await self._read_ack(SILENCE_S + size / LEGACY_BUILD_BYTES_PER_S)).done:
+            raise SnapshotFailed("the receiver did not accept the snapshot")
 
     async def _send(self, chunk: raft_pb2.SnapshotChunk) -> None:
         message = chunk.SerializeToString()
@@ -130,16 +134,16 @@ class OutgoingTransfer:
             async with asyncio.timeout(SILENCE_S):
                 await self._call.drain()
         except TimeoutError:
-            raise SnapshotFailed(f"the receiver took nothing for {SILENCE_S:g} s") from None
+            raise SnapshotFailed(f"the receiver accepted no data for {SILENCE_S:g} s") from None
 
-    async def _read(self, silence_s: float = SILENCE_S) -> raft_pb2.SnapshotAck:
-        """The next acknowledgement. Skips those that only say that the receiver is working."""
+    async def _read_ack(self, timeout_s: float = SILENCE_S) -> raft_pb2.SnapshotAck:
+        """Return the next acknowledgement, skipping keepalives."""
         while True:
             try:
-                async with asyncio.timeout(silence_s):
+                async with asyncio.timeout(timeout_s):
                     message = await self._call.read()
             except TimeoutError:
-                raise SnapshotFailed(f"the receiver said nothing for {silence_s:g} s") from None
+                raise SnapshotFailed(f"the receiver did not respond for {timeout_s:g} s") from None
             if message is None:
                 raise SnapshotFailed("the receiver ended the transfer")
             ack = raft_pb2.SnapshotAck.FromString(message)
@@ -150,104 +154,106 @@ class OutgoingTransfer:
 
 
 def acknowledge(call: Call, ack: raft_pb2.SnapshotAck) -> None:
-    """Answer the sender."""
+    """Send an acknowledgement to the snapshot's sender."""
     call.send(ack.SerializeToString())
 
 
 @contextlib.asynccontextmanager
-async def signs_of_life(call: Call) -> AsyncIterator[None]:
-    """Tell the sender every `WORKING_EVERY_S` that this node is still working."""
+async def sending_keepalives(call: Call) -> AsyncIterator[None]:
+    """Send a keepalive to the sender every `KEEPALIVE_INTERVAL_S` seconds while the context is active."""
 
-    async def report() -> None:
+    async def send_keepalives() -> None:
         while True:
-            await asyncio.sleep(WORKING_EVERY_S)
+            await asyncio.sleep(KEEPALIVE_INTERVAL_S)
             acknowledge(call, raft_pb2.SnapshotAck(working=True))
 
-    reporting = asyncio.create_task(report(), name="snapshot-life")
+    keepalive_task = asyncio.create_task(send_keepalives(), name="snapshot-life")
     try:
         yield
     finally:
-        reporting.cancel()
+        keepalive_task.cancel()
 
 
 async def receive(
-    call: Call, head: raft_pb2.SnapshotChunk, data_dir: Path, state: Records
+    call: Call, header: raft_pb2.SnapshotChunk, data_dir: Path, state: Records
 ) -> IncomingSnapshot | AssembledSnapshot | None:
-    """Receive all of a snapshot.
+    """Receive a complete snapshot.
 
     Args:
-        call: the call from which `head` was read.
-        head: says which snapshot it is.
+        call: the call from which `header` was read.
+        header: the header message, which describes the snapshot.
         data_dir: this node's data directory.
-        state: a view of this node's present state, from which blocks are reused; not used after the return.
+        state: this node's current records, from which blocks are reused. The caller may close `state` afterwards.
     Returns:
-        The received snapshot, whose `finish` builds a state; None if the call ended too early.
+        The received snapshot, whose `finish` method builds the new state. None if the call was interrupted.
     Raises:
         SnapshotFailed: the transfer cannot continue.
         NodeFatal: the disk fails.
     """
     try:
-        if head.lists_blocks:
-            return await _receive_wanted(call, head, data_dir, state)
-        return await _receive_all(call, head, data_dir)
+        if header.lists_blocks:
+            return await _receive_missing_blocks(call, header, data_dir, state)
+        return await _receive_all(call, header, data_dir)
     except CallStatus:
         return None
 
 
-async def _receive_all(call: Call, head: raft_pb2.SnapshotChunk, data_dir: Path) -> IncomingSnapshot:
-    """Receive the whole file, from a sender of the first release."""
-    meta = codec.meta_from_wire(head.meta)
-    incoming = await in_thread(IncomingSnapshot.open, data_dir, head.snapshot_id, meta, head.total_bytes)
-    try:
-        acknowledge(call, raft_pb2.SnapshotAck(offset=incoming.offset))
-        while incoming.offset < head.total_bytes:
-            chunk = await _next_chunk(call)
-            await in_thread(incoming.write, chunk.offset, chunk.data, chunk.crc32c)
-            acknowledge(call, raft_pb2.SnapshotAck(offset=incoming.offset))
-    finally:
-        await in_thread(incoming.close)
-    return incoming
-
-
-async def _receive_wanted(
-    call: Call, head: raft_pb2.SnapshotChunk, data_dir: Path, state: Records
-) -> AssembledSnapshot:
-    """Receive only what cannot be taken from `state`."""
-    acknowledge(call, raft_pb2.SnapshotAck(wants_list=True))
-    block_list = await _receive_list(call)
-    meta = codec.meta_from_wire(head.meta)
-    incoming = await in_thread(
-        AssembledSnapshot.open, data_dir, head.snapshot_id, meta, head.total_bytes, block_list, state
+async def _receive_all(call: Call, header: raft_pb2.SnapshotChunk, data_dir: Path) -> IncomingSnapshot:
+    """Receive the whole file from a legacy sender."""
+    meta = codec.meta_from_wire(header.meta)
+    snapshot = await to_thread_uncancellable(
+        IncomingSnapshot.open, data_dir, header.snapshot_id, meta, header.total_bytes
     )
     try:
-        while incoming.has_more_wants or incoming.requested_bytes:  # the latter: requested, but not received yet
-            if incoming.has_more_wants and incoming.requested_bytes < REQUESTED_BYTES_MIN:
-                if wants := await in_thread(incoming.next_wants):
+        acknowledge(call, raft_pb2.SnapshotAck(offset=snapshot.offset))
+        while snapshot.offset < header.total_bytes:
+            chunk = await _next_chunk(call)
+            await to_thread_uncancellable(snapshot.write, chunk.offset, chunk.data, chunk.crc32c)
+            acknowledge(call, raft_pb2.SnapshotAck(offset=snapshot.offset))
+    finally:
+        await to_thread_uncancellable(snapshot.close)
+    return snapshot
+
+
+async def _receive_missing_blocks(
+    call: Call, header: raft_pb2.SnapshotChunk, data_dir: Path, state: Records
+) -> AssembledSnapshot:
+    """Receive only the blocks that cannot be copied from `state`."""
+    acknowledge(call, raft_pb2.SnapshotAck(wants_list=True))
+    block_list = await _receive_block_list(call)
+    meta = codec.meta_from_wire(header.meta)
+    snapshot = await to_thread_uncancellable(
+        AssembledSnapshot.open, data_dir, header.snapshot_id, meta, header.total_bytes, block_list, state
+    )
+    try:
+        while snapshot.has_more_wants or snapshot.requested_bytes:  # `requested_bytes` counts outstanding bytes
+            if snapshot.has_more_wants and snapshot.requested_bytes < REQUESTED_BYTES_MIN:
+                if wants := await to_thread_uncancellable(snapshot.next_wants):
                     acknowledge(call, raft_pb2.SnapshotAck(wants=[_want_to_wire(want) for want in wants]))
             else:
                 chunk = await _next_chunk(call)
-                await in_thread(incoming.add, chunk.offset, chunk.data, chunk.crc32c, chunk.recipe)
+                await to_thread_uncancellable(snapshot.add, chunk.offset, chunk.data, chunk.crc32c, chunk.recipe)
     finally:
-        incoming.release()
-    return incoming
+        snapshot.release()  # the closed file stays on disk
+    return snapshot
 
 
-async def _receive_list(call: Call) -> bytes:
+async def _receive_block_list(call: Call) -> bytes:
     parts = []
-    last = False
-    while not last:
+    is_last = False
+    while not is_last:
         chunk = await _next_chunk(call)
         if crc32c(chunk.list) != chunk.crc32c:
-            raise SnapshotFailed("the list of the snapshot's blocks was damaged on its way")
+            raise SnapshotFailed("the snapshot's block list was damaged in transit")
         parts.append(chunk.list)
-        last = chunk.last
+        is_last = chunk.last
     return b"".join(parts)
 
 
 async def _next_chunk(call: Call) -> raft_pb2.SnapshotChunk:
     message = await call.read()
     if message is None:
-        raise CallStatus(grpc.StatusCode.CANCELLED, "the sender sends no more")
+        raise CallStatus(grpc.StatusCode.CANCELLED, "the sender closed the stream early")
     return raft_pb2.SnapshotChunk.FromString(message)
 
 

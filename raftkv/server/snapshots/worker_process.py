@@ -1,7 +1,7 @@
-"""Runs long computations on snapshots, each in a process of its own with a low priority.
+"""Runs CPU-heavy snapshot jobs, each in a separate low-priority process.
 
-In a thread, such a computation would keep the event loop waiting for the interpreter lock, some milliseconds at a time,
-and requests would be late. The process runs `raftkv.storage.snapshot_worker`.
+In a thread, such a job would hold the GIL for milliseconds at a time and delay the requests on the event loop. The
+worker process runs the module `raftkv.storage.snapshot_worker`.
 """
 
 from __future__ import annotations
@@ -24,27 +24,32 @@ from raftkv.storage.received_file import build_state
 from raftkv.storage.state_copy import StateCopy
 
 _MODULE: Final = "raftkv.storage.snapshot_worker"
-_FAULTS: Final = {kind.__name__: kind for kind in (SnapshotFailed, SyncFailed, WriteFailed, OSError)}
-"""If the process reports that it failed with one of these errors, the same error is raised here."""
+_ERROR_TYPES_BY_NAME: Final = {
+    error_type.__name__: error_type for error_type in (SnapshotFailed, SyncFailed, WriteFailed, OSError)
+}
+"""The error types that are re-raised in this process when the worker reports them."""
 
 
 class WorkerFailed(Exception):
-    """The process could not be started, or failed for a reason that lies neither in the disk nor in the snapshot."""
+    """The worker could not be started, or failed for a reason unrelated to the disk or the snapshot."""
 
 
 class WorkerProcess:
-    """One computation in a process. Its methods block; `end` may be called from another thread."""
+    """One job in a worker process. `write` and `build` block; another thread may call `end` to cancel the job."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self._ended = False  # whether `end` was called
+        self._is_cancelled = False  # whether `end` was called
 
-    def write(self, copy: StateCopy, mark: tuple[bytes, bytes], path: Path, meta: SnapshotMeta) -> tuple[int, bytes]:
-        """As `raftkv.storage.snapshots.write_file`, from a copy of the state.
+    def write(
+        self, copy: StateCopy, version_record: tuple[bytes, bytes], path: Path, meta: SnapshotMeta
+    ) -> tuple[int, bytes]:
+        """Write a snapshot file from a copy of the state machine's database. Return the file's size and digest.
 
         Args:
             copy: the copy to read.
-            mark: a record that changes with each write, as it was when the copy was made.
+            version_record: a (key, value) pair that changes with every database write. It must date from the moment of
+                the copy, because the worker uses it to verify the copy.
             path: the file to write.
             meta: the index, term and membership of the state.
         Raises:
@@ -57,38 +62,41 @@ class WorkerProcess:
             copy=str(copy.directory),
             source=str(copy.source),
             content=asdict(copy.content),
-            mark=[part.hex() for part in mark],
+            mark=[part.hex() for part in version_record],
             path=str(path),
             meta=pack_meta(meta).hex(),
         )
         return result["size"], bytes.fromhex(result["digest"])
 
-    def build(self, part: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
-        """Run `build_state` in a new process, or in this one if no process can be started.
+    def build(self, snapshot_path: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
+        """Build a state directory from a received snapshot. Return the snapshot's metadata and digest.
+
+        If no worker can be started, do the work in the current process.
 
         Args:
-            part: the file with the received snapshot.
+            snapshot_path: the received snapshot file.
             directory: where to build the state.
         Raises:
-            SnapshotFailed, NodeFatal: as `build_state`. SnapshotFailed also if `end` was called or the process failed.
+            SnapshotFailed: the snapshot is invalid, the worker failed, or `end` was called.
+            NodeFatal: the disk failed.
         """
         try:
-            result = self._run("build", part=str(part), directory=str(directory))
+            result = self._run("build", part=str(snapshot_path), directory=str(directory))
         except WorkerFailed as fault:
             if self._process is not None:
                 raise SnapshotFailed(str(fault)) from fault  # the process may have consumed part of the file already
             structlog.get_logger().warning("snapshot_built_here", reason=str(fault))
-            return build_state(part, directory)
+            return build_state(snapshot_path, directory)
         return unpack_meta(bytes.fromhex(result["meta"])), bytes.fromhex(result["digest"])
 
     def end(self) -> None:
-        """Kill the process: its result is no longer wanted."""
-        self._ended = True
+        """Cancel the job by killing the worker process."""
+        self._is_cancelled = True
         if self._process is not None:
             self._process.kill()
 
     def _run(self, task: str, **arguments: object) -> dict[str, Any]:
-        # The process imports from the same places as this one, and nothing from its working directory.
+        # Give the worker our import path. `-P` stops Python from adding the working directory to that path.
         import_path = os.pathsep.join(path or str(Path.cwd()) for path in sys.path)
         try:
             process = subprocess.Popen(
@@ -100,25 +108,29 @@ class WorkerProcess:
         except (OSError, ValueError) as error:
             raise WorkerFailed(str(error)) from error
         self._process = process
-        if self._ended:
+        if self._is_cancelled:
             process.kill()
         assert process.stdin is not None
         assert process.stdout is not None
         with process.stdout:
-            with contextlib.suppress(BrokenPipeError):  # the process has ended, and its answer says why
+            with contextlib.suppress(BrokenPipeError):  # the worker has already exited; its output gives the reason
                 process.stdin.write(json.dumps(arguments).encode() + b"\n")
                 process.stdin.flush()
-            answer = process.stdout.read()  # until the process closes its output; after that, it writes to no file
+            output = process.stdout.read()  # the worker closes stdout only after its last file write
             with contextlib.suppress(BrokenPipeError):
                 process.stdin.close()
         process.wait()
-        if self._ended:
-            raise SnapshotFailed("nobody waits for it any more")
+        if self._is_cancelled:
+            raise SnapshotFailed("the snapshot job was cancelled")
         try:
-            result: dict[str, Any] = json.loads(answer)
+            result: dict[str, Any] = json.loads(output)
         except ValueError:
-            raise WorkerFailed(f"its process ended with {process.returncode}") from None
+            raise WorkerFailed(f"the worker process exited with code {process.returncode}") from None
         if "fault" in result:
-            kind = _FAULTS.get(result["fault"])
-            raise kind(result["text"]) if kind is not None else WorkerFailed(f"{result['fault']}: {result['text']}")
+            error_type = _ERROR_TYPES_BY_NAME.get(result["fault"])
+            raise (
+                error_type(result["text"])
+                if error_type is not None
+                else WorkerFailed(f"{result['fault']}: {result['text']}")
+            )
         return result

@@ -1,4 +1,4 @@
-"""Changes of keys, encoded once for all watches that get them."""
+"""`WatchChange`, a watch event that is serialized once and shared by all watches that receive it."""
 
 from __future__ import annotations
 
@@ -7,28 +7,29 @@ from raftkv._pb.common_pb2 import Event
 _EVENTS_TAG = b"\x5a"  # field 11 of WatchResponse, length-delimited
 
 
-class Change:
-    """One event. It is encoded when the first watch needs it, and all watches share the bytes."""
+class WatchChange:
+    """One event, encoded on first use."""
 
     __slots__ = ("_with_prev_kv", "_without_prev_kv", "event", "revision")
 
     def __init__(self, revision: int, event: Event) -> None:
         self.revision = revision
         self.event = event
-        self._without_prev_kv: bytes | None = None  # encoded
-        self._with_prev_kv: bytes | None = None  # encoded
+        self._without_prev_kv: bytes | None = None  # cached result of `encoded(prev_kv=False)`
+        self._with_prev_kv: bytes | None = None  # cached result of `encoded(prev_kv=True)`
 
     def encoded(self, prev_kv: bool) -> bytes:
-        """The event, encoded as one element of `WatchResponse.events`, with or without the previous value."""
+        """Return the event serialized as an element of `WatchResponse.events`, with or without the previous value."""
         if prev_kv and self.event.HasField("prev_kv"):
             if self._with_prev_kv is None:
-                self._with_prev_kv = _as_element(self.event)
+                self._with_prev_kv = _encode_events_field(self.event)
             return self._with_prev_kv
         if self._without_prev_kv is None:
             event = self.event
             if event.HasField("prev_kv"):
+                # Copy all fields except `prev_kv`.
                 event = Event(type=event.type, kv=event.kv, expired=event.expired)
-            self._without_prev_kv = _as_element(event)
+            self._without_prev_kv = _encode_events_field(event)
         return self._without_prev_kv
 
 
@@ -43,6 +44,6 @@ def varint(number: int) -> bytes:
     return bytes(out)
 
 
-def _as_element(event: Event) -> bytes:
+def _encode_events_field(event: Event) -> bytes:
     raw = event.SerializeToString()
     return _EVENTS_TAG + varint(len(raw)) + raw

@@ -1,14 +1,14 @@
-"""Reads older changes for unsynced watches, in chunks, and limits how fast they are delivered.
+"""Reads past changes for watches that are catching up, and limits the rate at which they are delivered.
 
-An *unsynced* watch has not got all changes yet, because it began in the past or its client was slow; see `hub`.
+A watch is *unsynced* while it is behind the current revision, because it started in the past or its client was slow.
+`WatchHub` uses this module to bring unsynced watches up to date.
 
-A *chunk* is what is read from the store at once. A *slice* is about `SLICE_BYTES` of changes, delivered in one or more
-steps of the event loop.
+A *chunk* is the unit of reading: a run of consecutive revisions, read once for a group of watches at similar revisions.
+A *slice* is the unit of rate limiting: about `SLICE_BYTES` of delivered changes.
 
-If a node sent a thousand clients everything they have missed at once, puts would have to wait. So while writes arrive,
-there is a pause after each slice; without writes there are no pauses. The watches take turns. In each turn, one chunk
-is read for the watch whose turn it is and for others close to its revision. Every second turn goes to a watch that has
-nearly caught up, so that it does not wait for many that have far to go.
+Sending a thousand clients their whole backlog at once would delay puts. So while the node is receiving writes, it
+pauses after each slice. The hub serves unsynced watches round-robin, but gives every second turn to a watch that has
+nearly caught up. A short backlog thus clears quickly, even if many other watches are far behind.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.server.watch.change import Change
+from raftkv.server.watch.change import WatchChange
 from raftkv.server.watch.matcher import Matcher
 
 if TYPE_CHECKING:
@@ -25,90 +25,90 @@ if TYPE_CHECKING:
     from raftkv.state.mvcc import Reader
 
 LOOP_REVISIONS_MAX = 64
-"""The most revisions in a chunk that is read on the event loop. Reading them takes about half a millisecond."""
+"""The maximum number of revisions in a chunk read on the event loop. Reading them takes about half a millisecond."""
 
 THREAD_REVISIONS_MAX = 4096
-"""The most revisions in a chunk that is read in a thread."""
+"""The maximum number of revisions in a chunk that is read in a thread."""
 
 CHUNK_BYTES_MAX = 64 * 1024
-"""Once the wanted changes in a chunk exceed this many bytes, the chunk takes no further revision."""
+"""A chunk is full once its changes to watched keys exceed this size."""
 
 CHUNK_WATCHES_MAX = 1_024
-"""The most watches for which one chunk is read."""
+"""The maximum number of watches that share one chunk."""
 
 READ_COST_BYTES = 8 * 1024
-"""Reading a chunk counts as delivering this many bytes. So there are pauses even if no watch wants these changes."""
+"""Reading a chunk counts as delivering this many bytes, so even reads without matches are rate-limited."""
 
 SLICE_BYTES = 64 * 1024
-"""A slice ends when it has this many bytes. That is four responses, for which the node and gRPC together need a
-millisecond."""
+"""The size of a slice. It equals four full watch responses, which take about a millisecond to build and send."""
 
 PAUSE_S = 0.010
-"""Pause after each slice while writes arrive. It limits all unsynced watches to 6.5 MB/s together."""
+"""The pause after each slice while writes are arriving. It caps the total catch-up rate at 6.5 MB/s."""
 PAUSE_HALVES_EVERY_S = 120.0
-"""While there are unsynced watches, the pause is halved each time this much time has passed. Otherwise a client that
-reads as fast as others write might never catch up."""
+"""While any watch remains unsynced, the pause shrinks by half in each period of this length. A fixed pause would cap
+the catch-up rate forever. If writes arrived faster than that cap, even a fast client would never catch up."""
 
 BUSY_S = 0.25
-"""Writes count as still arriving until this much time has passed since the last one."""
+"""Rate limiting stays in effect for this long after the last write."""
 
 
 class HistoryPacer:
-    """Limits the speed at which history is delivered: says when a slice is full, and when the next one may begin."""
+    """Rate-limits the delivery of history, by deciding when a slice is full and when the next one may start."""
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time
         self._busy_until = 0.0
         self._paused_until = 0.0
         self._unsynced_since = float("inf")  # infinite while there are no unsynced watches
-        self._delivered = 0  # bytes of the present slice
+        self._slice_bytes = 0  # bytes delivered in the current slice
 
     def set_unsynced(self, any_unsynced: bool) -> None:
-        """Note whether there are unsynced watches now."""
+        """Record whether there are unsynced watches now."""
         self._unsynced_since = min(self._unsynced_since, self._time()) if any_unsynced else float("inf")
 
     def on_write(self) -> None:
-        """Note that the node has applied a write."""
+        """Record that the node has applied a write."""
         self._busy_until = self._time() + BUSY_S
 
     def count_delivered(self, size: int) -> None:
         """Count `size` bytes as delivered."""
-        self._delivered += size
+        self._slice_bytes += size
 
     def slice_is_full(self) -> bool:
-        """Whether a whole slice was delivered."""
-        return self._delivered >= SLICE_BYTES
+        """Return whether a whole slice was delivered."""
+        return self._slice_bytes >= SLICE_BYTES
 
     def end_step(self) -> None:
-        """End a step. If a whole slice was delivered, the pause after it begins."""
+        """Start a pause if the current slice is full. The hub calls this after each batch of deliveries."""
         if self.slice_is_full():
             now = self._time()
-            # After two days this factor is 0. The equal `1 / 2.0 ** ...` would then raise OverflowError.
+            # After two days with unsynced watches, `0.5 ** x` harmlessly underflows to 0. The equivalent `1 / 2.0 ** x`
+            # would raise OverflowError.
             factor = 0.5 ** (max(0.0, now - self._unsynced_since) / PAUSE_HALVES_EVERY_S)
-            self._paused_until = now + self._delivered / SLICE_BYTES * PAUSE_S * factor
-            self._delivered = 0
+            self._paused_until = now + self._slice_bytes / SLICE_BYTES * PAUSE_S * factor
+            self._slice_bytes = 0
 
     def pause_s(self) -> float:
-        """How long to wait before the next slice."""
+        """Return the number of seconds to wait before the next slice."""
         now = self._time()
         return max(0.0, self._paused_until - now) if now < self._busy_until else 0.0
 
 
 class HistoryChunk(NamedTuple):
-    """The changes of consecutive revisions, without those that no watch wants."""
+    """The changes to watched keys within a run of consecutive revisions."""
 
-    last: int  # the last revision that was read, even if no watch wants it
-    changes: dict[tuple[bytes, bytes | None], list[Change]]
-    """By watched range, in the order of revisions."""
+    last: int  # the last revision that was read, whether or not it had matching changes
+    changes: dict[tuple[bytes, bytes | None], list[WatchChange]]
+    """The changes for each watched (key, stop) range, in revision order. `stop` is the exclusive end, or None."""
 
-    def changes_for(self, watch: Watcher) -> list[Change]:
-        """The changes that the watch wants and has not got yet."""
+    def changes_for(self, watch: Watcher) -> list[WatchChange]:
+        """Return the changes in the watch's range that pass its filters and have not been delivered to it yet."""
         changes = self.changes.get((watch.key, watch.stop), ())
-        return [each for each in changes if each.revision >= watch.next_revision and watch.wants(each.event)]
+        return [change for change in changes if change.revision >= watch.next_revision and watch.wants(change.event)]
 
 
 class ChunkPlan:
-    """A chunk that is to be read for some watches.
+    """Describes the chunk to read for a group of watches.
 
     `read` may run in a thread, so it uses no data that the event loop changes.
     """
@@ -123,25 +123,27 @@ class ChunkPlan:
         self._revisions_max = revisions_max
 
     def read(self, reader: Reader) -> HistoryChunk:
-        """Read the chunk."""
+        """Read the chunk from `reader`, a view of the key space at one moment."""
         match, is_watched = self._matcher.match, self._matcher.watched_predicate()
-        changes: dict[tuple[bytes, bytes | None], list[Change]] = {}
-        left = self._revisions_max  # how many more revisions the chunk may have
-        wanted_bytes = 0
-        for revision, events in reader.changes(self.first, left, prev_kv=self._prev_kv, wanted=is_watched):
+        changes: dict[tuple[bytes, bytes | None], list[WatchChange]] = {}
+        remaining_revisions = self._revisions_max
+        matched_bytes = 0
+        for revision, events in reader.changes(
+            self.first, remaining_revisions, prev_kv=self._prev_kv, wanted=is_watched
+        ):
             for event in events:
-                change = Change(revision, event)
+                change = WatchChange(revision, event)
                 for watch in match(event.kv.key):
                     changes.setdefault((watch.key, watch.stop), []).append(change)
-                wanted_bytes += len(event.kv.key) + len(event.kv.value) + len(event.prev_kv.value)
-            left -= 1
-            if not left or wanted_bytes > CHUNK_BYTES_MAX:
+                matched_bytes += len(event.kv.key) + len(event.kv.value) + len(event.prev_kv.value)
+            remaining_revisions -= 1
+            if not remaining_revisions or matched_bytes > CHUNK_BYTES_MAX:
                 return HistoryChunk(revision, changes)
         return HistoryChunk(reader.revision, changes)
 
 
 class ChunkDelivery:
-    """A chunk, and the watches that have yet to get their part of it."""
+    """A chunk that is being delivered, and the watches that are still `waiting` for their changes from it."""
 
     __slots__ = ("chunk", "waiting")
 

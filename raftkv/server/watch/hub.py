@@ -1,19 +1,24 @@
-"""Delivers changes to all watches of a node. Some watches belong to clients, others to code inside the node.
+"""`WatchHub`, which delivers key changes to a node's client watches and internal watches.
 
-    SYNCED --its sink is full--> BLOCKED --the sink has room--> UNSYNCED --it has caught up--> SYNCED
-                                                                   |
-                                                                   +--> cancelled: what it needs next was compacted
+Each watch delivers into a bounded buffer, called its *sink*. A watch is in one of these states:
 
-After each apply, the hub reads the new changes from the store once and delivers them to all synced watches. For
-unsynced watches, it reads older changes from the store in chunks (see `history`), and the watches take turns. It reads
-small chunks on the event loop, and others in a thread. A watch that begins in the past is unsynced at first.
+    SYNCED     It is up to date. If its sink fills up, it becomes BLOCKED.
+    BLOCKED    It waits for its sink to drain, and then becomes UNSYNCED.
+    UNSYNCED   It catches up, and then becomes SYNCED. If its next revision was compacted, it is cancelled instead.
 
-For each watch, the hub keeps only the revision that the watch needs next. So a client that does not read costs no more
-than its bounded buffer, and the changes it has missed stay in the store.
+After entries are applied, the hub reads the new changes from the state once and delivers them to all synced watches.
+Unsynced watches are served round-robin from the history, one *chunk* of consecutive revisions at a time. Small chunks
+are read on the event loop and large ones in a thread. A watch that starts in the past is initially unsynced.
 
-Invariants: a watch gets each change it wants exactly once, in the order of revisions, all changes of a revision
-together, and none from before its start; or it is cancelled with the compact revision. While there are watches,
-`revision` equals the state machine's whenever any other code can run. See docs/invariants.md, W1 to W8.
+The hub stores only the next revision that each watch needs, since missed changes can be read from the state again. A
+client that stops reading therefore costs no more than its buffer.
+
+Invariants (see W1 to W8 in docs/invariants.md):
+
+- A watch receives every matching change from its start revision on, exactly once and in revision order. If compaction
+  makes that impossible, the watch is cancelled with the compact revision.
+- The changes of one revision are delivered together.
+- While there are watches, `WatchHub.revision` is updated right after each apply, before any other code runs.
 """
 
 from __future__ import annotations
@@ -26,7 +31,7 @@ from typing import Any, Protocol
 
 from raftkv._pb.common_pb2 import Event
 from raftkv.server.errors import Stopping
-from raftkv.server.watch.change import Change
+from raftkv.server.watch.change import WatchChange
 from raftkv.server.watch.history import (
     CHUNK_WATCHES_MAX,
     LOOP_REVISIONS_MAX,
@@ -37,17 +42,16 @@ from raftkv.server.watch.history import (
     HistoryChunk,
     HistoryPacer,
 )
-from raftkv.server.watch.matcher import Matcher, drop
+from raftkv.server.watch.matcher import Matcher, remove_from_group
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 
 BUFFERED_BYTES_MAX = 16 * 1024 * 1024
-"""How many bytes the buffers of all streams may hold together. At this limit, only an empty buffer takes changes, and
-only one response."""
+"""The limit on the bytes buffered for all client streams. Even at the limit, an empty buffer accepts one response."""
 
 
 class State(enum.Enum):
-    """Where a watch stands; see the diagram above. GONE: it was removed."""
+    """The state of a watch; see the module docstring. GONE means that the watch has been removed."""
 
     SYNCED = enum.auto()
     UNSYNCED = enum.auto()
@@ -56,22 +60,22 @@ class State(enum.Enum):
 
 
 class Sink(Protocol):
-    """Where changes go: the buffer of a client's stream, or a listener inside this node."""
+    """A bounded buffer that receives changes, for a client's stream or for a listener inside this node."""
 
-    def room(self) -> int:
-        """How many more bytes fit. If a revision fits only in part, the sink takes all of it nevertheless."""
+    def free_bytes(self) -> int:
+        """Return the free capacity in bytes. The hub may exceed it to avoid splitting a revision."""
         ...
 
-    def take(self, watch: Watcher, changes: Sequence[Change], through: int) -> None:
-        """Take changes of whole revisions. After them, the watch lacks nothing up to the revision `through`."""
+    def take(self, watch: Watcher, changes: Sequence[WatchChange], through: int) -> None:
+        """Accept `changes`, which are whole revisions. `watch` then has all changes up to and including `through`."""
         ...
 
     def cancelled(self, watch: Watcher, compact_revision: int) -> None:
-        """The watch has ended, because the revision it needs next was compacted."""
+        """Handle the cancellation of a watch whose next revision has been compacted."""
         ...
 
     def closed(self) -> None:
-        """The node stops. No change will follow."""
+        """Handle the node's shutdown. No more changes will be delivered."""
         ...
 
 
@@ -85,20 +89,20 @@ class Watcher:
     ) -> None:
         self.sink = sink
         self.key = key
-        self.stop = stop  # None: no end
+        self.stop = stop  # the exclusive end of the range, or None for no upper bound
         self.start_revision = start_revision  # as requested; 0 means from now on
-        self.next_revision = start_revision  # everything before it was delivered or is not wanted
+        self.next_revision = start_revision  # the watch needs no changes from before this revision
         self.prev_kv = prev_kv
-        self.no_put, self.no_delete = filters  # which kinds of events are not wanted
+        self.no_put, self.no_delete = filters  # the event types to filter out
         self.state = State.GONE
 
     def wants(self, event: Event) -> bool:
-        """Whether the filters let an event in the range pass."""
+        """Return whether the event passes this watch's type filters. The key is not checked."""
         return not (self.no_delete if event.type == Event.DELETE else self.no_put)
 
 
 class Loop(Protocol):
-    """What the hub needs of asyncio's loop."""
+    """The subset of asyncio's event loop that the hub uses."""
 
     def time(self) -> float: ...
 
@@ -110,7 +114,7 @@ class Loop(Protocol):
 
 
 RunInThread = Callable[[Callable[[Reader], HistoryChunk]], "concurrent.futures.Future[HistoryChunk]"]
-"""Reads a chunk in a thread. Its argument is `ChunkPlan.read`."""
+"""Takes a function that reads a chunk from a view of the state (a `Reader`), and runs it in a thread."""
 
 
 class WatchHub:
@@ -127,10 +131,10 @@ class WatchHub:
     ) -> None:
         """
         Args:
-            machine: returns the current state machine, which is a new one after a snapshot was installed.
-            in_thread: runs its argument in a thread, on a view of the current state.
-            fatal: gets unexpected errors.
-            loop_revisions_max: a backlog of more revisions is read in a thread.
+            machine: returns the current state machine. Installing a snapshot replaces the machine.
+            in_thread: runs a function in a thread, on a read-only snapshot of the current state.
+            fatal: called with any unexpected error, to terminate the node.
+            loop_revisions_max: the longest backlog that is read on the event loop instead of in a thread.
             on_watched: called with True when the first watch is added, and with False when the last one is removed.
         """
         self._get_machine = machine
@@ -141,22 +145,22 @@ class WatchHub:
         self._loop_revisions_max = loop_revisions_max
         self._on_watched = on_watched
         self.revision = self._machine.revision
-        """Synced watches have everything up to this revision."""
+        """The revision up to which synced watches have received all changes."""
         self.buffered_bytes = 0
-        """How many bytes the buffers of all streams hold together. The buffers update it."""
-        self._watches: dict[Watcher, None] = {}
+        """The total bytes buffered for all client streams. Their sinks update this number."""
+        self._watches: dict[Watcher, None] = {}  # dicts with None values serve as ordered sets
         self.key_bytes = 0
-        """The length of all watched keys together. It is limited, because a key may be as long as a request."""
-        self._synced = Matcher()
-        self._with_prev_kv = 0  # how many synced watches want previous values
+        """The total length of all watched keys. The Watch service limits it, because keys can be very long."""
+        self._synced = Matcher()  # the synced watches, indexed by key range
+        self._prev_kv_watch_count = 0  # how many synced watches want previous values
         self._unsynced: dict[Watcher, None] = {}
-        self._blocked: dict[Sink, dict[Watcher, None]] = {}  # by the sink that has no room
-        self._pacer = HistoryPacer(loop.time)
-        self._delivery: ChunkDelivery | None = None  # the chunk that unsynced watches are getting
-        self._prefer_near = False  # whether the last turn went to a watch that had nearly caught up
-        self._step_due = False  # whether the event loop will call `_step`
+        self._blocked: dict[Sink, dict[Watcher, None]] = {}  # blocked watches, grouped by their full sink
+        self._pacer = HistoryPacer(loop.time)  # rate-limits the deliveries to unsynced watches
+        self._delivery: ChunkDelivery | None = None  # the chunk that is currently being delivered
+        self._prefer_nearly_synced = False  # toggled for each chunk; see `_next_watches`
+        self._step_scheduled = False
         self._reading = False  # whether a thread is reading a chunk
-        self._closed = False  # whether the node stops
+        self._closed = False  # whether the node is shutting down
 
     def __len__(self) -> int:
         return len(self._watches)
@@ -177,12 +181,13 @@ class WatchHub:
         no_put: bool = False,
         no_delete: bool = False,
     ) -> Watcher:
-        """Watch the keys in [key, stop); `stop` None means no end. Nothing reaches the sink before this returns.
+        """Watch the keys in [key, stop). The sink receives nothing until this method has returned.
 
         Args:
-            start_revision: the first wanted revision, which may be in the future; 0 means from now on.
+            stop: None means no upper bound.
+            start_revision: the first revision to deliver, which may be in the future. 0 means from now on.
         Raises:
-            Stopping: the node stops.
+            Stopping: the node is shutting down.
         """
         if self._closed:
             raise Stopping
@@ -198,9 +203,9 @@ class WatchHub:
         return watch
 
     def remove(self, watch: Watcher) -> None:
-        """End a watch. Its sink gets nothing more for it."""
+        """Remove a watch, so that no more of its changes are delivered."""
         if watch.state is not State.GONE:
-            self._take_out(watch)
+            self._detach(watch)
             watch.state = State.GONE
             del self._watches[watch]
             self.key_bytes -= len(watch.key) + len(watch.stop or b"")
@@ -208,14 +213,14 @@ class WatchHub:
                 self._on_watched(False)
 
     def current_revision(self) -> int:
-        """The store's revision. Synced watches have all changes up to it."""
+        """Return the state machine's revision. Unlike `revision`, it is current even when there are no watches."""
         return self._get_machine().revision
 
-    def has_all(self, watch: Watcher) -> bool:
-        """Whether the watch has got everything up to `revision`. Only then may a progress report say so.
+    def is_up_to_date(self, watch: Watcher) -> bool:
+        """Return whether the watch is up to date with `self.revision`, so that a progress report may be sent.
 
-        A watch that begins with the next revision counts as such a watch: its client already has everything before
-        that. A watch that begins later does not count.
+        A watch that starts at `self.revision + 1` is up to date, because its client already has all earlier changes. A
+        watch that starts further in the future is not.
         """
         return watch.state is State.SYNCED and watch.start_revision <= self.revision + 1
 
@@ -225,7 +230,7 @@ class WatchHub:
             return
         machine = self._get_machine()
         if machine is not self._machine:
-            self._reattach(machine)
+            self._switch_machine(machine)
             return
         first, revision = self.revision + 1, machine.revision
         if revision < first:
@@ -233,101 +238,102 @@ class WatchHub:
         self.revision = revision
         self._pacer.on_write()
         reader = machine.reader()
-        # If this apply includes a compaction, the reader would refuse revisions that were applied just before it. They
-        # still exist: the sweep of this compaction has not begun, and earlier sweeps did not go beyond `self.revision`.
+        # One batch may write revisions 10 to 12 and then compact to 12. The watches still need 10 and 11, so lower the
+        # reader's compact revision. The data is intact, because compaction deletes it later, in the background.
+        # Earlier batches compacted only revisions before `first`.
         reader.compact_revision = min(reader.compact_revision, first - 1)
-        found: dict[Watcher, list[Change]] = {}
+        changes_by_watch: dict[Watcher, list[WatchChange]] = {}
         match, is_watched = self._synced.match, self._synced.watched_predicate()
-        count, prev_kv = revision - first + 1, self._with_prev_kv > 0
+        count, prev_kv = revision - first + 1, self._prev_kv_watch_count > 0
         for changed_at, events in reader.changes(first, count, prev_kv=prev_kv, wanted=is_watched):
             for event in events:
-                change = Change(changed_at, event)
+                change = WatchChange(changed_at, event)
                 for watch in match(event.kv.key):
                     if changed_at >= watch.next_revision and watch.wants(event):
-                        found.setdefault(watch, []).append(change)
-        for watch, changes in found.items():
+                        changes_by_watch.setdefault(watch, []).append(change)
+        for watch, changes in changes_by_watch.items():
             self._deliver(watch, changes, revision)
 
     def drained(self, sink: Sink) -> None:
-        """The sink has room again, so its blocked watches become unsynced."""
+        """Let the blocked watches of `sink` catch up. A sink calls this when it has free capacity again."""
         for watch in self._blocked.pop(sink, ()):
             watch.state = State.UNSYNCED
             self._unsynced[watch] = None
-        self._schedule()
+        self._schedule_step()
 
     def close(self) -> None:
-        """The node stops: deliver nothing more, and tell all sinks."""
+        """Stop delivering changes and notify all sinks, because the node is shutting down."""
         self._closed = True
         for sink in {watch.sink: None for watch in self._watches}:
             sink.closed()
 
-    # The state of a watch.
+    # State transitions of a watch.
 
     def _insert(self, watch: Watcher) -> None:
         """Make a watch synced or unsynced, depending on its next revision."""
         if watch.next_revision > self.revision:
             watch.state = State.SYNCED
             self._synced.add(watch)
-            self._with_prev_kv += watch.prev_kv
+            self._prev_kv_watch_count += watch.prev_kv
         else:
             watch.state = State.UNSYNCED
             self._unsynced[watch] = None
-            self._schedule()
+            self._schedule_step()
 
-    def _take_out(self, watch: Watcher) -> None:
+    def _detach(self, watch: Watcher) -> None:
         """Remove a watch from the collection for its state. The caller sets the new state."""
         if watch.state is State.SYNCED:
             self._synced.discard(watch)
-            self._with_prev_kv -= watch.prev_kv
+            self._prev_kv_watch_count -= watch.prev_kv
         elif watch.state is State.UNSYNCED:
             del self._unsynced[watch]
         elif watch.state is State.BLOCKED:
-            drop(self._blocked, watch.sink, watch)
+            remove_from_group(self._blocked, watch.sink, watch)
 
-    def _reattach(self, machine: StateMachine) -> None:
-        """Continue with the state of an installed snapshot. Synced watches become unsynced, to get what they lack."""
-        assert machine.revision >= self.revision, "an installed snapshot went back in time"
+    def _switch_machine(self, machine: StateMachine) -> None:
+        """Switch to the state from an installed snapshot. Synced watches become unsynced, so that they catch up."""
+        assert machine.revision >= self.revision, "the installed snapshot is older than the state it replaces"
         for watch in [watch for watch in self._watches if watch.state is State.SYNCED]:
-            self._take_out(watch)
+            self._detach(watch)
             watch.next_revision = max(watch.next_revision, self.revision + 1)
             watch.state = State.UNSYNCED
             self._unsynced[watch] = None
         self._machine = machine
         self.revision = machine.revision
-        self._schedule()
+        self._schedule_step()
 
-    def _deliver(self, watch: Watcher, changes: list[Change], through: int) -> int:
+    def _deliver(self, watch: Watcher, changes: list[WatchChange], through: int) -> int:
         """Deliver the changes that fit, and return their size. If some do not fit, block the watch.
 
-        The hub reads the other changes from the store again, once the sink has room.
+        The remaining changes are read from the state again once the sink has drained.
         """
         sink = watch.sink
-        room = sink.room()
-        cut = len(changes) if room > 0 else 0  # how many of the changes are delivered
+        free_bytes = sink.free_bytes()
+        deliver_count = len(changes) if free_bytes > 0 else 0
         size, revision = 0, changes[0].revision
-        for number in range(cut):
-            change = changes[number]
-            if size >= room and change.revision != revision:
-                cut = number
+        for index in range(deliver_count):
+            change = changes[index]
+            if size >= free_bytes and change.revision != revision:
+                deliver_count = index
                 break
             revision = change.revision
             size += len(change.encoded(watch.prev_kv))
-        if cut == len(changes):
+        if deliver_count == len(changes):
             sink.take(watch, changes, through)
             return size
-        if cut:
-            sink.take(watch, changes[:cut], changes[cut].revision - 1)
-        self._take_out(watch)
-        watch.next_revision = changes[cut].revision
+        if deliver_count:
+            sink.take(watch, changes[:deliver_count], changes[deliver_count].revision - 1)
+        self._detach(watch)
+        watch.next_revision = changes[deliver_count].revision
         watch.state = State.BLOCKED
         self._blocked.setdefault(sink, {})[watch] = None
         return size
 
     # Catching up.
 
-    def _schedule(self) -> None:
-        if (self._unsynced or self._delivery) and not self._step_due and not self._reading and not self._closed:
-            self._step_due = True
+    def _schedule_step(self) -> None:
+        if (self._unsynced or self._delivery) and not self._step_scheduled and not self._reading and not self._closed:
+            self._step_scheduled = True
             pause_s = self._pacer.pause_s()
             if pause_s:
                 self._loop.call_later(pause_s, self._step)
@@ -335,48 +341,59 @@ class WatchHub:
                 self._loop.call_soon(self._step)
 
     def _step(self) -> None:
-        """Read a chunk of history if none is at hand, and deliver a slice of it to unsynced watches."""
+        """Do one step of catching up: read a chunk unless one is pending, and deliver as much as the pacer allows."""
         try:
             if self._delivery is None and not self._closed:
                 self._read_chunk()
             if self._delivery is not None and not self._closed:
                 self._deliver_chunk(self._delivery)
-        except Exception as fault:  # noqa: BLE001 - a client would miss changes without knowing
+        except Exception as fault:  # noqa: BLE001 - fatal, or clients would silently miss changes
             self._fatal(fault)
             return
         self._pacer.set_unsynced(bool(self._unsynced))
         self._pacer.end_step()
-        self._step_due = False  # not earlier: the calls above would then schedule the next step without its pause
-        self._schedule()
+        # Clear the flag last. Otherwise the calls above could schedule the next step before `end_step` sets the pause.
+        self._step_scheduled = False
+        self._schedule_step()
 
     def _next_watches(self) -> list[Watcher]:
-        """The watches to read the next chunk for: the one whose turn it is, and others close to its revision."""
-        behind: list[Watcher] = []
-        compacted = self._machine.compact_revision
+        """Choose the next unsynced watch to serve, and return it with the other watches that can share its chunk.
+
+        Along the way, cancel watches whose next revision was compacted, and mark caught-up watches as synced.
+        """
+        lagging: list[Watcher] = []
+        compact_revision = self._machine.compact_revision
         for watch in list(itertools.islice(self._unsynced, CHUNK_WATCHES_MAX)):
-            if watch.next_revision < compacted:
+            if watch.next_revision < compact_revision:
                 self.remove(watch)
-                watch.sink.cancelled(watch, compacted)
+                watch.sink.cancelled(watch, compact_revision)
             elif watch.next_revision > self.revision:
-                self._take_out(watch)
+                self._detach(watch)
                 self._insert(watch)
             else:
-                behind.append(watch)
-        size = self._loop_revisions_max  # of the chunk, in revisions
-        first = 0  # where in `behind` the watch is whose turn it is
-        # Every second turn goes to a watch that has nearly caught up, so that it need not wait for those far behind.
-        self._prefer_near = not self._prefer_near
-        if self._prefer_near:
-            first = next((n for n, watch in enumerate(behind) if self.revision - watch.next_revision < size), 0)
-        return [watch for watch in behind[first:] if 0 <= watch.next_revision - behind[first].next_revision < size]
+                lagging.append(watch)
+        chunk_revisions = self._loop_revisions_max
+        chosen_index = 0
+        # On alternate calls, prefer a watch that has nearly caught up, so that long backlogs do not delay it.
+        self._prefer_nearly_synced = not self._prefer_nearly_synced
+        if self._prefer_nearly_synced:
+            chosen_index = next(
+                (n for n, watch in enumerate(lagging) if self.revision - watch.next_revision < chunk_revisions), 0
+            )
+        return [
+            watch
+            for watch in lagging[chosen_index:]
+            if 0 <= watch.next_revision - lagging[chosen_index].next_revision < chunk_revisions
+        ]
 
     def _read_chunk(self) -> None:
         """Read the next chunk, or begin to read it in a thread."""
         watches = self._next_watches()
         if not watches:
             return
-        plan = ChunkPlan(watches, self._loop_revisions_max)
-        self._pacer.count_delivered(READ_COST_BYTES)  # even if no watch wants anything in the chunk
+        plan = ChunkPlan(watches, self._loop_revisions_max)  # which revisions and key ranges to read
+        # Each read has a fixed cost, even if the chunk has no matching changes.
+        self._pacer.count_delivered(READ_COST_BYTES)
         if self.revision - plan.first < self._loop_revisions_max:
             self._delivery = ChunkDelivery(plan, plan.read(self._machine.reader()))
             return
@@ -397,16 +414,16 @@ class WatchHub:
             self._delivery = ChunkDelivery(plan, job.result())
         except Stopping:
             return
-        except Exception as fault:  # noqa: BLE001 - a client would miss changes without knowing
+        except Exception as fault:  # noqa: BLE001 - fatal, or clients would silently miss changes
             self._fatal(fault)
             return
-        self._schedule()
+        self._schedule_step()
 
     def _deliver_chunk(self, delivery: ChunkDelivery) -> None:
-        """Deliver a slice of a chunk.
+        """Deliver a chunk to its waiting watches, until the pacer's byte budget (a *slice*) is used up.
 
-        Since the chunk was planned, some of its watches may have been removed or blocked. A watch that is still
-        unsynced has the same `next_revision` as then.
+        Skip watches that were removed or blocked after the chunk was planned. The other watches still have the same
+        `next_revision`.
         """
         pacer = self._pacer
         chunk = delivery.chunk
@@ -419,7 +436,7 @@ class WatchHub:
                 pacer.count_delivered(self._deliver(watch, changes, chunk.last))
             if watch in self._unsynced and watch.next_revision <= chunk.last:
                 watch.next_revision = chunk.last + 1
-                self._take_out(watch)
-                self._insert(watch)  # at the end of the queue, if it is still unsynced
+                self._detach(watch)
+                self._insert(watch)  # an unsynced watch goes to the end of the queue
         if not delivery.waiting:
             self._delivery = None

@@ -1,4 +1,7 @@
-"""Finds the watches whose range contains a given key."""
+"""Finds the watches whose range contains a given key.
+
+A `Watcher` is one watch. Its range is [key, stop), and a `stop` of None means no upper bound.
+"""
 
 from __future__ import annotations
 
@@ -13,20 +16,20 @@ if TYPE_CHECKING:
 
 
 class Matcher:
-    """Finds the watches of a key without checking each one.
+    """An index of watches by key range.
 
-    One lookup finds the watches of a single key. Watches of prefixes take one lookup for each length that these
-    prefixes have. Only other ranges are checked one by one.
+    Matching a key takes one lookup for single-key watches, plus one lookup per distinct prefix length. Only
+    arbitrary ranges are scanned linearly. Each `dict[Watcher, None]` is an ordered set.
     """
 
-    __slots__ = ("_exact", "_length_counts", "_lengths", "_prefixes", "_ranges")
+    __slots__ = ("_exact", "_length_counts", "_prefix_lengths", "_prefixes", "_ranges")
 
     def __init__(self, watches: Iterable[Watcher] = ()) -> None:
-        self._exact: dict[bytes, dict[Watcher, None]] = {}  # watches of single keys
-        self._prefixes: dict[bytes, dict[Watcher, None]] = {}
+        self._exact: dict[bytes, dict[Watcher, None]] = {}  # single-key watches, by key
+        self._prefixes: dict[bytes, dict[Watcher, None]] = {}  # prefix watches, by prefix
         self._length_counts: Counter[int] = Counter()  # how many watched prefixes have each length
-        self._lengths: tuple[int, ...] = ()  # the keys of `_length_counts`
-        self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}  # all other watches
+        self._prefix_lengths: tuple[int, ...] = ()  # the keys of `_length_counts`
+        self._ranges: dict[tuple[bytes, bytes | None], dict[Watcher, None]] = {}  # all others, by (key, stop)
         for watch in watches:
             self.add(watch)
 
@@ -35,33 +38,33 @@ class Matcher:
         if stop == key + b"\0":
             self._exact.setdefault(key, {})[watch] = None
         elif (prefix := prefix_of(key, stop)) is not None:
-            found = self._prefixes.setdefault(prefix, {})
-            if not found:
+            prefix_watches = self._prefixes.setdefault(prefix, {})
+            if not prefix_watches:
                 self._length_counts[len(prefix)] += 1
-                self._lengths = tuple(self._length_counts)
-            found[watch] = None
+                self._prefix_lengths = tuple(self._length_counts)
+            prefix_watches[watch] = None
         else:
             self._ranges.setdefault((key, stop), {})[watch] = None
 
     def discard(self, watch: Watcher) -> None:
         key, stop = watch.key, watch.stop
         if stop == key + b"\0":
-            drop(self._exact, key, watch)
+            remove_from_group(self._exact, key, watch)
         elif (prefix := prefix_of(key, stop)) is not None:
-            if drop(self._prefixes, prefix, watch):
+            if remove_from_group(self._prefixes, prefix, watch):
                 self._length_counts[len(prefix)] -= 1
                 if not self._length_counts[len(prefix)]:
                     del self._length_counts[len(prefix)]
-                    self._lengths = tuple(self._length_counts)
+                    self._prefix_lengths = tuple(self._length_counts)
         else:
-            drop(self._ranges, (key, stop), watch)
+            remove_from_group(self._ranges, (key, stop), watch)
 
     def watched_predicate(self) -> Callable[[bytes], bool]:
-        """A function that says whether the range of any watch contains a key. Valid until a watch is added or removed.
+        """Return a function that tests whether a key is watched. It is valid until a watch is added or removed.
 
-        The function is called for each change, so there are faster ones for the common cases.
+        The function is called for every change, so the common cases get faster, specialized versions.
         """
-        exact, prefixes, lengths, ranges = self._exact, self._prefixes, self._lengths, self._ranges
+        exact, prefixes, lengths, ranges = self._exact, self._prefixes, self._prefix_lengths, self._ranges
         if not lengths and not ranges:
             return exact.__contains__
         if len(lengths) == 1 and not ranges:
@@ -76,26 +79,26 @@ class Matcher:
         return is_watched
 
     def match(self, key: bytes) -> Sequence[Watcher]:
-        """All watches whose range contains `key`."""
-        found = list(self._exact.get(key, ()))
-        for length in self._lengths:
+        """Return all watches whose range contains `key`."""
+        matches = list(self._exact.get(key, ()))
+        for length in self._prefix_lengths:
             if len(key) >= length and (watches := self._prefixes.get(key[:length])):
-                found.extend(watches)
+                matches.extend(watches)
         for (start, stop), watches in self._ranges.items():
             if start <= key and (stop is None or key < stop):
-                found.extend(watches)
-        return found
+                matches.extend(watches)
+        return matches
 
 
 def prefix_of(key: bytes, stop: bytes | None) -> bytes | None:
-    """The prefix whose keys are exactly those in [key, stop); None if there is no such prefix."""
+    """Return the prefix that is equivalent to the range [key, stop), or None."""
     if stop is None:
         return b"" if key in (b"", b"\0") else None
     return key if stop == prefix_end(key) else None
 
 
-def drop(groups: dict[Any, dict[Watcher, None]], group: object, watch: Watcher) -> bool:
-    """Remove a watch from its group. Returns whether the group is now empty, in which case it is removed too."""
+def remove_from_group(groups: dict[Any, dict[Watcher, None]], group: object, watch: Watcher) -> bool:
+    """Remove `watch` from `groups[group]`. If the group becomes empty, delete it and return True."""
     watches = groups[group]
     del watches[watch]
     if watches:

@@ -1,11 +1,14 @@
-"""The simulator behind `raftkv sim`: runs that are slow and small enough to watch.
+"""The simulator behind `raftkv sim`. Its runs are slow and small enough to watch.
 
-A lesson, a seed and the user's actions decide a run. The page gets the whole run as a recording, and moves through it
-in both directions. After a new action the run is made again from its start; up to the action it comes out the same.
+A run is determined by a scripted scenario (a *lesson*), a seed and the user's actions. The web page receives the whole
+run as a recording that it can play forwards and backwards. After each new action, the run is simulated again from the
+start. Everything before the action repeats exactly.
 
-    stage     time, messages, faults and the recording; the same for both algorithms
-    raft      the nodes of `raftkv.sim`, which run the real consensus code, on that stage
-    paxos     single-decree Paxos; `paxos_stage` puts it on that stage
-    lessons   the scripts, such as Figure 8
-    play      makes one run
+The modules are:
+
+    stage     the base class of the Raft and Paxos simulations: time, messages, faults and the recording
+    raft      the Raft simulation, which runs the real consensus code on the nodes of `raftkv.sim`
+    paxos     single-decree Paxos; `paxos_stage` simulates it
+    lessons   scripted scenarios, such as Figure 8 of the Raft paper
+    play      simulates one run
 """

@@ -1,12 +1,12 @@
-"""Single-decree Paxos, as a teaching example: proposers and acceptors agree on one value. No node of raftkv runs it.
+"""Single-decree Paxos, as a teaching example: proposers and acceptors agree on one value. raftkv nodes never run Paxos.
 
-    1. A proposer sends `Prepare` with a number that no proposal has had.
-       An acceptor promises to accept nothing lower, and tells the last proposal that it has accepted.
-    2. With promises of a majority, the proposer sends `Accept`. The value is that of the highest proposal in the
-       promises; only if there is none may it be the proposer's own.
-       An acceptor accepts it, unless it has promised a higher number meanwhile.
+    1. A proposer sends `Prepare` with a new, unique proposal number.
+       An acceptor promises to reject lower-numbered proposals, and reports the last proposal that it has accepted.
+    2. With promises from a majority, the proposer sends `Accept`. It must use the value of the highest-numbered
+       proposal that the acceptors reported. If they reported none, the proposer uses its own value.
+       An acceptor accepts the proposal, unless it has promised a higher number meanwhile.
 
-A value is *chosen* once a majority has accepted one proposal with it. See: Lamport, Paxos Made Simple, section 2.
+Once a majority has accepted the same proposal, its value is *chosen*. See: Lamport, Paxos Made Simple, section 2.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 
 class Proposal(NamedTuple):
-    """A value with its number."""
+    """A proposed value and its proposal number."""
 
     number: int
     value: str
@@ -24,7 +24,7 @@ class Proposal(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Prepare:
-    """Asks for a promise."""
+    """Phase 1 request: asks an acceptor to promise not to accept proposals below `number`."""
 
     number: int
 
@@ -34,12 +34,12 @@ class Promise:
     """The acceptor will accept nothing below `number`."""
 
     number: int
-    accepted: Proposal | None
+    accepted: Proposal | None  # the last proposal that the acceptor has accepted
 
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Asks to accept a proposal."""
+    """Phase 2 request: asks an acceptor to accept a proposal."""
 
     number: int
     value: str
@@ -54,7 +54,7 @@ class Accepted:
 
 @dataclass(frozen=True, slots=True)
 class Refusal:
-    """The acceptor has promised `number`, which is higher than that of the request."""
+    """A rejection. `number` is the higher proposal number that the acceptor has already promised."""
 
     number: int
 
@@ -65,10 +65,10 @@ Reply = Promise | Accepted | Refusal
 
 @dataclass(slots=True)
 class Acceptor:
-    """Both fields must be on disk before a reply leaves."""
+    """A Paxos acceptor. The caller must persist both fields before sending a reply."""
 
-    promised: int = 0
-    accepted: Proposal | None = None
+    promised: int = 0  # the highest proposal number promised so far
+    accepted: Proposal | None = None  # the last proposal accepted
 
     def answer(self, request: Request) -> Reply:
         """Handle a request."""
@@ -82,25 +82,26 @@ class Acceptor:
 
 
 class Proposer:
-    """Tries to have `wish` chosen. It uses only the numbers in `numbers`, which no other proposer has.
+    """A Paxos proposer. `numbers` holds the proposal numbers reserved for it.
 
-    `number` must be on disk before a request leaves, so that no number is used twice.
+    The caller must persist `self.number` before sending a request, so that no number is used twice.
     """
 
-    def __init__(self, wish: str, numbers: range, majority: int, number: int = 0) -> None:
-        self.wish = wish
-        self.number = number  # of the latest attempt
-        self.value: str | None = None  # of the latest attempt, once a majority has promised
+    def __init__(self, preferred_value: str, numbers: range, majority: int, number: int = 0) -> None:
+        self.preferred_value = preferred_value
+        self.number = number  # the proposal number of the latest attempt
+        self.value: str | None = None  # the value of the latest attempt, set once a majority has promised
         self.learned: str | None = None  # the chosen value
         self._numbers = numbers
-        self._majority = majority
+        self._majority = majority  # how many acceptors form a majority
         self._highest_seen = number
-        self._promises: dict[str, Proposal | None] | None = None  # None until this process begins an attempt
+        # Acceptor -> its last accepted proposal. There is no dict until `prepare` is called.
+        self._promises: dict[str, Proposal | None] | None = None
         self._accepted_by: set[str] = set()
 
     def prepare(self) -> Prepare:
         """Begin a new attempt. Returns the request for all acceptors."""
-        self.number = self._highest_seen = next(each for each in self._numbers if each > self._highest_seen)
+        self.number = self._highest_seen = next(number for number in self._numbers if number > self._highest_seen)
         self.value, self._promises, self._accepted_by = None, {}, set()
         return Prepare(self.number)
 
@@ -112,7 +113,7 @@ class Proposer:
         if isinstance(reply, Promise) and self.value is None:
             self._promises[acceptor] = reply.accepted
             if len(self._promises) >= self._majority:
-                self.value = self.pick([each for each in self._promises.values() if each is not None])
+                self.value = self.pick([proposal for proposal in self._promises.values() if proposal is not None])
                 return Accept(self.number, self.value)
         elif isinstance(reply, Accepted):
             self._accepted_by.add(acceptor)
@@ -121,5 +122,8 @@ class Proposer:
         return None
 
     def pick(self, accepted: list[Proposal]) -> str:
-        """The value to propose. The highest accepted proposal may be chosen already, so its value must stay."""
-        return max(accepted).value if accepted else self.wish
+        """Return the value to propose.
+
+        The accepted proposal with the highest number takes priority, because its value may already have been chosen.
+        """
+        return max(accepted).value if accepted else self.preferred_value

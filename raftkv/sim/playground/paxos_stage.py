@@ -1,4 +1,4 @@
-"""Paxos in the playground: gives two proposers and three acceptors their timers and disks, and checks each step."""
+"""The Paxos simulation of `raftkv sim`: two proposers and three acceptors, with timers, disks and safety checks."""
 
 from __future__ import annotations
 
@@ -8,16 +8,17 @@ from dataclasses import replace
 
 from raftkv.dashboard.recording import NodeState
 from raftkv.sim.clock import Scheduler
-from raftkv.sim.history import Violation
+from raftkv.sim.history import InvariantViolation
 from raftkv.sim.playground import paxos
 from raftkv.sim.playground.stage import DISK_MS, FAST_CLOCK, MS, SLOW_DISK_MS, Stage
 
-WISHES = {"p1": "tea", "p2": "coffee"}
+PREFERRED_VALUES = {"p1": "tea", "p2": "coffee"}  # proposer -> the value that it wants chosen
 ACCEPTORS = ("a1", "a2", "a3")
 MAJORITY = len(ACCEPTORS) // 2 + 1
-RETRY_MS = (150, 300)
+RETRY_MS = (150, 300)  # range of a proposer's random retry delay
 
-_DRAWN_AS = {
+# The web page draws each Paxos message in the style of the corresponding Raft message.
+_DISPLAY_KINDS = {
     paxos.Prepare: "vote",
     paxos.Promise: "vote-reply",
     paxos.Accept: "entries",
@@ -27,32 +28,41 @@ _DRAWN_AS = {
 
 
 class PaxosStage(Stage):
-    """One run of Paxos. A violation names the rule of docs/invariants.md that says the same about Raft."""
+    """One run of Paxos.
+
+    The base class simulates time, messages and faults, and records the run for the web page. Its `narrate` method adds
+    a sentence to the recording; `major=True` highlights that sentence.
+
+    `checks` describes the safety checks. A failed check raises `InvariantViolation` with the id of the equivalent
+    Raft rule in docs/invariants.md.
+    """
 
     checks = (
-        "At most one value for a number",
+        "At most one value per proposal number",
         "A later proposal has the chosen value",
         "All proposers learn the same value",
-        "A node answers only what its disk has",
+        "A node writes to disk before it replies",
     )
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, [*WISHES, *ACCEPTORS], Scheduler())
-        self._stored_numbers = dict.fromkeys(WISHES, 0)
+        super().__init__(seed, [*PREFERRED_VALUES, *ACCEPTORS], Scheduler())
+        # What each node has on disk. A killed node restarts from these values.
+        self._stored_numbers = dict.fromkeys(PREFERRED_VALUES, 0)  # proposer -> its latest proposal number
         self._stored_acceptors = {name: paxos.Acceptor() for name in ACCEPTORS}
-        self.proposers = {name: self._new_proposer(name) for name in WISHES}
+        self.proposers = {name: self._new_proposer(name) for name in PREFERRED_VALUES}
         self.acceptors = {name: paxos.Acceptor() for name in ACCEPTORS}
         self.chosen: paxos.Proposal | None = None
-        self._values: dict[int, str] = {}  # of all proposals, by number
+        self._values: dict[int, str] = {}  # proposal number -> proposed value
         self._accepted_by: defaultdict[paxos.Proposal, set[str]] = defaultdict(set)
-        self._kills: Counter[str] = Counter()
-        self._inboxes: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)  # of paused nodes
-        self._disk_free: Counter[str] = Counter()  # when the last write of a node ends
-        self._timers: dict[str, tuple[float, float]] = {}
+        self._kill_counts: Counter[str] = Counter()  # by node; used to discard events from before a kill
+        self._inboxes: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)  # events queued at paused nodes
+        self._disk_idle_at: Counter[str] = Counter()  # node -> completion time of its last write
+        self._timers: dict[str, tuple[float, float]] = {}  # proposer -> (start, expiry) of its retry timer, in ms
 
     def _new_proposer(self, name: str) -> paxos.Proposer:
-        numbers = range(list(WISHES).index(name) + 1, 1 << 30, len(WISHES))
-        return paxos.Proposer(WISHES[name], numbers, MAJORITY, self._stored_numbers[name])
+        # Proposal numbers must be unique: p1 uses the odd numbers, and p2 the even ones.
+        numbers = range(list(PREFERRED_VALUES).index(name) + 1, 1 << 30, len(PREFERRED_VALUES))
+        return paxos.Proposer(PREFERRED_VALUES[name], numbers, MAJORITY, self._stored_numbers[name])
 
     def state_of(self, name: str) -> NodeState:
         if name in self.acceptors:
@@ -60,7 +70,7 @@ class PaxosStage(Stage):
             caption = f"accepted {accepted.number}: {accepted.value}" if accepted else "accepted nothing"
             return NodeState(role="acceptor", term=promised, caption=caption)
         proposer = self.proposers[name]
-        caption = f"proposes {proposer.value}" if proposer.value else f"wants {proposer.wish}"
+        caption = f"proposes {proposer.value}" if proposer.value else f"wants {proposer.preferred_value}"
         state = NodeState(role="proposer", term=proposer.number, caption=caption)
         if proposer.learned:
             state["caption"] = f"learned {proposer.learned}"
@@ -70,7 +80,7 @@ class PaxosStage(Stage):
 
     def act_on_node(self, action: str, name: str) -> None:
         if action == "kill":
-            self._kills[name] += 1
+            self._kill_counts[name] += 1
             self._inboxes.pop(name, None)
             self._timers.pop(name, None)
             if name in self.acceptors:
@@ -84,28 +94,31 @@ class PaxosStage(Stage):
             self._prepare(name)
 
     def conditions_changed(self) -> None:
+        """Start any missing retry timers. Called after `faults`, `processes` or `scripted` has changed."""
         for name in self.proposers:
+            # Timers do not run while a predefined script controls the simulation.
             if not self.scripted and self.processes[name] == "up" and name not in self._timers:
                 self._start_timer(name)
 
-    # The process of a node.
+    # Simulated processes: events, disk writes, timers and messages.
 
     def _after(self, delay: int, name: str, handle: Callable[[], None]) -> None:
-        """Have a node handle something later, unless it is killed before."""
-        kills = self._kills[name]
+        """Run `handle` on node `name` after `delay` scheduler time units, unless the node is killed first."""
+        kill_count = self._kill_counts[name]
 
         def post() -> None:
-            if kills == self._kills[name] and self.processes[name] == "paused":
+            if kill_count == self._kill_counts[name] and self.processes[name] == "paused":
                 self._inboxes[name].append(handle)
-            elif kills == self._kills[name]:
+            elif kill_count == self._kill_counts[name]:
                 handle()
 
         self.scheduler.after(delay, post)
 
-    def _after_write(self, name: str, written: Callable[[], None]) -> None:
-        took = MS * (SLOW_DISK_MS if self.has_fault("slow-disk", name) else DISK_MS)
-        self._disk_free[name] = max(self._disk_free[name], self.scheduler.now + took)
-        self._after(self._disk_free[name] - self.scheduler.now, name, written)
+    def _after_write(self, name: str, on_written: Callable[[], None]) -> None:
+        # MS converts milliseconds to the scheduler's time units.
+        duration = MS * (SLOW_DISK_MS if self.has_fault("slow-disk", name) else DISK_MS)
+        self._disk_idle_at[name] = max(self._disk_idle_at[name], self.scheduler.now + duration)
+        self._after(self._disk_idle_at[name] - self.scheduler.now, name, on_written)
 
     def _start_timer(self, name: str) -> None:
         wait_ms = int(self.random.randint(*RETRY_MS) / (FAST_CLOCK if self.has_fault("clock", name) else 1))
@@ -126,67 +139,69 @@ class PaxosStage(Stage):
                 self._on_reply(sender, receiver, message)
 
         text = f"{message.number}: {message.value}" if isinstance(message, paxos.Accept) else str(message.number)
-        self.send((sender, receiver), message, _DRAWN_AS[type(message)], text, lambda: self._after(0, receiver, handle))
+        self.send(
+            (sender, receiver), message, _DISPLAY_KINDS[type(message)], text, lambda: self._after(0, receiver, handle)
+        )
 
-    # The algorithm at work.
+    # Protocol steps and their safety checks.
 
     def _prepare(self, name: str) -> None:
         request = self.proposers[name].prepare()
-        self.tell(f"{name} asks for promises for proposal {request.number}", name)
+        self.narrate(f"{name} requests promises for proposal {request.number}", name)
 
-        def written() -> None:
+        def on_written() -> None:
             self._stored_numbers[name] = request.number
             for acceptor in ACCEPTORS:
                 self._send(name, acceptor, request)
 
-        self._after_write(name, written)
+        self._after_write(name, on_written)
 
     def _on_request(self, proposer: str, name: str, request: paxos.Request) -> None:
         if self._stored_acceptors[name].promised > self.acceptors[name].promised:
-            raise Violation("R11", f"{name} has forgotten a promise")
+            raise InvariantViolation("R11", f"{name} has forgotten a promise")
         reply = self.acceptors[name].answer(request)
         state = replace(self.acceptors[name])
 
-        def written() -> None:
+        def on_written() -> None:
             self._stored_acceptors[name] = state
             if isinstance(reply, paxos.Refusal):
-                self.tell(f"{name} refuses {request.number}: it has promised {reply.number}", name)
+                self.narrate(f"{name} refuses {request.number}: it has promised {reply.number}", name)
             elif isinstance(request, paxos.Accept):
-                self.tell(f"{name} accepts {request.number}: {request.value}", name)
-                self._note_accepted(name, paxos.Proposal(request.number, request.value))
+                self.narrate(f"{name} accepts {request.number}: {request.value}", name)
+                self._record_accepted(name, paxos.Proposal(request.number, request.value))
             else:
-                known = f", and tells that it has accepted {state.accepted.value}" if state.accepted else ""
-                self.tell(f"{name} promises {reply.number}{known}", name)
+                accepted_suffix = f" and reports that it has accepted {state.accepted.value}" if state.accepted else ""
+                self.narrate(f"{name} promises {reply.number}{accepted_suffix}", name)
             self._send(name, proposer, reply)
 
-        self._after_write(name, written)
+        self._after_write(name, on_written)
 
     def _on_reply(self, acceptor: str, name: str, reply: paxos.Reply) -> None:
         if self._stored_acceptors[acceptor].promised < reply.number:
-            raise Violation("D1", f"{acceptor} has answered {reply}, which its disk does not have")
+            raise InvariantViolation("D1", f"{acceptor} sent {reply} before its promise was durable")
         proposer = self.proposers[name]
-        knew = proposer.learned
+        previously_learned = proposer.learned
         if request := proposer.receive(acceptor, reply):
             if self._values.setdefault(request.number, request.value) != request.value:
-                raise Violation("R1", f"proposal {request.number} has two values")
+                raise InvariantViolation("R1", f"proposal {request.number} has two values")
             self._check_later_proposals()
-            self.tell(f"{name} has a majority of promises and proposes {request.value}", name)
-            for each in ACCEPTORS:
-                self._send(name, each, request)
-        if proposer.learned != knew:
+            self.narrate(f"{name} has a majority of promises and proposes {request.value}", name)
+            for receiver in ACCEPTORS:
+                self._send(name, receiver, request)
+        if proposer.learned != previously_learned:
             if self.chosen is None or self.chosen.value != proposer.learned:
-                raise Violation("R5", f"{name} learns {proposer.learned}, which was not chosen")
-            self.tell(f"{name} learns that {proposer.learned} is chosen", name)
+                raise InvariantViolation("R5", f"{name} learns {proposer.learned}, which was not chosen")
+            self.narrate(f"{name} learns that {proposer.learned} is chosen", name)
 
-    def _note_accepted(self, acceptor: str, proposal: paxos.Proposal) -> None:
+    def _record_accepted(self, acceptor: str, proposal: paxos.Proposal) -> None:
         self._accepted_by[proposal].add(acceptor)
         if len(self._accepted_by[proposal]) >= MAJORITY:
             if self.chosen is None:
-                self.tell(f"A majority has accepted {proposal.value}: it is chosen", major=not self.scripted)
+                self.narrate(f"A majority has accepted {proposal.value}: it is chosen", major=not self.scripted)
             self.chosen = min(self.chosen or proposal, proposal)
             self._check_later_proposals()
 
     def _check_later_proposals(self) -> None:
         for number, value in self._values.items():
             if self.chosen is not None and number > self.chosen.number and value != self.chosen.value:
-                raise Violation("R4", f"proposal {number} has {value}, but {self.chosen.value} is chosen")
+                raise InvariantViolation("R4", f"proposal {number} has {value}, but {self.chosen.value} is chosen")

@@ -1,11 +1,11 @@
-"""Makes one run of the playground from a lesson, a seed and the user's actions."""
+"""Simulates one run of `raftkv sim` from a lesson (a scripted scenario), a seed and the user's actions."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftkv.sim.history import Violation
+from raftkv.sim.history import InvariantViolation
 from raftkv.sim.playground.lessons import LESSONS, Script
 from raftkv.sim.playground.paxos_stage import PaxosStage
 from raftkv.sim.playground.stage import ACTIONS, MS, Stage
@@ -13,25 +13,28 @@ from raftkv.sim.playground.stage import ACTIONS, MS, Stage
 LENGTH_MS_MAX = 30_000
 ACTIONS_MAX = 500
 AFTER_ACTION_MS = 1500
-"""A run goes on for at least this long after the last action."""
+"""A run continues for at least this long after the last action."""
 
 
-class _Run:
-    """Moves a stage and its script through time."""
+class _ScriptRunner:
+    """Advances a simulation (the *stage*) together with a lesson's script.
+
+    The script is a generator. It yields either a delay in milliseconds or a condition to wait for.
+    """
 
     def __init__(self, stage: Stage, script: Script) -> None:
         self._stage = stage
         self._script: Script | None = script
-        self._is_due: Callable[[], object] = lambda: True
-        stage.scripted = True
+        self._can_resume: Callable[[], object] = lambda: True
+        stage.scripted = True  # timers and automatic clients pause during the script
         stage.conditions_changed()
 
     def advance(self, until_ms: float) -> None:
         while True:
-            while self._script is not None and self._is_due():
+            while self._script is not None and self._can_resume():
                 self._wait_for(next(self._script, None))
             self._stage.record_states()
-            if not self._stage.scheduler.step(round(until_ms * MS)):
+            if not self._stage.scheduler.step(round(until_ms * MS)):  # MS is the scheduler's time units per millisecond
                 return
 
     def end_script(self) -> None:
@@ -39,47 +42,50 @@ class _Run:
             self._script = None
             self._stage.end_script()
 
-    def _wait_for(self, wanted: float | Callable[[], object] | None) -> None:
+    def _wait_for(self, delay_or_condition: float | Callable[[], object] | None) -> None:
         scheduler = self._stage.scheduler
-        if wanted is None:
+        if delay_or_condition is None:
             self.end_script()
-        elif callable(wanted):
-            self._is_due = wanted
+        elif callable(delay_or_condition):
+            self._can_resume = delay_or_condition
         else:
-            due = scheduler.now + round(wanted * MS)
-            scheduler.after(due - scheduler.now, lambda: None)  # time stops only where an event is
-            self._is_due = lambda: scheduler.now >= due
+            resume_at = scheduler.now + round(delay_or_condition * MS)
+            # A no-op event makes the scheduler stop at exactly that time.
+            scheduler.after(resume_at - scheduler.now, lambda: None)
+            self._can_resume = lambda: scheduler.now >= resume_at
 
 
 def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), length_ms: float = 0) -> dict[str, Any]:
-    """Run a lesson. Returns its `Recording`, with its checks and the violation that has ended it early, if any.
+    """Run a lesson. Return a recording for the browser to replay.
+
+    The result also describes the invariants that were checked ("checks"), and any violation that stopped the run.
 
     Args:
-        actions: each with its time in milliseconds, and the arguments of `Stage.act`. The first one ends the lesson's
-            script, whose comments would no longer be true.
+        actions: (time in milliseconds, action, target) tuples; see `Stage.act`. The first action stops the lesson's
+            script, because the script's narration would no longer be accurate.
         length_ms: run for at least this long.
     Raises:
-        ValueError: an argument is wrong; the text names it.
+        ValueError: an argument is invalid. The message names the argument.
     """
     if name not in LESSONS:
         raise ValueError(f"lesson: {name!r} is not one of {', '.join(LESSONS)}")
     if len(actions) > ACTIONS_MAX:
-        raise ValueError(f"actions: a run has at most {ACTIONS_MAX}")
-    if not all(0 <= at <= LENGTH_MS_MAX for at in (length_ms, *(at for at, _, _ in actions))):
-        raise ValueError(f"time: a run lasts from 0 to at most {LENGTH_MS_MAX} ms")
+        raise ValueError(f"actions: at most {ACTIONS_MAX} are allowed per run")
+    if not all(0 <= time_ms <= LENGTH_MS_MAX for time_ms in (length_ms, *(time_ms for time_ms, _, _ in actions))):
+        raise ValueError(f"time: must be between 0 and {LENGTH_MS_MAX} ms")
     lesson = LESSONS[name]
     stage = lesson.stage(seed)
-    run, violation = _Run(stage, lesson.script(stage)), ""
+    run, violation = _ScriptRunner(stage, lesson.script(stage)), ""
     try:
-        for at, action, target in sorted(actions, key=lambda each: each[0]):
-            run.advance(at)
+        for time_ms, action, target in sorted(actions, key=lambda timed_action: timed_action[0]):
+            run.advance(time_ms)
             run.end_script()
             stage.act(action, target)
-            length_ms = max(length_ms, at + AFTER_ACTION_MS)
+            length_ms = max(length_ms, time_ms + AFTER_ACTION_MS)
         run.advance(min(max(length_ms, lesson.length_ms), LENGTH_MS_MAX))
-    except Violation as fault:
-        violation = str(fault)
-        stage.tell(f"A check has failed: {violation}", major=True)
+    except InvariantViolation as error:
+        violation = str(error)
+        stage.narrate(f"A check has failed: {violation}", major=True)
     return {
         **stage.recording,
         "title": lesson.title,

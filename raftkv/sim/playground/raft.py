@@ -1,11 +1,15 @@
-"""Raft in the playground: the simulator's nodes, with the real consensus code and all of its checks."""
+"""The playground's Raft simulation. It runs the real Raft code on simulated nodes, with all invariant checks.
+
+The playground is the interactive simulator behind `raftkv sim`. A `Stage` is one simulation run, and
+`Stage.processes` tells whether each node is "up", "paused" or "down".
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from raftkv.dashboard.event_descriptions import NodeEvent, sentence
 from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState
-from raftkv.dashboard.sentences import Event, sentence
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import Append, AppendReply, PreVoteReply, VoteReply
@@ -15,62 +19,64 @@ from raftkv.replica.effects import Persist
 from raftkv.sim.clock import TICK
 from raftkv.sim.cluster import SimCluster, SimConfig
 from raftkv.sim.faults import FaultMix
-from raftkv.sim.history import Kind, Operation, Outcome
+from raftkv.sim.history import OperationKind, Outcome, SimOperation
 from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.node import NodeOptions, SimNode
 from raftkv.sim.playground.stage import DISK_MS, FAST_CLOCK, MS, SLOW_DISK_MS, Stage
 
-LOG_TERMS = 16
+LOG_TERMS = 16  # how many of a node's latest entries are displayed
 WRITE_EVERY_MS = 250
 WRITE_DEADLINE_TICKS = 60
-TICK_MS = TICK / MS
+TICK_MS = TICK / MS  # TICK and MS are in scheduler time units
 
 AS_IN_RAFTKV = RaftConfig(election_ticks=15)
-"""The rules of a real node. The election timeout is shorter, so that there is less to wait for."""
+"""The settings of a real node, but with a shorter election timeout so that the viewer waits less."""
 AS_IN_THE_PAPER = RaftConfig(election_ticks=15, pre_vote=False, check_quorum=False, append_bytes_max=1)
-"""Without the dissertation's additions, and with one entry in each message."""
+"""Basic Raft as in the paper: no pre-vote, no check-quorum, and one entry per message."""
 
 
-def _name(node: NodeId) -> str:
+def _node_name(node: NodeId) -> str:
     return f"n{node}" if node else ""
 
 
 class RaftStage(Stage):
-    """A cluster whose nodes begin in `term`, each with a log that is given by the terms of its entries."""
+    """A simulated cluster whose nodes start in `term`. `logs` gives each node's initial log as a list of terms."""
 
     checks = (
         "At most one leader in a term",
         "A leader has every committed entry",
         "All nodes apply the same entries",
-        "A node answers only what its disk has",
+        "A node writes to disk before it replies",
         "Clients see one linearizable history",
     )
 
     def __init__(
         self, seed: int, logs: Sequence[Sequence[int]], rules: RaftConfig, *, term: int = 0, commit: int = 0
     ) -> None:
-        self.cluster = _Cluster(seed, _config(len(logs), rules), self)
-        self.nodes = {_name(node.id): node for node in self.cluster.nodes.values()}
+        self.cluster = _StageCluster(seed, _config(len(logs), rules), self)
+        self.nodes = {_node_name(node.id): node for node in self.cluster.nodes.values()}
         super().__init__(seed, list(self.nodes), self.cluster.scheduler)
-        self._timers: dict[str, tuple[float, float]] = {}
+        self._timers: dict[str, tuple[float, float]] = {}  # node name -> last result of `_election_timer`
         for node, terms in zip(self.nodes.values(), logs, strict=True):
-            node.store = UNKNOWN_STORE  # otherwise leaders would record the disks in entries that the paper lacks
-            entries = [Entry(index, each, EntryKind.NORMAL, b"") for index, each in enumerate(terms, 1)]
+            # Remove the node's disk id (its *store*). Otherwise the leader would record the id in an extra entry, and
+            # the logs would not match the Raft paper's figures.
+            node.store = UNKNOWN_STORE
+            entries = [Entry(index, entry_term, EntryKind.NORMAL, b"") for index, entry_term in enumerate(terms, 1)]
             for log in (node.disk.visible, node.disk.durable):
                 log.append(HardState(term, 0, commit), entries)
         self.cluster.start()
-        self._write_steadily()
+        self._write_periodically()
 
     def raft(self, name: str) -> Raft:
-        """The consensus state of a node."""
+        """Return the consensus state of a node."""
         return self.nodes[name].raft
 
     def leads(self, name: str) -> bool:
-        """Whether a node believes that it leads."""
+        """Return whether a node believes that it leads."""
         return self.raft(name).role is Role.LEADER
 
     def log_of(self, name: str) -> list[int]:
-        """The terms of the last entries on a node's disk."""
+        """Return the terms of the last entries on a node's disk."""
         log = self.nodes[name].disk.visible
         return [log.term(index + 1) for index in range(max(0, log.last_index() - LOG_TERMS), log.last_index())]
 
@@ -84,24 +90,27 @@ class RaftStage(Stage):
             lag=max(0, self.cluster.invariants.committed_max - node.machine.applied_index),
             log=self.log_of(name),
         )
+        # Timers do not run during a scripted lesson.
         if self.processes[name] == "up" and not self.scripted and not self.leads(name):
-            state["timer"] = self._timer(name)
+            state["timer"] = self._election_timer(name)
         return state
 
-    def _timer(self, name: str) -> tuple[float, float]:
+    def _election_timer(self, name: str) -> tuple[float, float]:
+        """Return the start and expiry time of a node's election timer, in milliseconds."""
         raft, tick_ms = self.raft(name), TICK_MS / self.nodes[name].clock.rate
+        # A node that has a leader uses an adaptive timeout.
         timeout = (raft.leader and raft.learned_timeout.ticks) or raft.election_timeout
-        began = self.now_ms - raft.election_elapsed * tick_ms
-        ends = began + timeout * tick_ms
-        # The node counts whole ticks, so between two ticks its timer only seems to move.
-        if name not in self._timers or abs(ends - self._timers[name][1]) > 1.5 * tick_ms:
-            self._timers[name] = (round(began, 1), round(ends, 1))
+        start_ms = self.now_ms - raft.election_elapsed * tick_ms
+        expiry_ms = start_ms + timeout * tick_ms
+        # The node counts whole ticks, so the computed times drift between ticks. Ignore such small changes.
+        if name not in self._timers or abs(expiry_ms - self._timers[name][1]) > 1.5 * tick_ms:
+            self._timers[name] = (round(start_ms, 1), round(expiry_ms, 1))
         return self._timers[name]
 
     def act_on_node(self, action: str, name: str) -> None:
         node = self.nodes[name]
         match action:
-            case "kill":  # not `crash_node`, after which the simulator restarts the node by itself
+            case "kill":  # avoid `crash_node`, which would schedule an automatic restart
                 node.crash()
                 self.cluster.network.node_down(node.id)
             case "restart":
@@ -116,8 +125,9 @@ class RaftStage(Stage):
                 self._write(name)
 
     def conditions_changed(self) -> None:
-        cut = self.links_with("partition", "cut")
-        self.cluster.network.set_cut((self.nodes[one].id, self.nodes[other].id) for one, other in cut)
+        """Update the links, disks and clocks after the faults, `processes` or `scripted` have changed."""
+        cut_links = self.links_with("partition", "cut")
+        self.cluster.network.set_cut((self.nodes[sender].id, self.nodes[receiver].id) for sender, receiver in cut_links)
         for name, node in self.nodes.items():
             node.disk.delay_ticks = (SLOW_DISK_MS if self.has_fault("slow-disk", name) else DISK_MS) / TICK_MS
             node.clock.rate = FAST_CLOCK if self.has_fault("clock", name) else 1.0
@@ -126,27 +136,27 @@ class RaftStage(Stage):
             else:
                 node.clock.stop()
 
-    def _write_steadily(self) -> None:
+    def _write_periodically(self) -> None:
         if not self.scripted and (leader := self.cluster.leader()):
-            self._write(_name(leader))
-        self.scheduler.after(WRITE_EVERY_MS * MS, self._write_steadily)
+            self._write(_node_name(leader))
+        self.scheduler.after(WRITE_EVERY_MS * MS, self._write_periodically)
 
     def _write(self, name: str) -> None:
-        def returned(operation: Operation) -> None:
+        def on_return(operation: SimOperation) -> None:
             outcome = {
                 Outcome.OK: f"is committed as entry {operation.index}",
-                Outcome.FAILED: "has failed, and was not done",
-            }.get(operation.outcome, "gets no answer; it may still be done")
-            self.tell(f"Write {operation.id} {outcome}", name)
+                Outcome.FAILED: "has failed and was not applied",
+            }.get(operation.outcome, "gets no answer; it may still be applied")
+            self.narrate(f"Write {operation.id} {outcome}", name)
 
-        operation = self.cluster.workload.make(Kind.PUT, b"key")
-        operation.on_return = returned
-        self.tell(f"A client sends write {operation.id} to {name}", name)
+        operation = self.cluster.workload.make(OperationKind.PUT, b"key")
+        operation.on_return = on_return
+        self.narrate(f"A client sends write {operation.id} to {name}", name)
         self.cluster.workload.call(self.nodes[name].id, operation, WRITE_DEADLINE_TICKS)
 
 
 def _config(nodes: int, rules: RaftConfig) -> SimConfig:
-    """No faults by chance, and no compaction. Followers notice a dead leader only by their timers."""
+    """Return a configuration without random faults or compaction. Only timeouts detect a dead leader."""
     options = NodeOptions(
         raft=rules,
         compact_entries=1 << 30,
@@ -154,13 +164,16 @@ def _config(nodes: int, rules: RaftConfig) -> SimConfig:
         read_retry_ticks=20,
         batch_commands_min=1,
         entry_bytes_max=1 << 20,
-        shares_turns=False,
+        shares_turns=False,  # do not wait for further events in order to batch their I/O
     )
+    # `0`: there are no spare nodes.
+    # `evidence=0.0`: a refused connection never counts as proof that the leader is dead.
+    # `founded=False`: skip the bootstrap entry that records each voter's disk.
     return SimConfig(nodes, options, 0, FaultMix(evidence=0.0), call_interval_ticks=1.0, keys=1, founded=False)
 
 
-class _Cluster(SimCluster):
-    """Sends its messages over the stage, and tells the stage what happens."""
+class _StageCluster(SimCluster):
+    """A cluster that routes its messages through the playground's `Stage` and narrates its events there."""
 
     def __init__(self, seed: int, config: SimConfig, stage: Stage) -> None:
         super().__init__(seed, config)
@@ -168,10 +181,10 @@ class _Cluster(SimCluster):
 
     def transmit(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
         kind, text = MESSAGE_KINDS.get(type(message).__name__, ""), ""
-        link = (_name(node.id), _name(receiver))
+        link = (_node_name(node.id), _node_name(receiver))
         if isinstance(message, VoteReply | PreVoteReply) and not message.granted:
             kind = "refusal"
-            self._stage.tell(sentence(Event(0, link[1], "vote_refused", peer=link[0])), link[0])
+            self._stage.narrate(sentence(NodeEvent(0, link[1], "vote_refused", peer=link[0])), link[0])
         elif isinstance(message, AppendReply) and message.rejected:
             kind = "refusal"
         elif isinstance(message, Append) and message.entries:
@@ -181,11 +194,14 @@ class _Cluster(SimCluster):
     def persisting(self, node: SimNode, persist: Persist) -> None:
         super().persisting(node, persist)
         if persist.entries and persist.entries[0].index <= node.disk.visible.last_index():
-            name = _name(node.id)
-            self._stage.tell(f"{name} drops its entries from {persist.entries[0].index} on for the leader's", name)
+            name = _node_name(node.id)
+            self._stage.narrate(
+                f"{name} replaces its entries from {persist.entries[0].index} onward with the leader's", name
+            )
 
     def raft_event(self, node: SimNode, event: RaftEvent) -> None:
         super().raft_event(node, event)
-        name = _name(node.id)
-        if text := sentence(Event(0, name, event.kind, event.term, _name(event.leader), _name(event.by))):
-            self._stage.tell(text, name, major=event.kind == "became_leader" and not self._stage.scripted)
+        name = _node_name(node.id)
+        # `event.by` is the other node involved in the event.
+        if text := sentence(NodeEvent(0, name, event.kind, event.term, _node_name(event.leader), _node_name(event.by))):
+            self._stage.narrate(text, name, major=event.kind == "became_leader" and not self._stage.scripted)

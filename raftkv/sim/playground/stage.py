@@ -1,6 +1,10 @@
-"""What Raft and Paxos share in the playground: time, the way of a message, the faults, and the recording.
+"""`Stage`, the base class of the Raft and Paxos playground simulations.
 
-Messages do not travel by `raftkv.sim.network`, whose delays vary so widely that no script could count on an order.
+It handles time, message delivery and faults, and produces the recording that the web page plays back. Normally, timers
+start the campaigns and automatic clients issue the writes. A *script* can do both instead, to demonstrate a scenario.
+
+Scripts rely on the order in which messages arrive. Messages therefore bypass `raftkv.sim.network`, whose delays vary
+too much.
 """
 
 from __future__ import annotations
@@ -9,31 +13,32 @@ import abc
 from collections.abc import Callable, Sequence
 from random import Random
 
-from raftkv.dashboard.recording import Fault, Flight, NodeState, Recording, Step
+from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording
 from raftkv.sim.clock import TICK, Scheduler
 
 MS = TICK // 10
 """Scheduler units in a millisecond."""
-FLIGHT_MS = (12, 15)
-DELAY_MS = 100
-DROP_SHARE = 0.3
-DISK_MS, SLOW_DISK_MS = 1, 100
-FAST_CLOCK = 4.0
+FLIGHT_MS = (12, 15)  # minimum and maximum message latency
+DELAY_MS = 100  # extra latency under the "delay" fault
+DROP_SHARE = 0.3  # fraction of messages lost under the "drop" fault
+DISK_MS, SLOW_DISK_MS = 1, 100  # duration of a write: normally, and under the "slow-disk" fault
+FAST_CLOCK = 4.0  # clock rate under the "clock" fault
 
+# kind of fault -> narration template
 FAULTS = {
-    "partition": "{nodes} and the others do not hear each other",
+    "partition": "{nodes} and the others cannot reach each other",
     "cut": "Messages from {first} to {last} are lost",
     "delay": f"Messages to and from {{nodes}} take {DELAY_MS} ms longer",
     "drop": f"{DROP_SHARE:.0%} of the messages to and from {{nodes}} are lost",
-    "slow-disk": f"The disk of {{nodes}} takes {SLOW_DISK_MS} ms for a write",
+    "slow-disk": f"The disk of {{nodes}} takes {SLOW_DISK_MS} ms per write",
     "clock": f"The clock of {{nodes}} runs {FAST_CLOCK:g} times as fast",
 }
-# action: (the states of a process in which it has an effect, the state afterwards, its sentence)
+# action -> (process states in which it applies, resulting state, narration template)
 _NODE_ACTIONS = {
     "kill": (("up", "paused"), "down", "{} is killed"),
-    "restart": (("down",), "up", "{} starts again with what its disk has"),
+    "restart": (("down",), "up", "{} restarts from the data on its disk"),
     "pause": (("up",), "paused", "{} is paused"),
-    "resume": (("paused",), "up", "{} goes on"),
+    "resume": (("paused",), "up", "{} resumes"),
     "campaign": (("up",), "up", ""),
     "write": (("up",), "up", ""),
 }
@@ -41,79 +46,83 @@ ACTIONS = (*_NODE_ACTIONS, *FAULTS, "heal")
 
 
 class Stage(abc.ABC):
-    """One run. A subclass brings the nodes, and raises `Violation` when one of its `checks` fails."""
+    """One simulation run. A subclass provides the nodes, and raises `InvariantViolation` when a check fails."""
 
-    checks: tuple[str, ...]
+    checks: tuple[str, ...]  # the invariants in words, such as "At most one leader in a term"
 
     def __init__(self, seed: int, names: Sequence[str], scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.random = Random(f"{seed}/stage")
-        self.processes = dict.fromkeys(names, "up")
-        self.faults: list[Fault] = []
+        self.processes = dict.fromkeys(names, "up")  # node name -> "up", "paused" or "down"
+        self.faults: list[RecordedFault] = []
         self.recording = Recording(title="", start=0, end=0, states=[], faults=[], flights=[], steps=[])
         self.scripted = False
-        """Whether a script decides who campaigns and who writes. Timers and clients rest meanwhile."""
-        self.loses: Callable[[str, str, object], bool] | None = None
-        """Set by a script: whether to lose a message from one node to another."""
-        self._recorded: dict[str, NodeState] = {}
+        """Whether a script controls campaigns and writes. If so, timers and automatic clients are suspended."""
+        self.should_drop: Callable[[str, str, object], bool] | None = None
+        """A script's message filter. It takes (sender, receiver, message) and returns True to drop the message."""
+        self._recorded_states: dict[str, NodeState] = {}  # node name -> its last recorded state
+        # (sender, receiver) -> the arrival time of the last message. Each link delivers its messages in order.
         self._last_arrival: dict[tuple[str, str], int] = {}
 
     @abc.abstractmethod
     def state_of(self, name: str) -> NodeState:
-        """A node as the page shows it now."""
+        """Return a node's current state for display."""
 
     @abc.abstractmethod
     def act_on_node(self, action: str, name: str) -> None:
-        """Carry out an action that concerns one node, such as "kill"."""
+        """Perform an action, such as "kill", on one node."""
 
     @abc.abstractmethod
     def conditions_changed(self) -> None:
-        """`faults`, `processes` or `scripted` have changed."""
+        """Update the nodes after `faults`, `processes` or `scripted` has changed."""
 
     @property
     def now_ms(self) -> float:
         """Simulated time."""
         return self.scheduler.now / MS
 
-    def tell(self, text: str, node: str = "", *, major: bool = False) -> None:
-        """Add a step to the recording."""
-        self.recording["steps"].append(Step(at=self.now_ms, node=node, text=text, major=major))
+    def narrate(self, text: str, node: str = "", *, major: bool = False) -> None:
+        """Add a line of narration to the recording. `major` marks an important event."""
+        self.recording["steps"].append(RecordedStep(at=self.now_ms, node=node, text=text, major=major))
 
     def record_states(self) -> None:
-        """Add the nodes that have changed to the recording."""
+        """Record the state of each node that has changed."""
         for name, process in self.processes.items():
             state = self.state_of(name) | NodeState(name=name, process=process)
-            if state != self._recorded.get(name):
-                self._recorded[name] = state
+            if state != self._recorded_states.get(name):
+                self._recorded_states[name] = state
                 self.recording["states"].append((self.now_ms, state))
 
     def end_script(self) -> None:
-        """Let timers and clients act from now on."""
-        self.scripted, self.loses = False, None
+        """Leave scripted mode, and enable timers and automatic clients."""
+        self.scripted, self.should_drop = False, None
         self.conditions_changed()
 
     def has_fault(self, kind: str, name: str) -> bool:
-        """Whether a fault of this kind concerns the node."""
+        """Return whether the node is affected by a fault of this kind."""
         return any(fault["kind"] == kind and name in fault["nodes"] for fault in self.faults)
 
     def links_with(self, *kinds: str) -> set[tuple[str, str]]:
-        """The links that have a fault of one of these kinds."""
+        """Return the links that have a fault of one of these kinds. A link is a (sender, receiver) pair."""
         return {link for fault in self.faults if fault["kind"] in kinds for link in fault["links"]}
 
     def send(self, link: tuple[str, str], message: object, kind: str, text: str, deliver: Callable[[], None]) -> None:
-        """Call `deliver` when the message arrives, unless it is lost. `kind` and `text` are those of `Flight`."""
+        """Call `deliver` when the message arrives, unless it is lost.
+
+        `kind` and `text` set how the message is drawn and labelled. A message with an empty `kind` is not shown.
+        """
         sender, receiver = link
-        took_ms = self.random.uniform(*FLIGHT_MS) + (DELAY_MS if link in self.links_with("delay") else 0)
-        arrival = max(self._last_arrival.get(link, 0), self.scheduler.now + int(took_ms * MS))
+        latency_ms = self.random.uniform(*FLIGHT_MS) + (DELAY_MS if link in self.links_with("delay") else 0)
+        arrival = max(self._last_arrival.get(link, 0), self.scheduler.now + int(latency_ms * MS))
         self._last_arrival[link] = arrival
-        lost = link in self.links_with("drop") and self.random.random() < DROP_SHARE
-        lost = lost or (self.loses is not None and self.loses(sender, receiver, message))
+        is_lost = link in self.links_with("drop") and self.random.random() < DROP_SHARE
+        is_lost = is_lost or (self.should_drop is not None and self.should_drop(sender, receiver, message))
         flight = Flight(sender=sender, receiver=receiver, kind=kind, sent=self.now_ms, arrived=arrival / MS, text=text)
         if kind:
             self.recording["flights"].append(flight)
 
         def arrive() -> None:
-            if lost or link in self.links_with("partition", "cut") or self.processes[receiver] == "down":
+            if is_lost or link in self.links_with("partition", "cut") or self.processes[receiver] == "down":
                 flight["lost"] = True
             else:
                 deliver()
@@ -121,53 +130,54 @@ class Stage(abc.ABC):
         self.scheduler.after(arrival - self.scheduler.now, arrive)
 
     def act(self, action: str, target: str = "") -> None:
-        """Carry out one of `ACTIONS`.
+        """Perform one of `ACTIONS`.
 
         Args:
-            target: nodes such as "n1,n2". For "cut" it is "n1:n2"; for "heal" the id of a fault, or empty for all.
+            target: node names, such as "n1,n2". For "cut", pass the sender and the receiver, as in "n1:n2". For "heal",
+                pass the id of a fault, or "" to heal all faults.
         Raises:
             ValueError: the action or the target does not exist.
         """
         if action == "heal":
             self._heal(target)
         elif action in FAULTS:
-            self._add_fault(action, self._names_in(target))
+            self._add_fault(action, self._parse_target(target))
         elif action in _NODE_ACTIONS:
-            before, after, text = _NODE_ACTIONS[action]
-            for name in self._names_in(target):
-                if self.processes[name] in before:
-                    self.processes[name] = after
+            allowed_states, new_state, text = _NODE_ACTIONS[action]
+            for name in self._parse_target(target):
+                if self.processes[name] in allowed_states:
+                    self.processes[name] = new_state
                     if text:
-                        self.tell(text.format(name), name, major=not self.scripted)
+                        self.narrate(text.format(name), name, major=not self.scripted)
                     self.act_on_node(action, name)
         else:
             raise ValueError(f"action: {action!r} is not one of {', '.join(ACTIONS)}")
         self.conditions_changed()
 
-    def _names_in(self, target: str) -> list[str]:
+    def _parse_target(self, target: str) -> list[str]:
         names = target.replace(":", ",").split(",")
         if not set(names) <= self.processes.keys():
-            raise ValueError(f"target: {target!r} must name nodes of {', '.join(self.processes)}")
+            raise ValueError(f"target: {target!r} must name one or more of {', '.join(self.processes)}")
         return names
 
     def _add_fault(self, kind: str, names: list[str]) -> None:
-        links = [(one, other) for one in self.processes for other in self.processes if one != other]
+        links = [(sender, receiver) for sender in self.processes for receiver in self.processes if sender != receiver]
         if kind == "cut":
             links = [link for link in links if link == (names[0], names[-1])]
         elif kind in ("partition", "delay", "drop"):
-            links = [(one, other) for one, other in links if (one in names) != (other in names)]
+            links = [(sender, receiver) for sender, receiver in links if (sender in names) != (receiver in names)]
         else:
             links = []
         text = FAULTS[kind].format(nodes=", ".join(names), first=names[0], last=names[-1])
-        fault = Fault(id=len(self.recording["faults"]) + 1, kind=kind, text=text, nodes=names, links=links)
+        fault = RecordedFault(id=len(self.recording["faults"]) + 1, kind=kind, text=text, nodes=names, links=links)
         self._set_faults([*self.faults, fault], text)
 
     def _heal(self, fault_id: str) -> None:
-        kept = [fault for fault in self.faults if fault_id and str(fault["id"]) != fault_id]
-        if kept != self.faults:
-            self._set_faults(kept, "A fault is healed" if kept else "All faults are healed")
+        remaining_faults = [fault for fault in self.faults if fault_id and str(fault["id"]) != fault_id]
+        if remaining_faults != self.faults:
+            self._set_faults(remaining_faults, "A fault is healed" if remaining_faults else "All faults are healed")
 
-    def _set_faults(self, faults: list[Fault], text: str) -> None:
+    def _set_faults(self, faults: list[RecordedFault], text: str) -> None:
         self.faults = faults
         self.recording["faults"].append((self.now_ms, faults))
-        self.tell(text, major=not self.scripted)
+        self.narrate(text, major=not self.scripted)

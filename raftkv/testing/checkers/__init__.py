@@ -1,4 +1,4 @@
-"""Checks what clients have seen against what raftkv promises.
+"""Checks a recorded history of client operations against raftkv's consistency guarantees.
 
     history = History()
     with history.call("put", "colour", "green") as call:
@@ -8,8 +8,7 @@
     verdict = check(history)
     assert verdict.ok, str(verdict)
 
-The checkers need nothing from inside the cluster, unlike those of the simulator, which read the log. docs/chaos.md says
-what a history must contain.
+The checkers use only what clients observed, and no server state. See docs/chaos.md for what a history must contain.
 """
 
 from raftkv.testing.checkers.history import History, Operation

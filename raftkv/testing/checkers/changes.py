@@ -1,7 +1,11 @@
-"""Finds out from a history which changes each key went through, and which call made each. All checkers start here.
+"""Reconstructs each key's sequence of changes from a history of client operations, for the consistency checkers.
 
-An answer names the revision of the change that it made or saw. So the order of the changes is known, and no checker has
-to search for one.
+Each response includes the revision of the change that the request made or observed. The order of changes is therefore
+known, and the checkers do not have to search for a valid order. This module also matches each change to the write that
+caused it.
+
+A write has an "unknown" outcome if the client never learned whether it was applied. An operation of the kind "event"
+is a change that a watch delivered.
 """
 
 from __future__ import annotations
@@ -19,89 +23,110 @@ from raftkv.testing.checkers.history import Operation
 
 
 @dataclass(slots=True)
-class Change:
+class ObservedChange:
     """A put or delete that a client has made or seen."""
 
     revision: int
-    value: str | None
+    value: str | None  # None for a delete
     witnesses: list[Operation] = field(default_factory=list)
-    """The writes, reads and events that name this revision of the key."""
+    """The writes, reads and watch events that reported this revision of the key."""
     writer: Operation | None = None
-    """None if no call explains the change."""
+    """The operation that caused the change, or None if no recorded write matches."""
     is_writer_certain: bool = True
-    """False if several calls of unknown outcome may have made it. Then `writer` is the one that began first."""
-    may_expire: bool = False
+    """False if several writes with unknown outcomes match the change. `writer` is then the earliest candidate."""
+    may_expire: bool = False  # whether the written key may be attached to a lease
     version: int = 0
-    """0 if no witness says it."""
+    """The key's version after the change, or 0 if no witness reported it."""
 
 
 class KeyHistory:
     """The operations on one key, and its known changes in the order of their revisions."""
 
     def __init__(self, operations: list[Operation]) -> None:
-        self.writes = sorted((each for each in operations if each.kind in ("put", "delete")), key=lambda w: w.start)
-        self.absences = [each for each in operations if each.outcome == "ok" and not each.revision]
-        """Reads and deletes that found no key."""
-        by_revision: dict[int, Change] = {}
-        for each in operations:
-            if each.outcome == "ok" and each.revision:
-                change = by_revision.setdefault(each.revision, Change(each.revision, each.value))
-                change.witnesses.append(each)
-                change.version = change.version or each.version
-                if each.kind in ("put", "delete"):
-                    change.writer, change.may_expire = each, bool(each.lease)
+        self.writes = sorted((op for op in operations if op.kind in ("put", "delete")), key=lambda w: w.start)
+        self.absences = [op for op in operations if op.outcome == "ok" and not op.revision]
+        """The reads and deletes that found no key. Their revision is 0."""
+        by_revision: dict[int, ObservedChange] = {}
+        for op in operations:
+            if op.outcome == "ok" and op.revision:
+                change = by_revision.setdefault(op.revision, ObservedChange(op.revision, op.value))
+                change.witnesses.append(op)
+                change.version = change.version or op.version
+                if op.kind in ("put", "delete"):
+                    change.writer, change.may_expire = op, bool(op.lease)
         self.changes = [by_revision[revision] for revision in sorted(by_revision)]
-        self.unseen = self._assign_unknown_writes()
-        """Writes of unknown outcome that explain no known change. They may have made one that no client saw."""
-        removals = (each.start for each in self.unseen if each.kind == "delete" or each.lease)
-        self.unseen_delete_from = min(removals, default=math.inf)
-        """From this time on, the key may have been deleted without a witness."""
+        self.unobserved_writes = self._assign_unknown_writes()
+        """The unknown-outcome writes that match no observed change. They may have been applied unnoticed."""
+        # A put with a lease can also remove the key, because the lease may expire.
+        removal_times = (op.start for op in self.unobserved_writes if op.kind == "delete" or op.lease)
+        self.earliest_unobserved_delete = min(removal_times, default=math.inf)
+        """The earliest time at which an unobserved write could have removed the key, or infinity if none could."""
 
     def _assign_unknown_writes(self) -> list[Operation]:
-        unknown: dict[str | None, list[Operation]] = defaultdict(list)  # by value
+        """Find a writer for each change that no successful write explains.
+
+        The candidates are the writes that have an unknown outcome and the same value as the change. Each match uses up
+        one candidate. Return the unknown-outcome writes that are left over.
+        """
+        unknown_writes_by_value: dict[str | None, list[Operation]] = defaultdict(list)
         for write in self.writes:
             if write.outcome == "unknown":
-                unknown[write.value].append(write)
-        leased = {value for value, writes in unknown.items() if any(write.lease for write in writes)}
-        may_expire = any(write.lease for write in self.writes)
-        used: dict[str | None, int] = defaultdict(int)
+                unknown_writes_by_value[write.value].append(write)
+        leased_values = {
+            value for value, writes in unknown_writes_by_value.items() if any(write.lease for write in writes)
+        }
+        has_leased_writes = any(write.lease for write in self.writes)
+        matched_counts: dict[str | None, int] = defaultdict(int)  # value -> number of writes matched so far
         for change in self.changes:
-            candidates = unknown.get(change.value, [])
-            if change.writer is None and used[change.value] < len(candidates):
-                if change.value is None and may_expire:
-                    continue  # the end of a lease may have made this change
+            candidates = unknown_writes_by_value.get(change.value, [])
+            if change.writer is None and matched_counts[change.value] < len(candidates):
+                if change.value is None and has_leased_writes:
+                    continue  # a lease expiry could also explain this deletion
                 change.writer, change.is_writer_certain = candidates[0], len(candidates) == 1
-                change.may_expire = change.value in leased
-                used[change.value] += 1
-        return [write for value, writes in unknown.items() for write in writes[: len(writes) - used[value]]]
+                change.may_expire = change.value in leased_values
+                matched_counts[change.value] += 1
+        # Any candidates could be the leftovers. Choose the earliest ones, because a write may take effect at any time
+        # after its start. This lenient choice cannot cause a false violation.
+        return [
+            write
+            for value, writes in unknown_writes_by_value.items()
+            for write in writes[: len(writes) - matched_counts[value]]
+        ]
 
 
 class Evidence:
-    """A history, sorted for the checkers."""
+    """The input of every checker: the recorded operations, indexed by kind and by key."""
 
     def __init__(self, history: Iterable[Operation]) -> None:
         self.by_kind: dict[str, list[Operation]] = defaultdict(list)
         by_key: dict[str, list[Operation]] = defaultdict(list)
-        for each in history:
-            self.by_kind[each.kind].append(each)
-            if each.kind in ("put", "delete", "get", "event"):
-                by_key[each.key].append(each)
+        for op in history:
+            self.by_kind[op.kind].append(op)
+            if op.kind in ("put", "delete", "get", "event"):
+                by_key[op.key].append(op)
         self.keys = {key: KeyHistory(operations) for key, operations in by_key.items()}
 
-    def done(self, *kinds: str) -> list[Operation]:
-        """The successful operations of these kinds."""
-        return [each for kind in kinds for each in self.by_kind[kind] if each.outcome == "ok"]
+    def successful(self, *kinds: str) -> list[Operation]:
+        """Return the successful operations of these kinds."""
+        return [op for kind in kinds for op in self.by_kind[kind] if op.outcome == "ok"]
 
 
-class Highest:
-    """Finds the operation with the highest value of a field among those that had happened before some time."""
+class RunningMaximum:
+    """Finds the operation with the highest `value_field` before a given time.
 
-    def __init__(self, operations: Iterable[Operation], value: str, time: str) -> None:
-        ordered = sorted(operations, key=attrgetter(time))
-        self._times = list(map(attrgetter(time), ordered))
-        self._highest = list(accumulate(ordered, partial(max, key=attrgetter(value))))
+    For example, it can find the highest revision that any operation had returned before a write started.
+
+    Args:
+        value_field: the `Operation` attribute to maximize, such as "revision".
+        time_field: the `Operation` attribute to use as the time, "start" or "end".
+    """
+
+    def __init__(self, operations: Iterable[Operation], value_field: str, time_field: str) -> None:
+        ordered = sorted(operations, key=attrgetter(time_field))
+        self._times = list(map(attrgetter(time_field), ordered))
+        self._maxima = list(accumulate(ordered, partial(max, key=attrgetter(value_field))))
 
     def before(self, time: float) -> Operation | None:
-        """None if no operation had happened."""
+        """Return the operation with the maximum among those strictly before `time`, or None if there are none."""
         count = bisect_left(self._times, time)
-        return self._highest[count - 1] if count else None
+        return self._maxima[count - 1] if count else None

@@ -1,4 +1,11 @@
-"""The checkers of locks, watches and leases. docs/locks.md has the promises."""
+"""Checks a recorded client history against the guarantees for locks, watches and leases (see docs/locks.md).
+
+Each checker yields the violations that it finds. It takes an `Evidence` object, which indexes the recorded operations
+and lists each key's changes in revision order. A change's `writer` is the operation that caused it, and its `witnesses`
+are all the operations that reported it. `is_writer_certain` is false if several writes could have caused the change.
+
+An `Operation` is one action or observation of a client, with a `start` time and an `end` time.
+"""
 
 from __future__ import annotations
 
@@ -10,100 +17,132 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any
 
-from raftkv.testing.checkers.changes import Evidence, Highest
+from raftkv.testing.checkers.changes import Evidence, RunningMaximum
 from raftkv.testing.checkers.history import Operation
 from raftkv.testing.checkers.result import Violation
 
 
-def _grouped(operations: Iterable[Operation], field: str) -> dict[Any, list[Operation]]:
+def _group_by(operations: Iterable[Operation], field: str) -> dict[Any, list[Operation]]:
     groups = defaultdict(list)
-    for each in operations:
-        groups[getattr(each, field)].append(each)
+    for op in operations:
+        groups[getattr(op, field)].append(op)
     return groups
 
 
 def fenced_locks(evidence: Evidence) -> Iterator[Violation]:
-    """A lock has one holder at a time, its tokens grow, and no holder's write takes effect after the next has begun."""
-    holds = _grouped(evidence.done("hold"), "key")
-    for of_lock in holds.values():
-        for earlier, later in pairwise(sorted(of_lock, key=attrgetter("start", "fence"))):
+    """Check mutual exclusion and fencing.
+
+    A lock must have one holder at a time, and its fencing token (`fence`) must never decrease. A holder's write must
+    not take effect after the next holder has acquired the lock. A "hold" operation spans a period in which a client
+    held a lock.
+    """
+    holds_by_lock = _group_by(evidence.successful("hold"), "key")
+    for lock_holds in holds_by_lock.values():
+        for earlier, later in pairwise(sorted(lock_holds, key=attrgetter("start", "fence"))):
             if later.start < earlier.end:
                 yield Violation("two clients held one lock at the same time", (earlier, later))
-            elif later.fence < earlier.fence:  # a lock that is handed over keeps its token
+            # Equal tokens are allowed. A client can pass a held lock to another client, and the token stays the same.
+            elif later.fence < earlier.fence:
                 yield Violation("a later holder got a lower fencing token", (earlier, later))
-    holders = {name: Highest(of_lock, "fence", "start") for name, of_lock in holds.items()}
-    newest: dict[str, Operation] = {}  # by lock: the write with the highest token so far
+    # `RunningMaximum.before(time)` returns the highest-token hold that began before `time`.
+    highest_token_holders = {
+        name: RunningMaximum(lock_holds, value_field="fence", time_field="start")
+        for name, lock_holds in holds_by_lock.items()
+    }
+    highest_token_writes: dict[str, Operation] = {}  # lock name -> the write with the highest token so far
     changes = [change for key in evidence.keys.values() for change in key.changes if change.is_writer_certain]
     for change in sorted(changes, key=attrgetter("revision")):
         write = change.writer
-        if write is None or not write.lock:
+        if write is None or not write.lock:  # `lock` names the lock under which the client wrote
             continue
-        successors = (
-            newest.get(write.lock),
-            holders[write.lock].before(write.start) if write.lock in holders else None,
+        # The writer had lost the lock if a higher token was already in use. Look for such a token among the writes at
+        # earlier revisions, and among the holds that began before this write.
+        possible_newer_holders = (
+            highest_token_writes.get(write.lock),
+            highest_token_holders[write.lock].before(write.start) if write.lock in highest_token_holders else None,
         )
-        if successor := next((each for each in successors if each and each.fence > write.fence), None):
-            yield Violation("a write of a former holder took effect: it needs the lock's guard", (successor, write))
+        if newer_holder := next((op for op in possible_newer_holders if op and op.fence > write.fence), None):
+            yield Violation("a former holder's write took effect; it needs the lock's guard", (newer_holder, write))
         else:
-            newest[write.lock] = write
+            highest_token_writes[write.lock] = write
 
 
 def complete_watches(evidence: Evidence) -> Iterator[Violation]:
-    """A watch delivers each change of its keys once, in order, and no other."""
-    events = _grouped(evidence.done("event"), "watch")
-    names = sorted(evidence.keys)
-    for watch in evidence.done("watch"):
-        delivered: dict[tuple[str, int], Operation] = {}
-        last: Operation | None = None
+    """Check that each watch delivers exactly the changes under its prefix, once each and in order."""
+    events = _group_by(evidence.successful("event"), "watch")  # the `watch` field is the watch's id
+    sorted_keys = sorted(evidence.keys)
+    for watch in evidence.successful("watch"):
+        delivered_events: dict[tuple[str, int], Operation] = {}  # (key, revision) -> event
+        previous_event: Operation | None = None
         for event in sorted(events[watch.watch], key=attrgetter("start")):
-            if twin := delivered.get((event.key, event.revision)):
-                yield Violation("a watch delivered a change twice", (twin, event))
-            elif last is not None and event.revision < last.revision:
-                yield Violation("a watch delivered changes out of order", (last, event))
+            if duplicate := delivered_events.get((event.key, event.revision)):
+                yield Violation("a watch delivered a change twice", (duplicate, event))
+            elif previous_event is not None and event.revision < previous_event.revision:
+                yield Violation("a watch delivered changes out of order", (previous_event, event))
             elif event.revision < watch.start_revision or not event.key.startswith(watch.key):
-                yield Violation("a watch delivered a change that it was not asked for", (watch, event))
-            delivered[event.key, event.revision] = last = event
-        # Without a start revision, a watch begins at a moment that only its first event tells.
-        first = watch.start_revision or min((revision for _, revision in delivered), default=math.inf)
-        for index in range(bisect_left(names, watch.key), len(names)):
-            if not names[index].startswith(watch.key):
+                yield Violation("a watch delivered a change outside its requested range", (watch, event))
+            delivered_events[event.key, event.revision] = previous_event = event
+        # If the watch has no start revision, check from the revision of its first event.
+        first_revision = watch.start_revision or min((revision for _, revision in delivered_events), default=math.inf)
+        for index in range(bisect_left(sorted_keys, watch.key), len(sorted_keys)):
+            if not sorted_keys[index].startswith(watch.key):
                 break
-            changes = evidence.keys[names[index]].changes
+            changes = evidence.keys[sorted_keys[index]].changes
+            # The watch should have delivered every change up to and including `watch.revision`.
             begin, end = (
-                bisect_left(changes, each, key=attrgetter("revision")) for each in (first, watch.revision + 1)
+                bisect_left(changes, revision, key=attrgetter("revision"))
+                for revision in (first_revision, watch.revision + 1)
             )
             for change in changes[begin:end]:
-                if (names[index], change.revision) not in delivered:
+                if (sorted_keys[index], change.revision) not in delivered_events:
                     yield Violation("a watch missed a change", (watch, change.witnesses[0]))
 
 
 def no_lease_ended_early(evidence: Evidence) -> Iterator[Violation]:
-    """The keys of a lease stay for as long as its holder was promised, unless a client revokes it or deletes them."""
-    promises = {
-        lease: max(group, key=attrgetter("end")) for lease, group in _grouped(evidence.done("lease"), "lease").items()
+    """Check that a lease's keys do not disappear before the lease is due to expire.
+
+    It is not a violation if a client revoked the lease or deleted the keys.
+    """
+    # The `end` of a "lease" operation is the time until which the lease is guaranteed to live.
+    guarantees = {
+        lease: max(group, key=attrgetter("end"))
+        for lease, group in _group_by(evidence.successful("lease"), "lease").items()
     }
-    revokes = _grouped((each for each in evidence.by_kind["revoke"] if each.outcome != "failed"), "lease")
-    for lease, sign in _signs_of_ends(evidence):
-        promise = promises.get(lease)
-        if promise and sign.end < promise.end and not any(each.start <= sign.end for each in revokes[lease]):
-            del promises[lease]
-            yield Violation(f"a lease ended at least {promise.end - sign.end:.3f} s early", (promise, sign))
+    revokes = _group_by((op for op in evidence.by_kind["revoke"] if op.outcome != "failed"), "lease")
+    for lease, observation in _observed_lease_ends(evidence):
+        guarantee = guarantees.get(lease)
+        if (
+            guarantee
+            and observation.end < guarantee.end
+            and not any(op.start <= observation.end for op in revokes[lease])
+        ):
+            del guarantees[lease]  # report each lease only once
+            yield Violation(
+                f"a lease ended at least {guarantee.end - observation.end:.3f} s early", (guarantee, observation)
+            )
 
 
-def _signs_of_ends(evidence: Evidence) -> Iterator[tuple[int, Operation]]:
-    """Leases, each with an operation that shows that it had ended."""
+def _observed_lease_ends(evidence: Evidence) -> Iterator[tuple[int, Operation]]:
+    """Yield a (lease id, operation) pair for each operation that proves that a lease no longer existed."""
     yield from ((put.lease, put) for put in evidence.by_kind["put"] if put.error == "LeaseNotFound")
-    for key in evidence.keys.values():
-        absences = sorted(key.absences, key=attrgetter("start"))
-        for index, change in enumerate(key.changes):
+    for key_history in evidence.keys.values():
+        absences = sorted(key_history.absences, key=attrgetter("start"))  # operations that found the key missing
+        for index, change in enumerate(key_history.changes):
             if change.writer is None or not change.writer.lease or not change.is_writer_certain:
                 continue
-            signs, until = [], key.unseen_delete_from  # after `until`, something else may have removed the key
-            for following in key.changes[index + 1 : index + 2]:
-                if following.writer is not None:
-                    until = min(until, following.writer.start)
-                elif following.value is None:
-                    signs += following.witnesses
-            first = bisect_right(absences, min(each.end for each in change.witnesses), key=attrgetter("start"))
-            signs += absences[first : first + 1]
-            yield from ((change.writer.lease, sign) for sign in signs if sign.end < until)
+            # This change attached the key to a lease. A later absence proves that the lease ended, but only before
+            # `cutoff_time`. After `cutoff_time`, another write may have removed the key.
+            # An "unobserved" delete has an unknown outcome and matches no observed change.
+            observations, cutoff_time = [], key_history.earliest_unobserved_delete
+            for next_change in key_history.changes[index + 1 : index + 2]:
+                if next_change.writer is not None:
+                    cutoff_time = min(cutoff_time, next_change.writer.start)
+                elif next_change.value is None:  # the key was deleted, but not by a recorded operation
+                    observations += next_change.witnesses
+            first_later_absence = bisect_right(
+                absences, min(op.end for op in change.witnesses), key=attrgetter("start")
+            )
+            observations += absences[first_later_absence : first_later_absence + 1]
+            yield from (
+                (change.writer.lease, observation) for observation in observations if observation.end < cutoff_time
+            )

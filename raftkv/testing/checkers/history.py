@@ -1,4 +1,7 @@
-"""A history: what clients have asked and seen, and when. It records calls of both clients of the SDK."""
+"""Records client operations with their results and timing, as input for the consistency checkers.
+
+Recording works with both `Client` and `AsyncClient`.
+"""
 
 from __future__ import annotations
 
@@ -17,36 +20,43 @@ from raftkv.client.results import DeleteResult, Event, KeyValue, PutResult
 from raftkv.private_files import opener
 from raftkv.user_text import read_text
 
-Kind = Literal["put", "delete", "get", "hold", "lease", "revoke", "watch", "event"]
+OperationKind = Literal["put", "delete", "get", "hold", "lease", "revoke", "watch", "event"]
 Outcome = Literal["ok", "failed", "unknown"]
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Operation:
-    """One thing that a client did or saw. docs/chaos.md says which fields each kind has."""
+    """One action or observation of a client. docs/chaos.md lists the fields that apply to each kind.
 
-    kind: Kind
+    Most kinds are requests. The exceptions are:
+
+    - "hold": a period in which the client held a lock.
+    - "lease": a period in which a lease was guaranteed to be alive.
+    - "event": a change delivered by a watch.
+    """
+
+    kind: OperationKind
     key: str
     start: float
     end: float
     outcome: Outcome = "ok"
-    """`failed`: certainly not done. `unknown`: perhaps done, at any time after `start`."""
+    """`failed` means definitely not applied. `unknown` means possibly applied, at any time after `start`."""
     value: str | None = None
     """None for a key that is absent or was deleted."""
     revision: int = 0
-    """Of the change that was made, read or reported. For a watch: up to where it has delivered all events."""
+    """The revision that was written or observed. For a watch, the revision up to which all events were delivered."""
     version: int = 0
-    if_revision: int | None = None
-    start_revision: int = 0
-    lease: int = 0
-    lock: str = ""
-    fence: int = 0
-    watch: str = ""
+    if_revision: int | None = None  # the mod revision that a conditional write requires; 0 means "key must be absent"
+    start_revision: int = 0  # the first revision that a watch requested
+    lease: int = 0  # lease id
+    lock: str = ""  # name of the lock held during a write
+    fence: int = 0  # the lock's fencing token
+    watch: str = ""  # id that links a watch to its events
     client: str = ""
-    error: str = ""
+    error: str = ""  # class name of the exception, if the request raised one
 
     def answer(self, result: KeyValue | PutResult | DeleteResult | None) -> None:
-        """Record what the SDK's call has returned."""
+        """Mark the operation as successful and record the SDK's result."""
         self.outcome = "ok"
         if isinstance(result, KeyValue):
             self.value, self.revision, self.version = _text(result.value), result.mod_revision, result.version
@@ -54,54 +64,56 @@ class Operation:
             self.revision = result.revision
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields that are not at their default."""
-        return {name: value for name, each in _FIELDS.items() if (value := getattr(self, name)) != each.default}
+        """Return the fields that differ from their defaults."""
+        return {name: value for name, field in _FIELDS.items() if (value := getattr(self, name)) != field.default}
 
     def __str__(self) -> str:
-        shown = ("kind", "key", "start", "end", "client")
-        rest = " ".join(f"{name}={value!r:.60}" for name, value in self.as_dict().items() if name not in shown)
-        absent = "absent" if self.kind in ("get", "event") and self.value is None else ""
+        leading_fields = ("kind", "key", "start", "end", "client")
+        other_fields = " ".join(
+            f"{name}={value!r:.60}" for name, value in self.as_dict().items() if name not in leading_fields
+        )
+        absent_marker = "absent" if self.kind in ("get", "event") and self.value is None else ""
         words = (
             f"{self.start:.4f} to {self.end:.4f}",
             self.client,
             self.kind,
             self.key and repr(self.key),
-            absent,
-            rest,
+            absent_marker,
+            other_fields,
         )
         return " ".join(filter(None, words))
 
 
 _FIELDS = {field.name: field for field in dataclasses.fields(Operation)}
 _JSON_TYPES = {"str": (str,), "int": (int,), "float": (int, float), "None": (type(None),)}
-_CHOICES = {"kind": get_args(Kind), "outcome": get_args(Outcome)}
+_CHOICES = {"kind": get_args(OperationKind), "outcome": get_args(Outcome)}
 
 
-class _Lock(Protocol):
+class _LockLike(Protocol):
     @property
     def fence(self) -> int: ...
     @property
     def held(self) -> bool: ...
 
 
-class _Lease(Protocol):
+class _LeaseLike(Protocol):
     @property
     def id(self) -> int: ...
     def remaining(self) -> float: ...
 
 
 class History:
-    """Operations, in any order. Any number of tasks and threads may record them.
+    """An unordered collection of operations. Multiple tasks and threads may record into it concurrently.
 
     Args:
-        clock: one clock for all clients. The default is the same in all processes of a machine.
+        clock: the time source, which all clients must share. The default is consistent across processes on one machine.
     """
 
     def __init__(self, operations: Iterable[Operation] = (), clock: Callable[[], float] = time.monotonic) -> None:
         self.operations = list(operations)
         self.clock = clock
-        self._holds: dict[tuple[str, int, str], Operation] = {}
-        self._leases: dict[int, Operation] = {}
+        self._holds: dict[tuple[str, int, str], Operation] = {}  # keyed by (lock name, fencing token, client)
+        self._leases: dict[int, Operation] = {}  # keyed by lease id
 
     def __iter__(self) -> Iterator[Operation]:
         return iter(self.operations)
@@ -114,25 +126,34 @@ class History:
         value: str | bytes | None = None,
         **fields: Any,
     ) -> Iterator[Operation]:
-        """Record the call that the block makes. Pass its result to `answer`. An exception is recorded, and passes.
+        """Record the request made inside the `with` block.
+
+        The block receives an `Operation`, and must call `operation.answer(result)` with the request's result. An SDK
+        error is recorded and re-raised.
 
         Args:
-            fields: `client`, `if_revision`, `lease`; `lock` and `fence` for a write by the holder of a lock.
+            fields: extra `Operation` fields, such as `client`, `if_revision` and `lease`. For a write made while
+                holding a lock, also pass `lock` and `fence`.
         """
         operation = self._add(kind, key, outcome="unknown", value=None if value is None else _text(value), **fields)
         try:
             yield operation
         except RaftkvError as error:
             if operation.outcome != "ok":
+                # If the client is closed while a write is in flight, the SDK sets `perhaps_done` on the error.
                 perhaps_done = isinstance(error, OutcomeUnknown) or getattr(error, "perhaps_done", False)
                 operation.outcome, operation.error = "unknown" if perhaps_done else "failed", type(error).__name__
             raise
         finally:
             operation.end = self.clock()
 
-    def held(self, name: str, lock: _Lock, client: str = "") -> None:
-        """Record that a lock is held now, if it is. Call it after the lock is acquired, and before it is released."""
-        now = self.clock()  # first: a lock that is held a moment later was held at this time too
+    def held(self, name: str, lock: _LockLike, client: str = "") -> None:
+        """Record that `lock` is held at this moment. Do nothing if it is not held.
+
+        Call this after acquiring the lock and again before releasing it. The two calls mark the start and the end of
+        one "hold" operation.
+        """
+        now = self.clock()  # read the clock first: if the check below passes, the lock was also held at `now`
         if lock.held:
             holder = (name, lock.fence, client)
             if holder not in self._holds:
@@ -140,55 +161,58 @@ class History:
                 self.operations.append(self._holds[holder])
             self._holds[holder].end = now
 
-    def alive(self, lease: _Lease, client: str = "") -> None:
-        """Record until when a lease is promised to live. If you revoke it before, record that with `call`."""
+    def alive(self, lease: _LeaseLike, client: str = "") -> None:
+        """Record how long the lease is guaranteed to stay alive.
+
+        If you revoke the lease early, also record the revocation with `call("revoke", ...)`.
+        """
         now = self.clock()
         if remaining_s := lease.remaining():
             if lease.id not in self._leases:
                 self._leases[lease.id] = self._add("lease", "", lease=lease.id, client=client)
-            promise = self._leases[lease.id]
-            promise.end = max(promise.end, now + remaining_s)
+            lease_operation = self._leases[lease.id]
+            lease_operation.end = max(lease_operation.end, now + remaining_s)
 
     def watch(self, prefix: str | bytes, start_revision: int, client: str = "") -> Callable[[Event], None]:
-        """Record a watch of all keys with a prefix. Returns a function to call with each of its events."""
+        """Record a prefix watch. Return a function that you must call with each event."""
         watch = self._add("watch", prefix, start_revision=start_revision, watch=uuid.uuid4().hex[:8], client=client)
 
         def record(event: Event) -> None:
-            seen = self._add("event", event.key, revision=event.revision, watch=watch.watch, client=client)
+            event_operation = self._add("event", event.key, revision=event.revision, watch=watch.watch, client=client)
             if event.kind == "put":
-                seen.answer(event.item)
-            # More events of this revision may follow.
-            watch.end, watch.revision = seen.end, max(watch.revision, event.revision - 1)
+                event_operation.answer(event.item)
+            # More events of this revision may follow, so only the previous revision is known to be complete.
+            watch.end, watch.revision = event_operation.end, max(watch.revision, event.revision - 1)
 
         return record
 
     def save(self, path: Path | str) -> None:
         """Write a file with one JSON object for each operation, readable by its owner only."""
         with open(path, "w", encoding="utf-8", opener=opener) as file:
-            file.writelines(json.dumps(each.as_dict()) + "\n" for each in self)
+            file.writelines(json.dumps(operation.as_dict()) + "\n" for operation in self)
 
     @classmethod
     def load(cls, *paths: Path | str) -> History:
-        """Read files as `save` writes them, as one history.
+        """Load files written by `save` and merge them into one history.
 
         Raises:
             OSError: a file cannot be read.
-            ValueError: a line is wrong. The message names file, line and field.
+            ValueError: a line is invalid. The message identifies the file, line and field.
         """
         history = cls()
         for path in paths:
-            place = str(path)
+            location = str(path)
             try:
-                for number, line in enumerate(read_text(Path(path)).split("\n"), 1):
-                    place = f"{path}, line {number}"
+                for line_number, line in enumerate(read_text(Path(path)).split("\n"), 1):
+                    location = f"{path}, line {line_number}"
                     if line.strip():
-                        history.operations.append(_operation(json.loads(line)))
+                        history.operations.append(_parse_operation(json.loads(line)))
             except ValueError as error:
-                reason = f"it is no JSON: {error.msg}" if isinstance(error, json.JSONDecodeError) else error
-                raise ValueError(f"{place}: {reason}") from None
+                reason = f"it is not valid JSON: {error.msg}" if isinstance(error, json.JSONDecodeError) else error
+                raise ValueError(f"{location}: {reason}") from None
         return history
 
-    def _add(self, kind: Kind, key: str | bytes, **fields: Any) -> Operation:
+    def _add(self, kind: OperationKind, key: str | bytes, **fields: Any) -> Operation:
         now = self.clock()
         operation = Operation(kind, _text(key), now, now, **fields)
         self.operations.append(operation)
@@ -199,20 +223,20 @@ def _text(data: str | bytes) -> str:
     return data if isinstance(data, str) else data.decode("utf-8", "surrogateescape")
 
 
-def _operation(fields: object) -> Operation:
-    """The operation of a line in a file. Raises ValueError."""
+def _parse_operation(fields: object) -> Operation:
+    """Build an operation from one decoded JSON line. Raise ValueError if it is invalid."""
     if not isinstance(fields, dict):
-        raise ValueError("it is no JSON object")
+        raise ValueError("it is not a JSON object")
     for name, value in fields.items():
         if name not in _FIELDS:
             raise ValueError(f"unknown field {name!r} (known: {', '.join(_FIELDS)})")
         if name in _CHOICES:
             if value not in _CHOICES[name]:
                 raise ValueError(f"{name}: {value!r} is not one of {', '.join(_CHOICES[name])}")
-        elif not any(type(value) in _JSON_TYPES[each] for each in str(_FIELDS[name].type).split(" | ")):
+        elif not any(type(value) in _JSON_TYPES[type_name] for type_name in str(_FIELDS[name].type).split(" | ")):
             raise ValueError(f"{name}: {value!r} is not {_FIELDS[name].type}")
-    if missing := [name for name in ("kind", "start", "end") if name not in fields]:
-        raise ValueError(f"{missing[0]} is missing")
+    if missing_fields := [name for name in ("kind", "start", "end") if name not in fields]:
+        raise ValueError(f"{missing_fields[0]} is missing")
     operation = Operation(**{"key": "", **fields})
     if not -math.inf < operation.start <= operation.end:
         raise ValueError(f"end: {operation.end} is before start")

@@ -1,4 +1,4 @@
-"""What the checkers have found."""
+"""Result types of the consistency checkers."""
 
 from __future__ import annotations
 
@@ -7,47 +7,49 @@ from typing import Any
 
 from raftkv.testing.checkers.history import Operation
 
-SHOWN_MAX = 3  # violations of one checker in a text; one bug usually causes many
+SHOWN_MAX = 3  # maximum violations to display per checker; a single bug usually causes many
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A broken promise, and the few operations that prove it."""
+    """A violated guarantee, with the operations as evidence."""
 
     text: str
     operations: tuple[Operation, ...] = ()
 
     def __str__(self) -> str:
-        return "\n".join([self.text, *(f"  {each}" for each in self.operations)])
+        return "\n".join([self.text, *(f"  {operation}" for operation in self.operations)])
 
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The result of one checker. It has checked `checked` things, which are called `unit`."""
+    """The result of one checker."""
 
     name: str
-    checked: int
-    unit: str
+    checked: int  # number of items checked
+    unit: str  # plural noun for those items, such as "puts"
     violations: tuple[Violation, ...]
 
     @property
     def word(self) -> str:
-        """The result in one word. A checker that had nothing to check has proved nothing."""
+        """A one-word status: "VIOLATED", "holds", or "untested" if there was nothing to check."""
         return "VIOLATED" if self.violations else "holds" if self.checked else "untested"
 
     @property
     def summary(self) -> str:
-        """The counts, as text."""
+        """The item count and the violation count, as text."""
         return f"{self.checked:,} {self.unit}" + (f"; violations: {len(self.violations):,}" if self.violations else "")
 
     def __str__(self) -> str:
-        proofs = [f"    {line}" for each in self.violations[:SHOWN_MAX] for line in str(each).splitlines()]
-        return "\n".join([f"{self.word:<9} {self.name:<22} {self.summary}", *proofs])
+        example_lines = [
+            f"    {line}" for violation in self.violations[:SHOWN_MAX] for line in str(violation).splitlines()
+        ]
+        return "\n".join([f"{self.word:<9} {self.name:<22} {self.summary}", *example_lines])
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The results of all checkers. It is true if none has found a violation."""
+    """The results of all checkers. A verdict is truthy if there are no violations."""
 
     results: tuple[CheckResult, ...]
 
@@ -67,14 +69,14 @@ class Verdict:
         return "No violation found" if self.ok else f"Violated: {', '.join(self.violated)}"
 
     def as_dict(self) -> dict[str, Any]:
-        """Plain values, for JSON."""
+        """Return a JSON-serializable summary."""
         checks = {
-            each.name: {
-                "checked": each.checked,
-                "violations": len(each.violations),
-                "examples": list(map(str, each.violations[:SHOWN_MAX])),
+            result.name: {
+                "checked": result.checked,
+                "violations": len(result.violations),
+                "examples": list(map(str, result.violations[:SHOWN_MAX])),
             }
-            for each in self.results
+            for result in self.results
         }
         return {"ok": self.ok, "checks": checks}
 

@@ -1,4 +1,4 @@
-"""Runs the checkers on a history."""
+"""Runs all consistency checkers on a recorded history of client operations."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from raftkv.testing.checkers.changes import Evidence
 from raftkv.testing.checkers.history import Operation
 from raftkv.testing.checkers.result import CheckResult, Verdict, Violation
 
-# name: (the checker, the kinds of operations that it counts, what they are called)
+# Checker name -> (checker function, operation kinds, unit). The report counts the successful operations of those kinds,
+# as in "120 puts". Three kinds are not requests:
+# - "hold" is a period in which a client held a lock.
+# - "lease" is a period in which a lease was certainly alive.
+# - "event" is a watch event.
 _CHECKERS: dict[str, tuple[Callable[[Evidence], Iterable[Violation]], tuple[str, ...], str]] = {
     "linearizable keys": (keys.linearizable_keys, ("get", "put", "delete"), "reads and writes"),
     "exactly-once writes": (keys.exactly_once_writes, ("put",), "puts"),
@@ -22,11 +26,11 @@ CHECKERS = tuple(_CHECKERS)
 
 
 def check(history: Iterable[Operation]) -> Verdict:
-    """Run all checkers. The time grows as n log n with the number of operations."""
+    """Run all checkers and return their verdict. Takes O(n log n) time for n operations."""
     evidence = Evidence(history)
     return Verdict(
         tuple(
-            CheckResult(name, len(evidence.done(*kinds)), unit, tuple(checker(evidence)))
+            CheckResult(name, len(evidence.successful(*kinds)), unit, tuple(checker(evidence)))
             for name, (checker, kinds, unit) in _CHECKERS.items()
         )
     )

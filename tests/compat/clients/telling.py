@@ -22,12 +22,15 @@ Story = Callable[[str, list[str]], Coroutine[Any, Any, None] | None]
 
 
 def main(stories: Mapping[str, Story]) -> None:
-    """Run the story that the command line names."""
+    """Run the story that the command line names, and end the process."""
     story, prefix, *endpoints = sys.argv[1:]
     done = stories[story](prefix, endpoints)
     if inspect.iscoroutine(done):
         asyncio.run(done)
     print("told", flush=True)
+    # Skip the interpreter's shutdown, which tests nothing of the server. These clients have native threads that are
+    # still running, and etcd-client-py aborts about one shutdown in 300 on a busy machine.
+    os._exit(0)
 
 
 def credentials() -> tuple[str, str]:

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv import AsyncClient, Client, Closed, ConfigError, QuotaExceeded, RequestTooLarge, Unavailable
 from raftkv.local import LocalCluster
-from raftkv.local.faults.proxy import Conditions, Link, Proxy
+from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
 from raftkv.recipes import base_cache
 from raftkv.recipes.blocking import cache as blocking
 from raftkv.recipes.cache import Cache
@@ -244,7 +244,7 @@ async def test_changes_that_were_compacted_while_the_cache_was_cut_off(other: As
         assert await cache.get("k") == "old"
         for way in ways:
             way.link.set(Conditions(reset=1.0))  # the events that wait in the old connections are lost
-            way.link = Link()
+            way.link = ProxiedLink()
         await eventually(lambda: cache.get("k"), "new")
 
 

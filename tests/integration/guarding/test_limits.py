@@ -57,7 +57,7 @@ async def test_wrong_numbers_are_refused(client: AsyncClient) -> None:
     with pytest.raises(ConfigError, match="burst of 20"):
         await changed.allow()
     await client.put("api/.rate-limit/bucket", "[]")
-    with pytest.raises(ConfigError, match="no token bucket"):
+    with pytest.raises(ConfigError, match="not a token bucket"):
         await changed.allow()
     await client.delete("api/", prefix=True)
     assert await changed.allow(30)

@@ -28,6 +28,12 @@ def test_bounded_reads_see_what_they_must(blocking_client: Client) -> None:
         assert own.revision >= written
         assert own.get("k").mod_revision == written
         assert blocking_client.range("k", max_staleness=0.05).age <= 0.05
+        assert 0 <= blocking_client.get("k", min_revision=written, max_staleness=0.05).age <= 0.05
+    assert blocking_client.get("k").age is None
+    assert blocking_client.get("k") == own.get("k")
+    written = own.put("k2", "").revision
+    first, second = blocking_client.scan("k", page_size=1, min_revision=written, max_staleness=5)
+    assert 0 <= first.age == second.age <= 5
     assert own.range("k", serializable=False).age == 0
     assert own.range("k", serializable=True).age == math.inf
     assert own.get("k", max_staleness=1e308) is not None
@@ -71,6 +77,7 @@ def test_a_node_that_missed_a_write_does_not_hide_it(raftkv_cluster: LocalCluste
 def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
     client = raftkv_client.with_options(timeout=30)
     client.put("k", "old")
+    client.put("k2", "old")
     asked = client.call(RANGE, RangeRequest(key=b"k", max_staleness_us=1), Purpose.STALE_READ).header.member_id
     name = next(member.name for member in client.cluster.members() if member.id == asked)
     raftkv_cluster.inject("partition", name)
@@ -82,6 +89,8 @@ def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raft
             missed_s = time.monotonic() - acknowledged
             found = direct.range("", prefix=True, max_staleness=3600)
             assert (found.items[0].text, found.age >= missed_s) == ("old", True)
+            items = [*found, direct.get("k", max_staleness=3600), *direct.scan("k", page_size=1, max_staleness=3600)]
+            assert [(item.text, item.age >= missed_s) for item in items] == [("old", True)] * 5
             with pytest.raises(Unavailable):
                 direct.get("k", min_revision=client.revision, timeout=0.3)
     finally:

@@ -13,6 +13,7 @@ import pytest
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, InvalidRequest, Key, LockLost, LockTimeout, Put
 from raftkv.client.calls.context import ClientContext
 from raftkv.recipes import blocking, current_attempt, once
+from raftkv.recipes.shared_leases import worker_lease
 from tests.integration.workflows.faults import expire_owners, lose_answers, running
 
 pytestmark = pytest.mark.integration
@@ -94,6 +95,101 @@ async def test_it_costs_one_round_trip_more_than_the_functions_write(
     assert len(calls) == 2
     await call("a")
     assert len(calls) == 3
+
+
+def hold_back_stores(client: AsyncClient) -> tuple[asyncio.Event, list[object]]:
+    """Delay all transactions after the claim until the event is set. The list collects the completed transactions."""
+    gate, completed, commit = asyncio.Event(), [], client.commit
+
+    async def gated_commit(*args: Any, **options: Any) -> object:
+        if completed:
+            await gate.wait()
+        completed.append(await commit(*args, **options))
+        return completed[-1]
+
+    client.commit = gated_commit
+    return gate, completed
+
+
+async def echo(id: str, answer: str) -> str:
+    return answer
+
+
+async def test_an_early_answer_costs_one_round_trip_and_close_stores_it(
+    client: AsyncClient, other: AsyncClient
+) -> None:
+    clone = client.with_options(timeout=40)
+    call = once(clone, key="id", ttl=60, wait_until_stored=False)(echo)
+    await once(client, key="id", ttl=60)(echo)("gets the leases", "")
+    gate, _ = hold_back_stores(clone)
+    calls_before = client.stats().calls
+    assert await call("a", "first") == "first"
+    assert client.stats().calls - calls_before == 1
+    closing = asyncio.create_task(client.close())
+    with pytest.raises(LockTimeout):
+        await once(other, key="id", timeout=0.1)(echo)("a", "second")
+    gate.set()
+    await closing
+    assert await once(other, key="id")(echo)("a", "second") == "first"
+
+
+@pytest.mark.parametrize("reason", ["default", "write", "require", "overdue renewal"])
+async def test_when_the_caller_waits_for_the_store(client: AsyncClient, reason: str) -> None:
+    @once(client, key="id", ttl=600, **({} if reason == "default" else {"wait_until_stored": False}))
+    async def work(id: str) -> None:
+        if reason == "write":
+            current_attempt().write(Put("k"))
+        elif reason == "require":
+            current_attempt().require(Key("k").version == 0)
+        elif reason == "overdue renewal":
+            worker_lease(client, 600).lease.confirmed -= 301
+
+    gate, completed = hold_back_stores(client)
+    gate.set()
+    await work("a")
+    assert len(completed) == 2
+
+
+async def test_an_early_answer_is_lost_with_its_lease(
+    client: AsyncClient, other: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    gate, _ = hold_back_stores(client)
+    assert await once(client, key="id", ttl=60, wait_until_stored=False)(echo)("a", "first") == "first"
+    await expire_owners(other)
+    assert await once(other, key="id")(echo)("a", "second") == "second"
+    gate.set()
+    await client.close()
+    assert "'a' may run again" in caplog.text
+    assert await once(other, key="id")(echo)("a", "third") == "second"
+
+
+async def test_closing_a_blocking_client_stores_early_answers(threaded: Client, other: AsyncClient) -> None:
+    assert blocking.once(threaded, key="id", name="n", wait_until_stored=False)(lambda id: "first")("a") == "first"
+    threaded.close()
+    assert await once(other, key="id", name="n")(echo)("a", "second") == "first"
+
+
+async def test_a_call_does_not_wait_for_itself(client: AsyncClient, threaded: Client) -> None:
+    @once(client, key="id")
+    async def nest(id: str, *inner_ids: str) -> str:
+        return await asyncio.create_task(nest(*inner_ids)) if inner_ids else id
+
+    @blocking.once(threaded, key="id")
+    def recurse(id: str) -> None:
+        recurse(id)
+
+    with pytest.raises(ConfigError, match="called itself"):
+        await nest("a", "b", "a")
+    assert await nest("a", "b", "c") == "c"
+    with pytest.raises(ConfigError, match="called itself"):
+        recurse("a")
+
+
+async def test_clones_share_their_leases(client: AsyncClient) -> None:
+    leases_before = set(await client.leases())
+    for number in range(5):
+        await once(client.with_options(timeout=40).with_options(), key="id", ttl=60)(Work().do)(number)
+    assert len(set(await client.leases()) - leases_before) == 2  # one for the worker, one for the answers
 
 
 async def test_lost_answers_repeat_nothing(client: AsyncClient) -> None:

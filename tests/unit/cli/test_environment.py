@@ -13,7 +13,7 @@ MEMBERS = "n1=a:1,n2=b:1"
 
 
 def found(given: tuple[str, ...] = ("name", "data_dir"), **environment: str) -> list[tuple[str, bool]]:
-    return [(each.text, each.harms) for each in find_suspects(_SETTINGS, given, "n1", environment)]
+    return [(each.text, each.blocks_first_start) for each in find_suspects(_SETTINGS, given, "n1", environment)]
 
 
 @pytest.mark.parametrize(
@@ -42,7 +42,7 @@ def test_a_misspelt_variable_is_harmless_if_the_setting_is_given() -> None:
 
 def test_a_variable_of_another_tool_gives_only_a_warning() -> None:
     ((text, harms),) = found(RAFTKV_VERSION="1.2")
-    assert "'RAFTKV_VERSION' is no variable of raftkv's" in text
+    assert "'RAFTKV_VERSION' is not a raftkv variable" in text
     assert not harms
 
 
@@ -66,15 +66,15 @@ def test_known_variables_and_those_of_kubernetes_give_no_warning() -> None:
 
 def test_etcds_variables_are_named_if_they_are_for_this_node() -> None:
     ((text, harms),) = found(ETCD_INITIAL_CLUSTER=MEMBERS)
-    assert "raftkv's is RAFTKV_INITIAL_CLUSTER" in text
+    assert "is ignored; use RAFTKV_INITIAL_CLUSTER" in text
     assert harms
     assert not found(ETCD_INITIAL_CLUSTER="other=a:1", ETCD_NAME="other")
-    assert "raftkv's is RAFTKV_NAME" in etcd_hint("name", {"ETCD_NAME": "n1"})
+    assert "is ignored; use RAFTKV_NAME" in etcd_hint("name", {"ETCD_NAME": "n1"})
 
 
 def test_a_command_says_which_variable_was_meant() -> None:
     (text,) = misspelling_warnings((), {"RAFTKV_ENDPOINT": "a:1", "RAFTKV_VERSION": "1", "RAFTKV_DATA_DIR": "d"})
-    assert text == "RAFTKV_ENDPOINT is no variable of raftkv's; did you mean RAFTKV_ENDPOINTS?"
+    assert text == "RAFTKV_ENDPOINT is not a raftkv variable; did you mean RAFTKV_ENDPOINTS?"
     assert not misspelling_warnings(("endpoints",), {"RAFTKV_ENDPOINT": "a:1"})
     assert not misspelling_warnings((), {"RAFTKV_ENDPOINT": "a:1", "RAFTKV_ENDPOINTS": "b:1"})
 

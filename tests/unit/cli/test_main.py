@@ -89,12 +89,12 @@ def test_every_command_of_the_overview_is_there_and_has_help() -> None:
         (["put", "k", "v", "--lease", "xyz"], "'xyz' is not a lease id"),
         (["get", "a", "--prefx"], "--prefix"),
         (["get", "a", "b", "--prefix"], "--prefix takes one key; leave out the range end 'b'"),
-        (["get", "a", "--prefix", "--from-key"], "exclude each other"),
+        (["get", "a", "--prefix", "--from-key"], "are mutually exclusive"),
         (["get", "a", "--limit", "-1"], "-1 is not in the range"),
         (["get", "a", "-o", "yaml"], "'yaml' is not one of"),
-        (["get", "a", "--timeout", "0"], "'0' is not a time above 0"),
-        (["get", "a", "--timeout", "5 apples"], "'5 apples' is not a time above 0"),
-        (["get", "a", "--endpoints", ","], "names no endpoint"),
+        (["get", "a", "--timeout", "0"], "'0' is not a duration above 0"),
+        (["get", "a", "--timeout", "5 apples"], "'5 apples' is not a duration above 0"),
+        (["get", "a", "--endpoints", ","], "must list at least one endpoint"),
         (["get", "a", "--endpoints", "h:port"], "port 'port' is not a number from 1 to 65535"),
         (["compact", "0"], "0 is not in the range"),
         (["cluster", "up", "-n", "0"], "0 is not in the range"),
@@ -126,17 +126,25 @@ SECURE = "https://127.0.0.1:1"
     [
         (["--cacert", "nosuch"], {}, "Invalid value for --cacert: cannot read 'nosuch': No such file or directory"),
         (["--cacert", "."], {}, "Invalid value for --cacert: cannot read '.': Is a directory"),
-        (["--cacert", "empty"], {}, "Invalid value for --cacert: 'empty': no certificate in PEM form in it"),
-        (["--cert", "pem"], {}, "Invalid value for --key: missing: a certificate and its private key go together"),
+        (["--cacert", "empty"], {}, "Invalid value for --cacert: 'empty': no certificate in PEM format was found"),
+        (
+            ["--cert", "pem"],
+            {},
+            "Invalid value for --key: missing: a certificate and its private key must be given together",
+        ),
         (["--key", "pem"], {}, "Invalid value for --cert: missing"),
-        (["--cert", "pem", "--key", "pem"], {}, "Invalid value for --key: 'pem': no private key in PEM form in it"),
+        (
+            ["--cert", "pem", "--key", "pem"],
+            {},
+            "Invalid value for --key: 'pem': no private key in PEM format was found",
+        ),
         (["--key", ""], {}, "Invalid value for '--key': is empty"),
         ([], {"RAFTKV_CACERT": "nosuch", "ETCDCTL_CACERT": "pem"}, "Invalid value for RAFTKV_CACERT: cannot read"),
         ([], {"ETCDCTL_CERT": "pem", "ETCDCTL_KEY": "nosuch"}, "Invalid value for ETCDCTL_KEY: cannot read 'nosuch'"),
         (
             ["--cacert", "pem", "--endpoints", "http://127.0.0.1:1"],
             {},
-            "--cacert is for TLS, and the endpoint http://127.0.0.1:1 is one without",
+            "--cacert is for TLS, but the endpoint http://127.0.0.1:1 does not use TLS",
         ),
         (["--endpoints", "http://127.0.0.1:1,https://127.0.0.1:2"], {}, "is an endpoint without TLS"),
     ],
@@ -249,7 +257,7 @@ def test_a_command_that_is_taken_for_the_name_of_a_lock_gives_a_warning() -> Non
     """`raftkv lock $UNSET -- true`: this holds a lock with the name 'true', and runs nothing."""
     shown = command("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "true")
     assert shown.returncode == 1
-    assert shown.stderr.startswith("Warning: 'true' is taken for NAME and not run, for no NAME stands before --\n")
+    assert shown.stderr.startswith("Warning: 'true' is used as NAME and will not be run, because no NAME precedes --\n")
     shown = command("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "no command")
     assert "Warning" not in shown.stderr
 

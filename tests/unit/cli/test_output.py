@@ -85,8 +85,8 @@ def test_ranges() -> None:
 
 
 def test_hex_is_etcdctls() -> None:
-    assert output.shown_bytes(b"a\x00", hex_=True) == rb"\x61\x00"
-    assert output.shown_bytes(b"a\x00", hex_=False) == b"a\x00"
+    assert output.display_bytes(b"a\x00", hex_=True) == rb"\x61\x00"
+    assert output.display_bytes(b"a\x00", hex_=False) == b"a\x00"
 
 
 def test_the_node_table_shows_what_the_process_is() -> None:
@@ -126,8 +126,8 @@ def test_the_command_that_ends_an_upgraded_cluster_names_its_directory(
     monkeypatch.setenv("RAFTKV_CLUSTER_DIR", str(tmp_path / "default"))
     done = {"event": "done", "to": "raftkv 1", "pid": 7}
     for name, command in (("default", "raftkv cluster down"), ("a b", f"raftkv cluster down --dir '{tmp_path}/a b'")):
-        cluster_upgrade._show(done, "simple", tmp_path / name)
-        assert capsys.readouterr().out == f"all nodes run raftkv 1 (supervisor pid 7); `{command}` ends them\n"
+        cluster_upgrade._show_step(done, "simple", tmp_path / name)
+        assert capsys.readouterr().out == f"all nodes run raftkv 1 (supervisor pid 7); `{command}` stops them\n"
 
 
 def test_log_lines_are_made_readable_and_others_left_alone() -> None:

@@ -78,4 +78,4 @@ def test_after_a_while_the_user_is_told_once_how_to_leave(
     monkeypatch.setattr(catch_up_progress, "fetch_status", lambda _: next(looks))
     monkeypatch.setattr(catch_up_progress, "HINT_AFTER_S", -1.0)
     catch_up_progress.show_until_done(Path(), ["n2"])
-    assert capsys.readouterr().err.count(f"{CLEAR}Ctrl-C ends only the waiting; the nodes run on\n") == 1
+    assert capsys.readouterr().err.count(f"{CLEAR}Press Ctrl-C to stop waiting; the nodes keep running\n") == 1

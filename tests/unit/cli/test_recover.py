@@ -39,8 +39,8 @@ def test_it_says_what_was_found_and_what_comes_next(tmp_path: Path, old: Path) -
     assert (facts["revision"], facts["keys"], facts["last log entry"]) == ("56", "55", "index 60, term 1")
     assert facts["uncommitted"].startswith("10 of the log entries, as far as this node knew; they are kept")
     assert missing[0] == "What may be missing:"
-    assert "acknowledged after this node had received its last log entry" in missing[1][0]
-    assert f"node n3, alone in a new cluster, at revision {BUMP_MIN + 56}." in made[0]
+    assert "acknowledged after this node received its last log entry" in missing[1][0]
+    assert f"node n3, the only node of a new cluster, at revision {BUMP_MIN + 56}." in made[0]
     assert [line.split()[0] for line in made[1]] == ["leases", "locks", "sessions", "watches", "clients"]
     program, name, *arguments = shlex.split(coming[1][-1])
     assert (program, name) == ("raftkv", "node")
@@ -56,14 +56,14 @@ def test_several_nodes_and_several_directories(tmp_path: Path, old: Path) -> Non
     options = ("--initial-cluster", members, "--name", "n2", "--data-dir", tmp_path / "new")
     shown = run("recover", shorter, old, *options, "--initial-cluster-token", "another one").stdout
     assert shown.startswith(f"Found in {old}, ")
-    assert f"{shorter} of node n1, which goes no further: index 20, term 1" in shown
-    assert "Nothing, if the nodes have left these directories just so: they are a majority" in shown
+    assert f"{shorter} of node n1, whose log is no newer: index 20, term 1" in shown
+    assert "Nothing, if these directories are exactly as the nodes left them. They are a majority" in shown
     assert "node n2, one of the 3 nodes of a new cluster" in shown
     assert "Run this command for n1, n3 too" in shown
     assert "--initial-cluster-token 'another one'" in shown
-    assert "clients    must be started anew" in shown
+    assert "clients    must be restarted" in shown
     same = run("recover", old, *options[:-1], tmp_path / "same").stdout
-    assert "clients    find the new cluster by themselves" in same
+    assert "clients    find the new cluster automatically" in same
 
 
 def test_damage_is_one_line_and_exit_code_1(tmp_path: Path, old: Path) -> None:
@@ -75,9 +75,9 @@ def test_damage_is_one_line_and_exit_code_1(tmp_path: Path, old: Path) -> None:
     assert list(tmp_path.iterdir()) == [old]
     named = run("recover", old, "--data-dir", tmp_path / "new", "--salvage")
     assert named.returncode == 2
-    assert "--name: is needed" in named.stderr
+    assert "--name: is required" in named.stderr
     salvaged = run("recover", old, "--data-dir", tmp_path / "new", "--salvage", "--name", "n3")
-    assert f"What could not be read: {old}/log" in salvaged.stdout
+    assert f"Unreadable data: {old}/log" in salvaged.stdout
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv.cli import restore
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.state.keys import STATE_KEY, Head
+from raftkv.state.keys import STATE_KEY, StateHeader
 from raftkv.state.restoring import BUMP_MIN
 from tests.unit.storage.backups import write_backup
 
@@ -30,7 +30,7 @@ def write(path: Path, values: int = 3, value_bytes: int = 10) -> Path:
         def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
             for number in range(values):
                 yield b"c%08d" % number, b"v" * value_bytes
-            yield STATE_KEY, Head(9, 2, 42, -1, 0).encode()
+            yield STATE_KEY, StateHeader(9, 2, 42, -1, 0).encode()
 
     return write_backup(path, Records(), META)
 
@@ -89,7 +89,7 @@ def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
         shutil.rmtree(tmp_path / "a")
     cut = run("snapshot", "restore", "-", *options(tmp_path / "a" / "data"), stdin=data[:-100])
     assert (cut.returncode, cut.stdout) == (1, "")
-    assert cut.stderr == "Error: -: 444 bytes are not a whole backup: something is cut off or added\n"
+    assert cut.stderr == "Error: -: invalid backup size (444 bytes): the file is truncated or has extra data\n"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "pipe"]
 
 
@@ -188,7 +188,7 @@ def test_a_damaged_backup_is_an_error_of_one_line_and_leaves_no_files(tmp_path: 
         done = run("snapshot", *words)
         assert (done.returncode, done.stdout) == (1, "")
         told.append(done.stderr)
-    assert told == [f"Error: {file}: 444 bytes are not a whole backup: something is cut off or added\n"] * 2
+    assert told == [f"Error: {file}: invalid backup size (444 bytes): the file is truncated or has extra data\n"] * 2
     assert list(tmp_path.iterdir()) == [file]
 
 

@@ -11,7 +11,7 @@ import pytest
 PROGRAM = """
 import os, sys
 from raftkv import standard_streams
-standard_streams.open_missing()
+standard_streams.reopen_closed_streams()
 lowest = os.open(os.devnull, os.O_RDONLY)
 found = [lowest > 2, sys.stdin is None, standard_streams.was_closed(1), *map(os.get_inheritable, range(3))]
 os.write(int(sys.argv[1]), str(found).encode())

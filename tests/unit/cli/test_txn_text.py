@@ -41,7 +41,7 @@ def test_comparisons(line: str, expected: kv_pb2.Compare) -> None:
         ('value("k") == "v"', "unknown operator '=='"),
         ('size("k") = "1"', "unknown target 'size'"),
         ('mod("k") = "x"', "x is not a number"),
-        ('mod("k") = "9223372036854775808"', "is beyond 64 bits"),
+        ('mod("k") = "9223372036854775808"', "does not fit in 64 bits"),
         ("mod(k) = 1", "malformed comparison"),
     ],
 )
@@ -94,3 +94,9 @@ def test_words() -> None:
 def test_bytes_that_are_no_text_pass_through() -> None:
     request = read_txn(io.BytesIO(b'\nput \xff\xfe "\\x80"\n'))
     assert request.success[0].request_put == kv_pb2.PutRequest(key=b"\xff\xfe", value=b"\x80")
+
+
+@pytest.mark.parametrize("escape", [r"\xyz", r"\ud800", r"\U00110000", r"\Uffffffff"])
+def test_a_malformed_escape_is_a_usage_error(escape: str) -> None:
+    with pytest.raises(click.UsageError, match="malformed escape"):
+        operation(f'put key "{escape}"')

@@ -120,7 +120,7 @@ LEASE_INTERNALS = {"undecided", "end", "give_back", "why_key_is_gone", "renewed"
 @pytest.mark.parametrize(
     ("blocking", "twin", "left_out"),
     [
-        (Client, AsyncClient, {"pages"}),  # used by the twin itself
+        (Client, AsyncClient, {"pages", "root", "delay_close"}),  # reached through `Client.async_client`
         (BlockingCluster, Cluster, ()),
         (BlockingMaintenance, Maintenance, ()),
         (BlockingElection, Election, ()),
@@ -259,7 +259,7 @@ def test_a_client_used_after_the_loop_has_ended_is_closed(cluster_in_thread):
         """,
         cluster_in_thread,
     )
-    assert printed == "this client was closed because the process is ending\n"
+    assert printed == "this client was closed because the process is exiting\n"
 
 
 def test_a_process_ends_quietly_with_a_client_left_open(cluster_in_thread):

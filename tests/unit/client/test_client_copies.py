@@ -34,7 +34,7 @@ def through_pickle(client: Any) -> Any:
 
 
 def settings_of(client: Client | AsyncClient) -> dict[str, Any]:
-    twin = client._twin if isinstance(client, Client) else client
+    twin = client.async_client if isinstance(client, Client) else client
     return twin._settings()
 
 

@@ -65,7 +65,7 @@ def test_a_lost_answer_does_not_make_a_request_invalid():
     trailers = (("raftkv-error", "RESULT_NOT_KEPT"), ("raftkv-executed", "unknown"))
     fault = fault_from_status(Code.FAILED_PRECONDITION, "raftkv: done before", trailers)
     assert (fault.kind, fault.kind.is_final, fault.not_executed) == (FaultKind.ANSWER_LOST, True, False)
-    assert "was done once" in str(outcome_unknown(fault, endpoint="e:1", attempts=2))
+    assert "was executed once" in str(outcome_unknown(fault, endpoint="e:1", attempts=2))
 
 
 def test_the_trailers_of_a_node_decide_whatever_the_text_says():

@@ -139,5 +139,5 @@ def test_a_block_that_was_left_without_its_exit_is_released(client: Client, node
 def test_an_event_that_the_thread_did_not_get_is_read_again(client: Client) -> None:  # noqa: F811
     watch = client.watch("k")
     event = Event("put", KeyValue(b"k", b"v", create_revision=7, mod_revision=7, version=1))
-    watch._twin._put_back(event)
+    watch._wrapped._put_back(event)
     assert watch.get() is event

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.client import AsyncClient, BreakerState
 from raftkv.client.calls.faults import Fault, FaultKind
-from raftkv.client.calls.learning import learn_from_fault
+from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.pool import Pool
@@ -35,20 +35,20 @@ class Learnt:
         self.endpoint = endpoint
         self.stream = Stream()
         endpoint.open_streams.add(self.stream)
-        pool.router._chosen[Purpose.READ] = endpoint
+        pool.router._cached_choices[Purpose.READ] = endpoint
 
     def learn(self, kind: FaultKind, times: int = 1) -> set[str]:
         for _ in range(times):
             epoch = self.endpoint.breaker.connection_epoch
-            learn_from_fault(self.pool, self.endpoint, epoch, Fault(kind, kind.name, "", not_executed=True))
+            update_routing_after_fault(self.pool, self.endpoint, epoch, Fault(kind, kind.name, "", not_executed=True))
         changes = {
             "suspect": self.endpoint.suspect,
             "breaker open": self.endpoint.breaker.state is BreakerState.OPEN,
             "learner": self.endpoint.is_learner,
             "not serving": self.endpoint.health is Health.NOT_SERVING,
             "streams ended": not self.stream.is_open,
-            "choices forgotten": not self.pool.router._chosen,
-            "looks for the leader": self.pool.monitor._find_leader_due.is_set(),
+            "choices forgotten": not self.pool.router._cached_choices,
+            "looks for the leader": self.pool.monitor._discovery_requested.is_set(),
         }
         return {name for name, is_so in changes.items() if is_so}
 
@@ -93,7 +93,9 @@ async def test_a_refusal_proves_that_the_node_answers(learnt: Learnt) -> None:
 async def test_what_broke_an_earlier_connection_says_nothing_about_this_one(learnt: Learnt) -> None:
     epoch = learnt.endpoint.breaker.connection_epoch
     learnt.endpoint.became_ready()
-    learn_from_fault(learnt.pool, learnt.endpoint, epoch, Fault(FaultKind.UNREACHABLE, "", "", not_executed=True))
+    update_routing_after_fault(
+        learnt.pool, learnt.endpoint, epoch, Fault(FaultKind.UNREACHABLE, "", "", not_executed=True)
+    )
     assert not learnt.endpoint.suspect
 
 

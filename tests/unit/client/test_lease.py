@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator
 
 import pytest
@@ -85,7 +86,7 @@ async def test_a_callback_that_raises_does_not_harm_the_client(
     async with asyncio.timeout(10):
         await lease.lost.wait()
     await client.put("k", "v")
-    assert "was to be told of a loss" in caplog.text
+    assert "for a lost lease, lock or leadership failed" in caplog.text
 
 
 async def test_a_lease_is_revoked_once_even_if_it_is_abandoned_twice(
@@ -141,3 +142,63 @@ async def test_a_lease_is_kept_alive_by_its_id(
     assert node.cluster.leases == {}
     with pytest.raises(LeaseNotFound):
         await client.keep_alive(granted.id)
+
+
+async def test_a_lease_survives_if_every_confirmation_arrives_after_its_timeout(
+    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+) -> None:
+    lease = await client.lease(60)
+    node.renewing.clear()
+    clock.advance(20)
+    await tools.until(lambda: node.count("KeepAlive") == 1)
+    for renewal_count in (2, 3):
+        sent_at = clock.moment
+        late_response, node.renewing = node.renewing, asyncio.Event()
+        clock.advance(20)
+        await tools.until(lambda count=renewal_count: node.count("KeepAlive") == count)
+        late_response.set()
+        await tools.until(lambda moment=sent_at: lease.confirmed >= moment)
+        assert lease.confirmed == sent_at, "a late response must not confirm the newer renewal"
+    assert lease.state is LeaseState.HELD
+
+
+async def test_a_stream_that_never_responds_is_closed(
+    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+) -> None:
+    lease = await client.lease(0.6)
+    node.renewing.clear()
+    (endpoint,) = client._context.pool.endpoints
+    other_streams = set(endpoint.open_streams)
+    clock.advance(0.21)
+    await tools.until(lambda: node.count("KeepAlive") >= 1)
+    silent_streams = endpoint.open_streams - other_streams
+    assert silent_streams
+    clock.advance(0.11)
+    await tools.until(lambda: not silent_streams & endpoint.open_streams)
+    clock.advance(0.3)
+    await tools.until(lease.lost.is_set)
+
+
+async def test_a_renewal_that_a_follower_delays_goes_to_the_leader(
+    node: LeasingNode, clock: Clock, tools: type[Tools]
+) -> None:
+    followers = [LeasingNode(node.cluster, member_id) for member_id in (2, 3)]
+    node.cluster.nodes += followers
+    async with contextlib.AsyncExitStack() as stack:
+        for follower in followers:
+            await follower.start()
+            stack.push_async_callback(follower.stop)
+            follower.renewing.clear()
+        client = await stack.enter_async_context(AsyncClient([each.endpoint for each in node.cluster.nodes]))
+        await client.put("a", "")
+        pool = client._context.pool
+        await tools.until(lambda: all(each.is_ready() and each.member_id for each in pool.endpoints))
+        for endpoint in pool.endpoints:  # a stream goes to a follower only if that follower has responded recently
+            pool.router.mark_alive(endpoint)
+        pool.router.clear_route_cache()
+        lease = await client.lease(60)
+        clock.advance(20)
+        await tools.until(lambda: any(follower.count("KeepAlive") for follower in followers))
+        clock.advance(11)
+        await tools.until(lambda: lease.confirmed == clock.moment)
+        assert node.count("KeepAlive") == sum(follower.count("KeepAlive") for follower in followers) == 1

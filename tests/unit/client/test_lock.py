@@ -368,6 +368,7 @@ async def test_a_cluster_that_does_not_answer_is_not_taken_for_another_holder(
 ) -> None:
     """All requests of one acquisition share one time limit: that of the client, or the shorter one of the lock."""
     client = make_client(node, timeout=1)
+    await client.put("connected", "", timeout=30)  # on a busy machine, connecting alone can use up the limit
     node.script = tools.holding(asyncio.Event(), "Txn", "LeaseGrant")
     async with asyncio.timeout(10):
         with pytest.raises(DeadlineExceeded, match=f"did not answer within {timeout or 1:g} s") as caught:
@@ -386,7 +387,7 @@ async def test_a_waiter_says_that_the_lock_is_taken_only_if_the_cluster_still_an
         waiter = asyncio.create_task(client.lock("y", timeout=1.5).acquire())
         await tools.until(lambda: node.count("Lock") == 2)
         node.script = tools.holding(asyncio.Event(), "Txn")
-        with pytest.raises(DeadlineExceeded, match="the cluster does not answer") as caught:
+        with pytest.raises(DeadlineExceeded, match="the cluster is not responding") as caught:
             await waiter
         assert not isinstance(caught.value, LockTimeout)
         node.script = None
@@ -508,7 +509,7 @@ async def test_another_client_carries_on_with_a_lock(
         with pytest.raises(LockTimeout):
             await receiver.lock("app/a b/:x", timeout=0).acquire()
     await tools.until(lambda: node.cluster.leases == {})
-    with pytest.raises(LockLost, match="its lease ran out or was revoked"):
+    with pytest.raises(LockLost, match="its lease expired or was revoked"):
         await receiver.adopt_lock(token).acquire()
 
 

@@ -78,6 +78,13 @@ def test_the_part_file_of_a_killed_process_is_taken_over_and_not_that_of_a_runni
     assert list(tmp_path.iterdir()) == [tmp_path / "file"]
 
 
+def test_a_finished_file_that_still_has_its_part_name_is_not_emptied(tmp_path: Path) -> None:
+    (tmp_path / "file").write_text("precious")
+    (tmp_path / "file.part").hardlink_to(tmp_path / "file")
+    NewFile(tmp_path / "file", replace=True).discard()
+    assert (tmp_path / "file").read_text() == "precious"
+
+
 def test_a_link_in_the_place_of_the_part_is_not_followed(tmp_path: Path) -> None:
     (tmp_path / "precious").write_text("precious")
     (tmp_path / "file.part").symlink_to("precious")

@@ -117,7 +117,7 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
     await client.put("a", "1")
     at = client._context.pool.singletons["pipeline"]
     given_up = asyncio.create_task(client.put("too large", bytes(2_000_000)))
-    await tools.until(lambda: at._largest is not None)
+    await tools.until(lambda: at._largest_call is not None)
     given_up.cancel()
     await asyncio.gather(client.put("large", bytes(900_000)), client.put("small", "1"))
     assert sorted(table.executed) == [b"a", b"large", b"small"]

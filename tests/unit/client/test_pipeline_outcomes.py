@@ -93,7 +93,7 @@ async def test_a_write_that_was_done_is_not_called_invalid_because_its_answer_wa
     for node in nodes_of(cluster):
         node.rule = lambda request: first(request) or again(request)
     client = make_client()
-    with pytest.raises(OutcomeUnknown, match="was done once, its answer is lost") as caught:
+    with pytest.raises(OutcomeUnknown, match="was executed once, but its response was lost") as caught:
         await client.put("k", "v")
     assert caught.value.code == "RESULT_NOT_KEPT"
     assert table.executed == [b"k"]
@@ -208,7 +208,7 @@ async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
     def lose_everybody(request: session_pb2.SessionRequest) -> str:
         for endpoint in client._context.pool.endpoints:
             endpoint.is_foreign = True
-        client._context.pool.router.forget_choices()
+        client._context.pool.router.clear_route_cache()
         return "break"
 
     for node in nodes_of(cluster):
@@ -233,7 +233,7 @@ async def test_a_client_that_is_closed_ends_calls_between_two_attempts_and_says_
             await writing
     assert caught.value.perhaps_done is (executed == "unknown")
     assert caught.value.attempts == 1
-    assert ("is not known" in str(caught.value)) is caught.value.perhaps_done
+    assert ("is unknown" in str(caught.value)) is caught.value.perhaps_done
 
 
 async def test_attempts_are_bounded_where_the_caller_says_so(

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.client.connections.breaker import Breaker, BreakerConfig
 from raftkv.client.connections.health import Health, decode_response, encode_request
-from raftkv.client.connections.routing import Purpose, Router
+from raftkv.client.connections.routing import EndpointRouter, Purpose
 
 
 @dataclass(eq=False)
@@ -33,7 +33,7 @@ class Stub:
 
 def make(routing="auto", size=3):
     stubs = [Stub(number + 1) for number in range(size)]
-    router = Router(stubs, routing, random.Random(5))
+    router = EndpointRouter(stubs, routing, random.Random(5))
     router.observe(2, 1)
     hear_all(router, stubs)
     return router, stubs
@@ -110,7 +110,7 @@ def test_clients_spread_over_the_followers():
     chosen = set()
     for seed in range(30):
         stubs = [Stub(number) for number in (1, 2, 3)]
-        router = Router(stubs, "auto", random.Random(seed))
+        router = EndpointRouter(stubs, "auto", random.Random(seed))
         router.observe(2, 1)
         hear_all(router, stubs)
         chosen.add(router.pick(Purpose.WRITE).member_id)
@@ -142,7 +142,7 @@ def test_without_a_connected_node_none_is_picked():
     for stub in stubs:
         stub.ready = False
     assert router.pick(Purpose.READ) is None
-    assert not router.is_another_ready(())
+    assert not router.any_ready_except(())
     stubs[2].ready = True
     stubs[2].is_foreign = True
     assert router.pick(Purpose.READ) is None
@@ -152,13 +152,13 @@ def test_a_node_that_failed_this_request_is_tried_last():
     router, stubs = make()
     assert router.pick(Purpose.READ, {stubs[0]}) in stubs[1:]
     assert router.pick(Purpose.READ, set(stubs)) is stubs[0]
-    assert router.is_another_ready({stubs[0]})
-    assert not router.is_another_ready(set(stubs))
+    assert router.any_ready_except({stubs[0]})
+    assert not router.any_ready_except(set(stubs))
 
 
 @given(st.lists(st.tuples(st.integers(0, 5), st.integers(0, 3))))
 def test_knowledge_of_the_leader_never_goes_back(answers):
-    router = Router([], "auto", random.Random(0))
+    router = EndpointRouter([], "auto", random.Random(0))
     known = {}
     for term, leader in answers:
         before = (router.term, router.leader_id)

@@ -27,10 +27,10 @@ def test_paths_and_bytes_are_the_same(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("settings", "name", "text"),
     [
-        ({"cert": CERT}, "tls.key", "go together"),
-        ({"key": KEY}, "tls.cert", "go together"),
+        ({"cert": CERT}, "tls.key", "must be given together"),
+        ({"key": KEY}, "tls.cert", "must be given together"),
         ({"ca": "/no/such/file"}, "tls.ca", "cannot read '/no/such/file': No such file"),
-        ({"ca": "a\0b"}, "tls.ca", "is no path"),
+        ({"ca": "a\0b"}, "tls.ca", "is not a valid path"),
         ({"ca": b""}, "tls.ca", "no certificate in PEM form"),
         ({"ca": KEY}, "tls.ca", "no certificate in PEM form"),
         ({"cert": CERT, "key": CERT}, "tls.key", "no private key in PEM form"),

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv._pb import common_pb2, watch_pb2
 from raftkv.client import AsyncClient, Compacted, Watch
-from raftkv.client.coordination.watch_stream import QUEUE_BATCHES
+from raftkv.client.coordination.watch_stream import QUEUE_BATCHES_MAX
 from tests.unit.client.conftest import FakeCluster, FakeNode, Tools
 
 MakeClient = Callable[..., AsyncClient]
@@ -131,7 +131,7 @@ async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
 async def test_a_watch_that_does_not_read_holds_up_no_other_and_misses_nothing(
     node: WatchedNode, client: AsyncClient, tools: type[Tools]
 ) -> None:
-    count = 5 * QUEUE_BATCHES
+    count = 5 * QUEUE_BATCHES_MAX
     async with client.watch("k") as quick, client.watch("k") as slow:
         await tools.until(lambda: node.open == 1)
         for number in range(count):
@@ -150,7 +150,7 @@ async def test_a_watch_that_does_not_read_holds_up_no_other_and_misses_nothing(
 async def test_a_stream_with_one_watch_waits_for_its_reader(
     node: WatchedNode, client: AsyncClient, tools: type[Tools]
 ) -> None:
-    count = 5 * QUEUE_BATCHES
+    count = 5 * QUEUE_BATCHES_MAX
     async with client.watch("k") as slow:
         for number in range(count):
             node.write("k", number)
@@ -257,6 +257,13 @@ async def test_closing_the_client_ends_all_watches(node: WatchedNode, client: As
         await asyncio.sleep(0)
         await client.close()
         assert await asyncio.gather(*waiting) == [None, None]
+
+
+async def test_closing_a_watch_ends_all_tasks_that_read_it(node: WatchedNode, client: AsyncClient) -> None:
+    async with client.watch("k") as watch:
+        readers = [asyncio.ensure_future(anext(watch, None)) for _ in range(3)]
+        await asyncio.sleep(0)
+    assert await asyncio.wait_for(asyncio.gather(*readers), 10) == [None] * 3
 
 
 async def test_tasks_that_read_one_watch_together_miss_nothing(node: WatchedNode, client: AsyncClient) -> None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.dashboard.access import Access
+from raftkv.dashboard.access import PageAccess
 
 
-def refusal(access: Access, request: str = "POST /api/faults", client: str = "127.0.0.1", **headers: str) -> str:
+def refusal(access: PageAccess, request: str = "POST /api/faults", client: str = "127.0.0.1", **headers: str) -> str:
     method, path = request.split()
     usual = {"host": "127.0.0.1:8000", "authorization": f"Bearer {access.token}"}
     return access.refusal(method, path, usual | headers, client)
@@ -15,7 +15,7 @@ def refusal(access: Access, request: str = "POST /api/faults", client: str = "12
 
 @pytest.mark.parametrize("host", ["127.0.0.1:8000", "localhost:9000", "[::1]:8000", "[::1]", "localhost"])
 def test_the_own_page_is_served(host: str) -> None:
-    assert not refusal(Access("127.0.0.1"), host=host, origin=f"http://{host}")
+    assert not refusal(PageAccess("127.0.0.1"), host=host, origin=f"http://{host}")
 
 
 @pytest.mark.parametrize(
@@ -31,17 +31,17 @@ def test_the_own_page_is_served(host: str) -> None:
 )
 @pytest.mark.parametrize("line", ["POST /api/faults", "GET /api/keys"])
 def test_others_are_refused(line: str, headers: dict[str, str]) -> None:
-    assert refusal(Access("127.0.0.1"), line, **headers)
+    assert refusal(PageAccess("127.0.0.1"), line, **headers)
 
 
 def test_another_machine_may_look_but_change_nothing() -> None:
-    access = Access("0.0.0.0")
+    access = PageAccess("0.0.0.0")
     assert not refusal(access, "GET /api/cluster", "192.0.2.7", host="192.0.2.1:8000")
     assert "Only a page on the machine" in refusal(access, "POST /api/faults", "192.0.2.7")
 
 
 def test_the_ticket_only_fetches_the_token_and_only_once() -> None:
-    access = Access("127.0.0.1")
+    access = PageAccess("127.0.0.1")
     ticket = f"Bearer {access.ticket}"
     assert refusal(access, authorization=ticket)
     assert not refusal(access, "GET /api/hello", authorization=ticket)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.chaos import scenario
-from raftkv.chaos.drivers import fault_among
+from raftkv.chaos.drivers import make_node_fault
 from raftkv.chaos.errors import ChaosError
 from raftkv.local import LocalClusterError
 from raftkv.local.faults.proxy import Conditions, Proxy
@@ -29,7 +29,7 @@ NAMES = ("a", "b", "c")
     ],
 )
 async def test_the_links_of_a_target(kind: str, target: str, links: str) -> None:
-    assert " ".join(map("".join, (await fault_among(NAMES, kind, target, None)).links)) == links
+    assert " ".join(map("".join, (await make_node_fault(NAMES, kind, target, None)).links)) == links
 
 
 @pytest.mark.parametrize(
@@ -41,12 +41,12 @@ async def test_the_links_of_a_target(kind: str, target: str, links: str) -> None
         ("drop", "a", "20", "from 0% to 100%"),
         ("clock", "a", "nan", "from 0.1x to 10x"),
         ("memory", "a", "1T", "from 1M to 4G"),
-        ("flood", "a", None, "no kind of fault"),
+        ("flood", "a", None, "unknown fault kind"),
     ],
 )
 async def test_a_wrong_fault_is_explained(kind: str, target: str, amount: str | None, text: str) -> None:
     with pytest.raises(LocalClusterError, match=text):
-        await fault_among(NAMES, kind, target, amount)
+        await make_node_fault(NAMES, kind, target, amount)
 
 
 async def test_the_scenarios_of_the_checkout_are_in_the_package_and_can_be_drawn() -> None:
@@ -55,7 +55,7 @@ async def test_the_scenarios_of_the_checkout_are_in_the_package_and_can_be_drawn
     for step in (step for name in scenario.names() for step in scenario.load(name).steps):
         target = "a" if step.target == scenario.CLIENTS else step.draw_target(NAMES, "a", 0, chance)
         if step.do not in scenario.PROCESS_FAULTS:
-            await fault_among(NAMES, step.do, target, step.draw_amount(chance))
+            await make_node_fault(NAMES, step.do, target, step.draw_amount(chance))
     left, right = scenario.load("bridge").steps[0].draw_target(list("abcde"), "c", 0, chance).split("/")
     assert "c" in left
     assert len({*left.split(","), *right.split(",")}) == 4

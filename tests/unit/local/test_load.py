@@ -53,7 +53,7 @@ async def verdict_of(
     acknowledged: dict[str, tuple[bytes, int]], unknown: dict[str, bytes], there: dict[str, tuple[bytes, int]]
 ) -> tuple[bool, list[str]]:
     load = load_with([])
-    load._acknowledged, load._unknown = acknowledged, unknown
+    load._acknowledged, load._unconfirmed_writes = acknowledged, unknown
     verdict = await load.verify(cast("AsyncClient", Store(there)))
     return verdict.kept, verdict.lost
 
@@ -61,14 +61,14 @@ async def verdict_of(
 async def test_verify_finds_every_kind_of_loss() -> None:
     promised = {"a": (b"1", 2), "b": (b"2", 3)}
     assert await verdict_of(promised, {}, dict(promised)) == (True, [])
-    assert (await verdict_of(promised, {}, {"a": (b"1", 2)}))[1] == ["b: acknowledged with revision 3, not there"]
+    assert (await verdict_of(promised, {}, {"a": (b"1", 2)}))[1] == ["b: acknowledged with revision 3, but missing"]
     kept, lost = await verdict_of(promised, {}, {**promised, "b": (b"2", 9)})
     assert not kept
     assert "with revision 3, found b'2' with 9" in lost[0]
     kept, lost = await verdict_of(promised, {}, {**promised, "b": (b"x", 3)})
     assert not kept
     kept, lost = await verdict_of(promised, {}, {**promised, "ghost": (b"x", 4)})
-    assert (kept, lost) == (False, ["ghost: found, but nobody wrote that"])
+    assert (kept, lost) == (False, ["ghost: found, but never written with this value"])
     assert (await verdict_of(promised, {"u": b"x"}, {**promised, "u": (b"x", 4)}))[0]  # may be there
     assert (await verdict_of(promised, {"u": b"x"}, promised))[0]  # or not
 

@@ -27,5 +27,5 @@ def test_a_program_that_is_no_interpreter_is_named(tmp_path: Path) -> None:
     program = tmp_path / "program"
     program.write_text("#!/bin/sh\n")
     program.chmod(0o700)
-    with pytest.raises(LocalClusterError, match=f"--python: {program} has no raftkv"):
+    with pytest.raises(LocalClusterError, match=f"--python: {program} cannot import raftkv"):
         CodeOrigin(python=str(program)).prepare(tmp_path)

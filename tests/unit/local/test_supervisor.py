@@ -91,7 +91,7 @@ async def test_kill_pause_resume_restart_by_name_list_and_role() -> None:
         with pytest.raises(UnknownNode, match="'n9': no such node; the nodes are n1, n2, n3"):
             await cluster.kill("n1,n9")
         await cluster.kill("all")
-        with pytest.raises(UnknownNode, match="no node leads now"):
+        with pytest.raises(UnknownNode, match="there is currently no leader"):
             await cluster.pause("leader")
 
 
@@ -107,7 +107,7 @@ async def test_resolve_waits_for_a_leader_while_a_majority_runs(monkeypatch: pyt
         assert await cluster.resolve("leader") == ["n2"]
         await cluster.kill("n1,n3")
         looks.append(None)
-        with pytest.raises(UnknownNode, match="no node leads now"):
+        with pytest.raises(UnknownNode, match="there is currently no leader"):
             await cluster.kill("leader")
         assert looks == []
 
@@ -287,9 +287,9 @@ with LocalCluster(1, command={command!r}) as cluster:
         sys.exit()  # leaves the `with` block and runs the exit handlers
     os.read(ready[0], 1)
     lock = os.open(cluster.directory / "cluster.lock", os.O_RDWR)
-    os.close(cluster._cluster._lock)
+    os.close(cluster._cluster._lock_fd)
     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # the child does not hold it
-    cluster._cluster._lock = lock
+    cluster._cluster._lock_fd = lock
     os.close(done[1])
     print("child ended with", os.waitpid(child, 0)[1])
     print("parent:", cluster.directory.exists(), cluster.status()[0].process)

@@ -34,7 +34,7 @@ async def test_no_data_can_be_removed_while_the_supervisor_changes(
     layout = Layout(tmp_path / "c", "127.0.0.1", ())
     successor = SuccessorSupervisor(layout.directory)
     successor._layout, successor._former = layout, AsyncMock()
-    successor._lock = take_lock(layout.directory, UPGRADE_LOCK_FILE)
+    successor._lock_fd = take_lock(layout.directory, UPGRADE_LOCK_FILE)
     layout.save(None)
 
     def take_lock_late(directory: Path) -> int:

@@ -29,7 +29,7 @@ def failover(cluster: Cluster, notice: dict[int, int]) -> int:
 @pytest.mark.parametrize("size", [3, 5])
 def test_evidence_spares_the_election_timeout(size: int) -> None:
     for seed in range(30):
-        assert failover(Cluster(size, config=RaftConfig(), seed=seed), {}) <= 3
+        assert failover(Cluster(size, config=RaftConfig(), seed=seed), {}) <= 1
 
 
 def test_voters_that_notice_later_are_asked_again() -> None:

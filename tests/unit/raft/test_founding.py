@@ -86,7 +86,7 @@ class TestTwoOfThree:
         cluster.wait_leader()
         cluster.tick(FAST.founding_ticks + 30)
         leader = cluster.wait_leader()
-        with pytest.raises(InvalidConfChange, match=r"\[3\] are silent"):
+        with pytest.raises(InvalidConfChange, match=r"\[3\] are unresponsive"):
             leader.raft.propose_conf_change(ConfChange(((ConfChangeKind.REMOVE, 2),)))
         cluster.propose("x")
         assert leader.data == [b"x"]

@@ -295,7 +295,7 @@ def test_a_void_entry_changes_nothing() -> None:
     leader = cluster.elect(1)
     raft = leader.raft
     for data in (b"", b"\xff\xff", ConfChange(((REMOVE, 1),)).encode(), ConfChange().encode()):
-        raft.append_own([Entry(raft.log.last + 1, raft.term, EntryKind.CONF_CHANGE, data)])
+        raft.append_as_leader([Entry(raft.log.last + 1, raft.term, EntryKind.CONF_CHANGE, data)])
     cluster.settle()
     assert leader.state[-1].index == 5
     assert raft.conf == ConfState((1,))

@@ -244,6 +244,7 @@ class FakeClient(AsyncClient):
     def __init__(self, store: Store) -> None:
         self.store = store
         self.reads = 0
+        self._root, self._close_delays = None, {}
 
     @property
     def namespace(self) -> bytes:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Collection
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -62,3 +64,9 @@ def test_the_other_kind_of_client_is_refused(make: Callable[[Any, Any], object])
     for module, kind in ((recipes, Client), (blocking, AsyncClient)):
         with pytest.raises(ConfigError, match=f"^client: .* got {kind.__name__}"):
             make(module, object.__new__(kind))
+
+
+def test_recipes_use_no_private_member_of_a_client_or_lock() -> None:
+    sources = [path.read_text(encoding="utf-8") for path in Path(recipes.__file__).parent.rglob("*.py")]
+    assert len(sources) > 50
+    assert re.findall(r"(?:client|loop_thread|lease|lock|locks\.pop\(\))\._[a-z]\w*", "".join(sources)) == []

@@ -95,9 +95,9 @@ def test_commands_are_sent_again_with_the_same_numbers_unless_they_are_abandoned
     sent = proposals.take(2)
     add(proposals, b"d")
     gone.abandoned = True
-    assert proposals.send_again(1) == ()
-    assert proposals.send_again(2) == (sent[0], sent[2])
-    assert proposals.send_again(2) == (sent[0], sent[2])
+    assert proposals.commands_to_resend(1) == ()
+    assert proposals.commands_to_resend(2) == (sent[0], sent[2])
+    assert proposals.commands_to_resend(2) == (sent[0], sent[2])
     assert seen(proposals, sent) == ["a", "c"]
     assert not proposals.has_sent(2)
 
@@ -121,7 +121,7 @@ def test_a_lost_command_that_is_abandoned_holds_up_no_other(proposals: Proposals
     gone = proposals.add(1, b"a", "a")
     proposals.take(1)
     gone.abandoned = True
-    assert proposals.send_again(1) == ()
+    assert proposals.commands_to_resend(1) == ()
     assert not proposals.has_sent(1)
 
 
@@ -136,7 +136,7 @@ def test_commands_that_a_snapshot_may_include_have_an_unknown_result(proposals: 
     proposals.take(4)
     add(proposals, b"d")
     assert proposals.drop_unknown(3) == ["a", "b"]
-    assert [c.payload for c in proposals.send_again(4)] == [b"c"]
+    assert [c.payload for c in proposals.commands_to_resend(4)] == [b"c"]
     assert [c.payload for c in proposals.take(4)] == [b"d"]
 
 

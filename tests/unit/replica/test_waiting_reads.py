@@ -67,7 +67,7 @@ def test_reads_of_a_dropped_round_join_the_next_one_in_order(rounds: Rounds) -> 
 def test_a_late_answer_is_ignored(rounds: Rounds) -> None:
     rounds.reads.add("a")
     (first,) = rounds.begin()
-    rounds.reads.end_round()
+    rounds.reads.cancel_round()
     (second,) = rounds.begin()
     rounds.reads.confirmed(first, 1)
     assert rounds.served(100) == []

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from raftkv.rpc import accepting, server
-from raftkv.rpc.accepting import Acceptor
+from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.call import Call
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.server import Server
@@ -95,7 +95,7 @@ async def test_without_a_file_for_it_a_connection_waits(monkeypatch: pytest.Monk
     listening = Full()
     listening.bind(("127.0.0.1", 0))
     listening.setblocking(False)
-    acceptor = Acceptor(listening, 1, taken.set_result)
+    acceptor = SocketAcceptor(listening, 1, taken.set_result)
     with socket.create_connection(listening.getsockname()):
         async with asyncio.timeout(30):
             (await taken).close()

@@ -105,7 +105,7 @@ class Peer:
 
         self.calls.append(call)
         call.accept()
-        call.hand_to(answer)
+        call.set_message_handler(answer)
 
     def receive(self, data: bytes) -> None:
         """Let `data` arrive in pieces of any size."""

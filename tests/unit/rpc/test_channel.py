@@ -14,6 +14,7 @@ import pytest
 from raftkv.rpc import channel as module
 from raftkv.rpc import dialing
 from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel
+from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
 
 LIMITS = Limits(message_bytes_max=1 << 30)
@@ -198,6 +199,24 @@ async def test_calls_beyond_the_servers_limit_wait_for_room(peer: Peer, open_cha
     peer.release.set()
     assert await asyncio.gather(*calls) == [b"hold"] * 10
     assert peer.most_running == 3
+
+
+async def test_calls_that_wait_behind_a_refused_call_begin(open_channel: Any) -> None:
+    refusals = [True]
+
+    def accept() -> Connection:
+        connection = Connection(Limits(calls_max=1), on_call=lambda call: call.set_message_handler(call.respond))
+        connection._reader.shortcut = None  # so that it asks only once for each call
+        connection._refuses_calls = lambda: bool(refusals and refusals.pop())
+        return connection
+
+    async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
+        channel = open_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        try:
+            assert await asyncio.gather(*(echo(channel)(b"a", timeout=10) for _ in range(3))) == [b"a"] * 3
+            assert not refusals
+        finally:
+            await channel.close()
 
 
 async def test_a_new_connection_takes_over_before_stream_ids_run_out(

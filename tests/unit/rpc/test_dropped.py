@@ -20,14 +20,14 @@ def test_each_reason_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -
     log = DroppedLog(lambda: now)
     for port in range(100):
         log.add(f"10.0.0.1:{port}", "it speaks TLS")
-    assert caplog.messages == ["raftkv: the connection of 10.0.0.1:0 was dropped: it speaks TLS"]
+    assert caplog.messages == ["raftkv: the connection from 10.0.0.1:0 was dropped: it speaks TLS"]
     for number in range(100):
         log.add("10.0.0.2:1", f"reason {number}")
     assert len(caplog.messages) == LINES_MAX
     now = PERIOD_S
     log.add("10.0.0.3:1", "no answer")
     assert caplog.messages[-1] == (
-        "raftkv: the connection of 10.0.0.3:1 was dropped: no answer (91 more since the last such line)"
+        "raftkv: the connection from 10.0.0.3:1 was dropped: no answer (91 similar messages suppressed)"
     )
 
 
@@ -37,7 +37,7 @@ def test_each_reason_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -
         (b"", None),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", None),
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "it does not speak HTTP/2"),
-        (b"\x16\x03\x01\x02\x00\x01\x00", "it speaks TLS, and this port does not"),
+        (b"\x16\x03\x01\x02\x00\x01\x00", "it speaks TLS, but this port does not"),
     ],
 )
 async def test_who_connects_and_leaves_is_not_logged(
@@ -56,7 +56,7 @@ async def test_who_connects_and_leaves_is_not_logged(
     writer.close()
     await until(lambda: not server._connections)
     await server.stop(0)
-    expected = [] if reason is None else [f"raftkv: the connection of {address} was dropped: {reason}"]
+    expected = [] if reason is None else [f"raftkv: the connection from {address} was dropped: {reason}"]
     assert caplog.messages == expected
 
 
@@ -71,7 +71,7 @@ async def test_a_connection_that_breaks_with_calls_is_logged(caplog: pytest.LogC
     await until(lambda: not server._connections)
     connection.abort("the test has ended")
     await server.stop(0)
-    assert caplog.messages == [f"raftkv: the connection of {theirs.peer_name} was dropped: reset by peer"]
+    assert caplog.messages == [f"raftkv: the connection from {theirs.peer_name} was dropped: reset by peer"]
 
 
 async def test_an_error_that_the_client_reports_is_logged(caplog: pytest.LogCaptureFixture) -> None:
@@ -80,4 +80,4 @@ async def test_an_error_that_the_client_reports_is_logged(caplog: pytest.LogCapt
         client.writer.close()
         await client.writer.wait_closed()
         await until(lambda: caplog.messages)
-    assert caplog.messages[0].endswith("was dropped: the other side reports error 3 of HTTP/2: window")
+    assert caplog.messages[0].endswith("was dropped: the peer reported HTTP/2 error 3: window")

@@ -7,15 +7,25 @@ from h2.events import DataReceived, ResponseReceived, StreamEnded
 
 from raftkv.rpc import held_calls
 from raftkv.rpc.limits import Limits
+from raftkv.rpc.trailers import LIMIT_TRAILER
 from tests.unit.rpc.raw_client import ECHO, client_of, head, message
 
 STREAMS = range(3, 203, 2)
 
 
+@pytest.mark.parametrize(("limit", "is_delayed"), [("inflight_requests_max", True), ("logins", False)])
+async def test_endless_overload_rejections_delay_new_calls(limit: str, is_delayed: bool) -> None:
+    budgets = held_calls.CallBudgets()
+    for expects_delay in (False, is_delayed):
+        for _ in range(held_calls.REJECTIONS_BURST - 1):
+            budgets.count_rejection([(LIMIT_TRAILER, limit)])
+        assert budgets.shared.take(1) != expects_delay
+
+
 @pytest.mark.parametrize("oddity", ["none", "trailers", "long headers", "reset", "no room"])
 async def test_a_flood_of_calls(oddity: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_calls, "CALLS_PER_ROUND", 2)
-    monkeypatch.setattr(held_calls, "RESERVE_PER_ROUND", 1)
+    monkeypatch.setattr(held_calls, "CALLS_PER_ITERATION", 2)
+    monkeypatch.setattr(held_calls, "RESERVE_PER_ITERATION", 1)
     if oddity == "no room":
         monkeypatch.setattr(held_calls, "BYTES_MAX", 500)
     async with client_of(Limits(calls_max=1000, frame_bytes=1 << 14, keepalive_s=60)) as client:

@@ -109,7 +109,7 @@ async def test_after_a_goaway_of_the_server_only_calls_that_it_has_not_begun_end
         ended = await second.wait_end()
         assert (ended.code, ended.reason) == (
             grpc.StatusCode.UNAVAILABLE,
-            "the other side closes the connection: bye",
+            "the peer is closing the connection: bye",
         )
         assert (EXECUTED_TRAILER, "no") in ended.trailers
         assert connection.retired.is_set()

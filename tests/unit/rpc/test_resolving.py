@@ -23,7 +23,7 @@ async def test_an_address_is_its_own(host: str, monkeypatch: pytest.MonkeyPatch)
 async def test_a_name_that_does_not_resolve_says_so() -> None:
     with pytest.raises(OSError):
         await addresses_of("no-such-host.invalid")
-    with pytest.raises(OSError, match="is no host name"):
+    with pytest.raises(OSError, match="is not a valid host name"):
         await addresses_of("a" * 64 + ".invalid")
 
 
@@ -107,4 +107,4 @@ def test_a_lookup_whose_loop_has_ended_is_forgotten(monkeypatch: pytest.MonkeyPa
     (thread,) = [each for each in threading.enumerate() if each.name == "raftkv-dns"]
     released.set()
     thread.join()
-    assert not resolving._under_way
+    assert not resolving._lookups_in_flight

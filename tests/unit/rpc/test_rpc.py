@@ -105,7 +105,7 @@ async def test_messages_can_be_handed_on_as_they_arrive() -> None:
 
     async def direct(call: Call) -> None:
         call.accept()
-        call.hand_to(seen.append)
+        call.set_message_handler(seen.append)
         assert await call.read() is None
 
     async with calling(direct) as call:
@@ -232,7 +232,7 @@ async def test_a_handler_that_fails_ends_its_call_and_nothing_else(direct: bool)
     async def fail(call: Call) -> None:
         call.accept()
         if direct:
-            call.hand_to(broken)
+            call.set_message_handler(broken)
         message = await call.read()
         if message is not None:
             broken(message)
@@ -244,7 +244,7 @@ async def test_a_handler_that_fails_ends_its_call_and_nothing_else(direct: bool)
         call.send(b"x")
         ended = await call.wait_end()
         assert ended.code is grpc.StatusCode.UNKNOWN
-        assert ended.reason == "raftkv: internal error ValueError; this node's log has more"
+        assert ended.reason == "raftkv: internal error ValueError; see this node's log for details"
         other.send(b"still here")
         assert await other.read() == b"still here"
 
@@ -302,10 +302,10 @@ async def test_a_caller_that_cannot_take_an_answer_ends_its_call_and_nothing_els
     async with serving({ECHO: answer, "/ok": echo}) as address, connected(address) as connection:
         other = connection.open("/ok", ())
         call = connection.open(ECHO, ())
-        call.hand_to(broken)
+        call.set_message_handler(broken)
         ended = await call.wait_end()
         assert ended.code is grpc.StatusCode.UNKNOWN
-        assert ended.reason == "raftkv: internal error ValueError; this node's log has more"
+        assert ended.reason == "raftkv: internal error ValueError; see this node's log for details"
         assert (await (await left.get()).wait_end()).code is grpc.StatusCode.CANCELLED
         other.send(b"still here")
         assert await other.read() == b"still here"

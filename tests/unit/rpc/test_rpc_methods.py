@@ -150,7 +150,7 @@ async def test_what_a_handler_fails_with_is_its_calls_status_only() -> None:
     ):
         error = await failure(channel.unary_unary("/t.T/fail")(b""))
         assert error.code() is grpc.StatusCode.UNKNOWN
-        assert error.details() == "raftkv: internal error ValueError; this node's log has more"
+        assert error.details() == "raftkv: internal error ValueError; see this node's log for details"
         assert await channel.unary_unary("/t.T/echo")(b"x") == b"x"
 
 
@@ -388,7 +388,7 @@ async def test_who_floods_with_pings_and_reads_no_answer_is_sent_away(monkeypatc
 
 
 async def test_who_pings_too_often_is_told_and_sent_away() -> None:
-    async with serving(replace(LIMITS, ping_every_s_min=60), unary_echo=echo) as (_, address):
+    async with serving(replace(LIMITS, ping_interval_min_s=60), unary_echo=echo) as (_, address):
         raw = Raw()
         await raw.connect(address)
         for _ in range(3):

@@ -133,6 +133,12 @@ class FakeNode:
         return result
 
     def submit_for(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
+        self._run_for(waiter, self.propose(kind, payload, deadline))
+
+    def submit_read_for(self, waiter: Waiter, deadline: float | None) -> None:
+        self._run_for(waiter, self.read_barrier(deadline))
+
+    def _run_for(self, waiter, work) -> None:
         def tell(done: asyncio.Future[Result]) -> None:
             self._submitted.pop(waiter, None)
             if done.cancelled():
@@ -144,7 +150,7 @@ class FakeNode:
                 assert isinstance(fault, Exception)
                 waiter.set_exception(fault)
 
-        task = self._submitted[waiter] = asyncio.ensure_future(self.propose(kind, payload, deadline))
+        task = self._submitted[waiter] = asyncio.ensure_future(work)
         task.add_done_callback(tell)
 
     def submit_read(self, deadline: float | None) -> asyncio.Future[object]:

@@ -18,7 +18,7 @@ from raftkv.client import AsyncClient, LockLost
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.lease import Lease
 from raftkv.server.auth.access import Caller
-from raftkv.server.services.lock_queue import Held, KeyGone, LockQueue
+from raftkv.server.services.lock_queue import HeldKey, KeyGone, LockQueue
 from raftkv.server.watch.buffers import Listener
 from raftkv.state import txn as state_txn
 from raftkv.state.commands import CommandKind
@@ -198,11 +198,11 @@ def does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
 
     async def wait(
         self: LockQueue, caller: Caller, name: bytes, key: bytes, created: int, lease: int, deadline: float | None
-    ) -> Held:
+    ) -> HeldKey:
         try:
             return await original(self, caller, name, key, created, lease, deadline)
         except KeyGone:
-            return Held(key, created, lease, created, created)
+            return HeldKey(key, created, lease, created, created)
 
     patch.setattr(LockQueue, "_wait_until_oldest", wait)
 
@@ -213,7 +213,7 @@ def the_sdk_does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
     async def check_turn(self: Contender) -> tuple[bool, int]:
         return True, 0
 
-    patch.setattr(Contender, "_check_turn", check_turn)
+    patch.setattr(Contender, "_check_if_first", check_turn)
 
 
 def unlocks_whoever_holds(patch: pytest.MonkeyPatch) -> None:

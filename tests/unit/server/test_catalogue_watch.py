@@ -184,7 +184,7 @@ def an_installed_snapshot_neither_repeats_nor_skips() -> None:
 
 def begins_anew_after_a_snapshot(patch: pytest.MonkeyPatch) -> None:
     """M-59: after a snapshot, watches begin again from their start."""
-    original = WatchHub._reattach
+    original = WatchHub._switch_machine
 
     def reattach(self: WatchHub, machine: StateMachine) -> None:
         synced = [watch for watch in self._watches if watch not in self._unsynced]
@@ -192,7 +192,7 @@ def begins_anew_after_a_snapshot(patch: pytest.MonkeyPatch) -> None:
         for watch in synced:
             watch.next_revision = max(watch.start_revision, 1)
 
-    patch.setattr(WatchHub, "_reattach", reattach)
+    patch.setattr(WatchHub, "_switch_machine", reattach)
 
 
 def skips_what_a_snapshot_brought(patch: pytest.MonkeyPatch) -> None:
@@ -202,7 +202,7 @@ def skips_what_a_snapshot_brought(patch: pytest.MonkeyPatch) -> None:
         self._machine = machine
         self.revision = machine.revision
 
-    patch.setattr(WatchHub, "_reattach", reattach)
+    patch.setattr(WatchHub, "_switch_machine", reattach)
 
 
 # Row 60, W5.
@@ -264,7 +264,7 @@ def responses(client: Client) -> Iterator[WatchResponse]:
 
 def reports_before_all_are_synced(patch: pytest.MonkeyPatch) -> None:
     """M-60."""
-    patch.setattr(WatchHub, "has_all", lambda self, watch: True)
+    patch.setattr(WatchHub, "is_up_to_date", lambda self, watch: True)
 
 
 def reports_past_what_is_queued(patch: pytest.MonkeyPatch) -> None:
@@ -289,7 +289,7 @@ def nothing_comes_from_before_a_future_start() -> None:
         client = Client(node)
         start = node.machine.revision + offset
         client.watch(b"k", start_revision=start)
-        assert not node.hub.has_all(client.watches[0]) or offset == 1, "told as complete what has not begun"
+        assert not node.hub.is_up_to_date(client.watches[0]) or offset == 1, "told as complete what has not begun"
         numbered(node, b"k", 4, 6)
         if snapshot:
             node.install()

@@ -113,3 +113,14 @@ def test_interest_begins_with_a_read_and_fades() -> None:
     loop.run(2 * READER_IDLE_S)
     readers.work()
     assert said == [True, False, True, False]
+
+
+def test_a_read_between_two_writes_is_no_pause(leader: Leader) -> None:
+    for _ in range(20):
+        leader.write()
+        leader.loop.run(PAUSE_S / 2)
+        leader.notices.client_is_active()
+        leader.loop.run(PAUSE_S)
+    assert len(leader.notified_at) == 1
+    leader.loop.run(0.1)
+    assert len(leader.notified_at) == 2

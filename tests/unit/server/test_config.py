@@ -80,19 +80,19 @@ WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"listen_client": "127.0.0.1:0"}, "listen_client", "from 1 to 65535"),
     ({"listen_client": "127.0.0.1:65536"}, "listen_client", "from 1 to 65535"),
     ({"listen_client": "127.0.0.1:x"}, "listen_client", "from 1 to 65535"),
-    ({"listen_client": "127.0.0.999:1"}, "listen_client", "no IPv4 address"),
+    ({"listen_client": "127.0.0.999:1"}, "listen_client", "not a valid IPv4 address"),
     ({"listen_client": "::1:2379"}, "listen_client", "in brackets"),
-    ({"listen_client": "[::g]:2379"}, "listen_client", "no IPv6 address"),
-    ({"listen_client": "a!b:2379"}, "listen_client", "no host name"),
+    ({"listen_client": "[::g]:2379"}, "listen_client", "not a valid IPv6 address"),
+    ({"listen_client": "a!b:2379"}, "listen_client", "not a valid host name"),
     ({"listen_client": "https://127.0.0.1:2379"}, "listen_client", "TLS needs --cert-file"),
-    ({"listen_client": "127.0.0.1:1,127.0.0.1:2380"}, "listen_peer", "is listen_client too"),
-    ({"advertise_client": "a:1,b:1"}, "advertise_client", "has 2 addresses; this takes one host:port"),
-    ({"data_dir": Path("~/raftkv")}, "data_dir", "only a shell replaces ~"),
-    ({"data_dir": Path("${DATA}/n1")}, "data_dir", "only a shell replaces ~"),
-    ({"listen_client": "unix:///x"}, "listen_client", "only host:port"),
-    ({"listen_client": "127.0.0.1:2380"}, "listen_peer", "must be two ports"),
+    ({"listen_client": "127.0.0.1:1,127.0.0.1:2380"}, "listen_peer", "is also used for listen_client"),
+    ({"advertise_client": "a:1,b:1"}, "advertise_client", "has 2 addresses; expected a single host:port"),
+    ({"data_dir": Path("~/raftkv")}, "data_dir", "only a shell expands ~"),
+    ({"data_dir": Path("${DATA}/n1")}, "data_dir", "only a shell expands ~"),
+    ({"listen_client": "unix:///x"}, "listen_client", "must be host:port, http://"),
+    ({"listen_client": "127.0.0.1:2380"}, "listen_peer", "the ports must differ"),
     ({"advertise_client": "nowhere"}, "advertise_client", "must be host:port"),
-    ({"initial_cluster": {"n2": "127.0.0.1:2480"}}, "initial_cluster", "this node, n1, is not in it"),
+    ({"initial_cluster": {"n2": "127.0.0.1:2480"}}, "initial_cluster", "this node, n1, is not among the members"),
     ({"initial_cluster": {"n1": "127.0.0.1:9999"}}, "initial_cluster", "but listen_peer is 127.0.0.1:2380"),
     ({"initial_cluster": {"n1": "10.0.0.1:2380"}}, "initial_cluster", "make them agree"),
     ({"initial_cluster": {**THREE, "n4": THREE["n2"]}}, "initial_cluster", "n2 and n4 have the same peer address"),
@@ -102,7 +102,7 @@ WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"initial_cluster_token": ""}, "initial_cluster_token", "1 to 256"),
     ({"tick_ms": 0}, "tick_ms", "from 1 to 1000"),
     ({"tick_ms": 30}, "tick_ms", "must be multiples"),
-    ({"heartbeat_ms": 100}, "election_ms", "at least 5 x heartbeat_ms, that is 500"),
+    ({"heartbeat_ms": 100}, "election_ms", "at least 5 x heartbeat_ms (500)"),
     ({"election_ms": 999_999_999}, "election_ms", "from 10 to 600000"),
     ({"request_timeout_s": 0.0}, "request_timeout_s", "from 0.1"),
     ({"max_request_bytes": 10}, "max_request_bytes", "from 1024"),
@@ -110,7 +110,7 @@ WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"max_txn_ops": True}, "max_txn_ops", "must be a number"),
     ({"max_txn_ops": "many"}, "max_txn_ops", "must be a number"),
     ({"max_key_bytes": 4096, "max_request_bytes": 2048}, "max_key_bytes", "exceeds max_request_bytes"),
-    ({"inflight_bytes_max": 1 << 20}, "inflight_bytes_max", "must hold one request"),
+    ({"inflight_bytes_max": 1 << 20}, "inflight_bytes_max", "must be at least max_request_bytes"),
     ({"watch_progress_notify_interval": 0.0}, "watch_progress_notify_interval", "from 0.1"),
     ({"inflight_requests_max": -1}, "inflight_requests_max", "from 1"),
     ({"quota_backend_bytes": 5}, "quota_backend_bytes", "from 1048576"),
@@ -156,13 +156,13 @@ def test_a_node_that_listens_everywhere_must_say_where_it_is_reached(tmp_path: P
     assert config(tmp_path, listen_peer=listen, advertise_peer="10.0.0.1:2380").initial_cluster == {
         "n1": "10.0.0.1:2380"
     }
-    with pytest.raises(ConfigError, match="stands for all addresses"):
+    with pytest.raises(ConfigError, match="is a wildcard address"):
         config(tmp_path, listen_peer=listen, advertise_peer=listen)
 
 
 @pytest.mark.parametrize(
     ("text", "problem"),
-    [("n1", "must be NAME=host:port"), ("n1=127.0.0.1:1,n1=127.0.0.1:2", "n1 is named twice"), ("n1=x", "host:port")],
+    [("n1", "must be NAME=host:port"), ("n1=127.0.0.1:1,n1=127.0.0.1:2", "n1 is listed twice"), ("n1=x", "host:port")],
 )
 def test_an_initial_cluster_that_cannot_be_read(text: str, problem: str) -> None:
     with pytest.raises(ConfigError, match=problem):

@@ -17,7 +17,7 @@ from raftkv.server.corruption_check import (
 )
 from raftkv.server.peers import codec
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.hashing import HASH_FORMAT, REMEMBERED_MAX, RecentHashes
+from raftkv.state.hashing import HASH_FORMAT, RECENT_HASHES_MAX, RecentHashes
 from raftkv.state.machine import REPLICA_DIFFERS, StateMachine
 from raftkv.state.store import MemoryStore
 
@@ -88,7 +88,7 @@ def test_a_node_that_hashes_otherwise_is_not_accused():
 def test_memory_is_bounded_and_knows_nothing_of_indexes_it_has_not_seen():
     memory = RecentHashes(3, 30)
     assert (memory.at(2), memory.at(3), memory.at(4)) == (None, 30, None)
-    for index in range(4, 5 + REMEMBERED_MAX):
+    for index in range(4, 5 + RECENT_HASHES_MAX):
         memory.add((index, 10 * index))
     assert (memory.at(4), memory.at(5)) == (None, 50)
 
@@ -142,13 +142,13 @@ class Node:
     def alarm(self, request):
         self.cluster["entries"].append(request.SerializeToString())
 
-    def take_in_again(self, member):
+    def readmit(self, member):
         self.log.append(("take in", member))
 
-    def on_undecided(self, finding):
+    def on_no_majority(self, finding):
         self.log.append(("disagree", finding.index))
 
-    def on_wrong_state(self, verdict):
+    def on_corrupt_state(self, verdict):
         self.log.append(("differ", verdict.index))
 
     def apply(self, kind, payload):

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.raft import errors as raft
 from raftkv.server import errors
-from raftkv.server.grpc_errors import EXCEPTIONS, INVALID, REFUSALS, TIMEOUTS, answer_to
+from raftkv.server.grpc_errors import EXCEPTIONS, INVALID, REFUSALS, TIMEOUTS, status_for_error
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.validate import InvalidCode, InvalidRequest
 
@@ -39,7 +39,7 @@ def test_names_are_upper_snake_and_texts_carry_a_prefix() -> None:
 
 @pytest.mark.parametrize("code", RefusalCode)
 def test_a_refusal_by_the_data_was_never_executed(code: RefusalCode) -> None:
-    answer = answer_to(Refused(Refusal(code, 9, 4)), method="Put", mutates=True)
+    answer = status_for_error(Refused(Refusal(code, 9, 4)), method="Put", mutates=True)
     # Except if a command was executed before, and its answer was not kept: it must not look as if it was not executed.
     executed = "unknown" if code is RefusalCode.RESULT_NOT_KEPT else "no"
     assert (answer.code, answer.text, answer.executed) == (REFUSALS[code].code, REFUSALS[code].text, executed)
@@ -48,7 +48,7 @@ def test_a_refusal_by_the_data_was_never_executed(code: RefusalCode) -> None:
 
 @pytest.mark.parametrize("code", InvalidCode)
 def test_an_invalid_request_names_its_field(code: InvalidCode) -> None:
-    answer = answer_to(InvalidRequest(code, "key", limit=5, actual=6), method="Put", mutates=True)
+    answer = status_for_error(InvalidRequest(code, "key", limit=5, actual=6), method="Put", mutates=True)
     assert answer.text.startswith(code.value)
     assert ("raftkv-field", "key") in answer.trailers
     assert ("raftkv-limit", "5") in answer.trailers
@@ -62,12 +62,12 @@ def test_what_consensus_says_has_an_answer() -> None:
         (raft.Overloaded(5, 4), "TOO_MANY_REQUESTS"),
         (raft.TransferInProgress(7), "LEADER_CHANGED"),
     ):
-        answer = answer_to(fault, method="Put", mutates=True)
+        answer = status_for_error(fault, method="Put", mutates=True)
         assert (answer.name, answer.executed) == (name, "no")
 
 
 def test_a_deadline_that_has_passed_and_a_learner() -> None:
-    late = answer_to(errors.DeadlineExceeded(), method="Put", mutates=True)
+    late = status_for_error(errors.DeadlineExceeded(), method="Put", mutates=True)
     assert (late.code.name, late.text) == ("DEADLINE_EXCEEDED", "context deadline exceeded")
-    learner = answer_to(errors.LearnerRefused(), method="Put", mutates=True)
+    learner = status_for_error(errors.LearnerRefused(), method="Put", mutates=True)
     assert (learner.code.name, learner.text) == ("FAILED_PRECONDITION", "etcdserver: rpc not supported for learner")

@@ -14,7 +14,7 @@ from raftkv.rpc import opening
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.server import Server
 from raftkv.server.http import connection, gateway, probes
-from raftkv.server.http.router import Router
+from raftkv.server.http.router import HttpRouter
 
 VERSION = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"
 WATCH = b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -40,7 +40,7 @@ class Port:
     def __init__(self):
         self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
         self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128)
-        self.server.http1 = Router({"/version": probes.version}, self.gateway, ["https://app.example"]).connection
+        self.server.http1 = HttpRouter({"/version": probes.version}, self.gateway, ["https://app.example"]).connection
         self.calls, self.writers = [], []
 
     async def range(self, call):
@@ -76,7 +76,11 @@ async def port(caplog):
     yield port
     for writer in port.writers:
         writer.transport.abort()
-    await until(lambda: not port.server.connection_count and not port.server._tasks and port.gateway._room == 200_000)
+    await until(
+        lambda: (
+            not port.server.connection_count and not port.server._tasks and port.gateway._free_buffer_bytes == 200_000
+        )
+    )
     await port.server.stop(0)
     port.gateway.close()
     assert not [record for record in caplog.get_records("call") if record.levelname == "ERROR"]
@@ -132,12 +136,12 @@ async def test_a_stream_ends_when_its_client_leaves(port, padding):
 @pytest.mark.parametrize(
     ("limit", "sent", "answer"),
     [
-        ((opening, "OPENING_S"), b"", b""),
-        ((opening, "OPENING_S"), b"PR", b""),
-        ((connection, "HEAD_S"), VERSION[:-2], b"HTTP/1.1 408"),
+        ((opening, "SETUP_TIMEOUT_S"), b"", b""),
+        ((opening, "SETUP_TIMEOUT_S"), b"PR", b""),
+        ((connection, "HEAD_TIMEOUT_S"), VERSION[:-2], b"HTTP/1.1 408"),
         ((connection, "IDLE_S"), VERSION, b"HTTP/1.1 200"),
-        ((gateway, "BODY_S"), post(b"{}")[:-1], b"HTTP/1.1 408"),
-        ((gateway, "BODY_S"), WATCH + chunk(b"{"), b"HTTP/1.1 408"),
+        ((gateway, "BODY_TIMEOUT_S"), post(b"{}")[:-1], b"HTTP/1.1 408"),
+        ((gateway, "BODY_TIMEOUT_S"), WATCH + chunk(b"{"), b"HTTP/1.1 408"),
     ],
 )
 async def test_a_client_that_falls_silent_is_dropped(port, monkeypatch, limit, sent, answer):
@@ -148,14 +152,14 @@ async def test_a_client_that_falls_silent_is_dropped(port, monkeypatch, limit, s
 
 
 async def test_a_client_that_does_not_read_gets_no_further_answers_and_is_dropped(port, monkeypatch):
-    monkeypatch.setattr(connection, "UNREAD_S", 0.05)
+    monkeypatch.setattr(connection, "WRITE_TIMEOUT_S", 0.05)
     await port.open(post(b'{"limit":10000000}') * 5)
     await until(lambda: port.calls and not port.server.connection_count)
     assert len(port.calls) == 1
 
 
 async def test_a_stream_that_is_not_read_is_dropped(port, monkeypatch):
-    monkeypatch.setattr(connection, "UNREAD_S", 0.05)
+    monkeypatch.setattr(connection, "WRITE_TIMEOUT_S", 0.05)
     await port.open(post(b"{}", path=b"watch"))
     await until(lambda: port.calls)
     port.calls[0].send(WatchResponse(cancel_reason="x" * 10_000_000).SerializeToString())
@@ -182,7 +186,7 @@ async def test_the_work_of_parsing_is_bounded_for_each_message(port):
 async def test_large_bodies_share_a_budget_and_small_ones_pass(port):
     large = post(b" " * 150_000 + b"{}")
     reader, writer = await port.open(large[:-1])
-    await until(lambda: port.gateway._room < 50_000)
+    await until(lambda: port.gateway._free_buffer_bytes < 50_000)
     assert b"Retry-After: 1" in await port.exchange(large)
     assert b"200 OK" in await port.exchange(post(b"{}"))
     writer.write(large[-1:])
@@ -234,3 +238,10 @@ async def test_damaged_requests_leave_no_error_and_nothing_open(port):
             await port.exchange(bytes(data))
         port.writers.pop().close()
     assert b" 200 " in await port.exchange(VERSION)
+
+
+async def test_urgent_work_runs_before_a_request_is_read(port):
+    calls_so_far = []
+    port.server.before_read = lambda: calls_so_far.append(len(port.calls))
+    assert b"200 OK" in await port.exchange(post(b'{"key":"AAAA"}'))
+    assert calls_so_far[0] == 0

@@ -75,7 +75,7 @@ async def test_a_node_that_was_not_added_is_turned_away(tmp_path: Path) -> None:
 
 
 async def test_a_member_without_a_leader_does_not_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(joining, "CONFIRM_MAX_S", 0.05)
+    monkeypatch.setattr(joining, "READ_BARRIER_TIMEOUT_S", 0.05)
     node = FakeNode(tmp_path)
     node.leader = 0
     node.hold()

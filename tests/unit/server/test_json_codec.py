@@ -28,7 +28,7 @@ def test_files_and_base64_as_people_have_them(encoding, key):
         ('{"compare":[{"version":1,"lease":1}]}', "oneof"),
         ('{"compare":"secret"}', "compare must be a JSON array"),
         ('{"compare":["secret"]}', "compare[0] must be a JSON object"),
-        pytest.param('{"success":[{"request_txn":' * 50 + "{}" + "}]}" * 50, "more than 90 deep", id="deep"),
+        pytest.param('{"success":[{"request_txn":' * 50 + "{}" + "}]}" * 50, "more than 90 levels deep", id="deep"),
         pytest.param('{"a":' + "1" * 5000 + "}", "too long", id="long"),
     ],
 )

@@ -9,7 +9,7 @@ import pytest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
 from raftkv.replica.leases.lessor import LeaseTimeLeft
-from raftkv.replica.leases.manager import FORGET_TICKS, GATHER_TICKS, RETRY_TICKS, LeaseManager
+from raftkv.replica.leases.manager import BATCH_INTERVAL_TICKS, FORGET_TICKS, RETRY_TICKS, LeaseManager
 from raftkv.replica.leases.requests import REQUEST_LEASES_MAX, LeaseReply, LeaseRequest, PendingLeaseRequests
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.machine import StateMachine
@@ -142,7 +142,7 @@ def test_keepalives_that_follow_a_round_gather_for_the_next_and_looks_do_not_wai
     node.leasing.tick()
     assert node.rounds == []
     node.sent.clear()
-    for _ in range(GATHER_TICKS):
+    for _ in range(BATCH_INTERVAL_TICKS):
         node.leasing.tick()
     assert len(node.rounds) == 1
     node.confirm_all()
@@ -157,7 +157,7 @@ def test_keepalives_that_follow_a_round_gather_for_the_next_and_looks_do_not_wai
     node.leasing.on_request(2, LeaseRequest(1, 42, (1,), ()))
     node.leader = 3
     node.leasing.update()
-    for _ in range(GATHER_TICKS):
+    for _ in range(BATCH_INTERVAL_TICKS):
         node.leasing.tick()
     assert node.rounds == [], "who is deposed answers nobody"
 
@@ -362,7 +362,7 @@ def test_a_checkpoint_is_undone_in_the_log_before_a_renewal_is_told() -> None:
     assert node.machine.leases[8].remaining_ms > 0
     node.sent.clear()
     # Once undone, nothing is to be written.
-    for _ in range(GATHER_TICKS):
+    for _ in range(BATCH_INTERVAL_TICKS):
         node.leasing.tick()
     node.leasing.on_request(2, LeaseRequest(1, 10, (7, 8), ()))
     node.confirm_all()
@@ -416,3 +416,65 @@ def test_those_who_come_and_go_leave_nothing(leader: int) -> None:
     for _ in range(FORGET_TICKS):
         node.leasing.tick()
     assert node.leasing.waiting == 1
+
+
+@pytest.mark.parametrize("is_local", [False, True], ids=["from a follower", "queued on the leader"])
+def test_a_lease_does_not_expire_while_its_keepalive_waits_for_a_round(is_local: bool) -> None:
+    node = Node()
+    node.lead()
+    node.grant(7, 2)
+    node.work(1.9)
+    if is_local:
+        node.leasing.ask(8, "in flight", renew=True)
+        node.leasing.update()
+        node.leasing.ask(7, "queued", renew=True)
+    else:
+        node.leasing.on_request(2, LeaseRequest(1, 1, (7,), ()))
+    node.work(1.5)
+    for _ in range(2):
+        node.confirm_all()
+        node.commit()
+        node.leasing.update()
+    assert node.leasing.lessor.time_left(7).remaining_ms == pytest.approx(2000, abs=1)
+    node.work(2.7)
+    node.commit()
+    assert node.machine.leases == {}
+
+
+def test_an_unconfirmed_keepalive_promises_nothing_and_delays_the_expiry_by_one_ttl() -> None:
+    node = Node()
+    node.lead()
+    node.grant(7, 2)
+    node.grant(8, 2)
+    node.work(2.1)
+    node.leasing.on_request(2, LeaseRequest(1, 1, renew=(7,), query=(8,)))
+    assert node.leasing.lessor.time_left(7).remaining_ms == 0
+    node.work(2.4)
+    node.commit()
+    assert list(node.machine.leases) == [7]
+    node.work(0.3)
+    node.commit()
+    assert (node.machine.leases, node.sent) == ({}, [])
+
+
+def test_a_reply_after_the_retry_answers_only_the_callers_of_its_own_request() -> None:
+    """Otherwise no keepalive is ever acknowledged while heartbeat rounds take longer than the retry timeout."""
+    requests, renewed = PendingLeaseRequests(1, 10, lambda waiter: False), LeaseTimeLeft(7, 5, 5)
+    requests.add(7, "early", renew=True)
+    first = requests.next_request(2, 1, tick=0)
+    requests.add(7, "late", renew=True)
+    second, third = (requests.next_request(2, 1, tick) for tick in (11, 22))
+    answers = [requests.take_answered(LeaseReply(1, each.context, (renewed,))) for each in (first, second, third)]
+    assert answers == [[("early", renewed)], [("late", renewed)], []]
+    assert requests.idle
+
+
+def test_a_keepalive_that_waits_for_its_round_needs_no_commit() -> None:
+    node = Node()
+    node.lead()
+    node.grant(7, 2)
+    node.work(0.7)
+    node.leasing.on_request(2, LeaseRequest(1, 1, (7,), ()))
+    node.work(0.7)  # past half of the TTL, when a lease without a keepalive gets a checkpoint
+    node.confirm_all()
+    assert node.sent == [(2, LeaseReply(1, 1, (LeaseTimeLeft(7, 2000, 2000),)))]

@@ -10,7 +10,7 @@ from types import FrameType
 import pytest
 
 from raftkv.replica.leases import lessor as module
-from raftkv.replica.leases.lessor import Due, LeaseTimeLeft, Lessor
+from raftkv.replica.leases.lessor import DueProposals, LeaseTimeLeft, Lessor
 from raftkv.state.leases import LeaseChange, LeaseRecord
 from raftkv.state.sessions import SessionChange
 
@@ -44,12 +44,12 @@ class Bench:
         del self.leases[lease]
         self.lessor.update_timers([(LeaseChange.EXPIRED, lease)], [])
 
-    def work(self) -> Due:
+    def work(self) -> DueProposals:
         return self.lessor.take_due(lambda lease: self.keys.get(lease, 0))
 
-    def pass_time(self, seconds: float, step_s: float = 0.1) -> Due:
+    def pass_time(self, seconds: float, step_s: float = 0.1) -> DueProposals:
         """Let time pass as a node does, and gather what comes of it; what expires is applied at once."""
-        total = Due()
+        total = DueProposals()
         end = self.now + seconds
         while self.now < end - 1e-9:
             self.now = min(end, self.now + step_s)
@@ -169,7 +169,7 @@ def test_who_does_not_lead_knows_nothing(bench: Bench) -> None:
     assert bench.lessor.term == 0
     assert bench.lessor.renew(1) == GONE
     bench.now += 1000
-    assert bench.work() == Due()
+    assert bench.work() == DueProposals()
     bench.grant(2, 5)
     assert bench.lessor.time_left(2) == LeaseTimeLeft(2, 0, 0)
 
@@ -347,8 +347,7 @@ def test_a_session_that_was_not_ended_is_ended_later(bench: Bench) -> None:
     bench.lessor.expiry_failed([], ended)
     bench.now += 0.5
     assert bench.work().expired_sessions == []
-    bench.now += 0.6
-    assert bench.work().expired_sessions == [1]
+    assert bench.pass_time(0.6).expired_sessions == [1]
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -416,3 +415,22 @@ def test_a_hundred_thousand_leases_cost_little(bench: Bench) -> None:
     assert calls_of(lambda: bench.lessor.renew(1)) < 50
     assert max(worked) < 100_000, "heartbeats wait for it"
     assert sum(worked) < 40 * 100_000, "a lease is looked at a few times a minute, and not each time"
+
+
+def test_a_stall_just_longer_than_the_grace_leaves_time_to_read_keepalives(bench: Bench) -> None:
+    bench.lead()
+    bench.grant(1, 5)
+    bench.pass_time(4.9)
+    for stall_s in (0.7, 6, 6):
+        bench.now += stall_s
+        assert bench.work().expired_leases == []
+        assert bench.lessor.renew(1) != GONE
+
+
+def test_leases_and_sessions_expire_even_if_every_poll_is_late(bench: Bench) -> None:
+    """With `--tick-ms 200`, for example, the polls are two seconds apart."""
+    bench.sessions[2] = 1000
+    bench.lead()
+    bench.grant(1, 5)
+    assert bench.pass_time(8, step_s=2).expired_leases == [1]
+    assert bench.pass_time(26, step_s=2).expired_sessions == [2]

@@ -15,8 +15,8 @@ from lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, wa
 from raftkv._pb import election_pb2, kv_pb2, lock_pb2
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout, Stopping
-from raftkv.server.services.lock_queue import Held, LockQueue
-from raftkv.server.services.quota import Quota
+from raftkv.server.services.lock_queue import HeldKey, LockQueue
+from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
 
@@ -29,10 +29,10 @@ def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     hub = served.services.watches
     if deaf:
         hub = WatchHub(lambda: served.node.machine, asyncio.get_running_loop(), reads.begin, served.node.fatal)
-    return LockQueue(served.node, Access(served.node), reads, Quota(served.node, served.services.inflight), hub)
+    return LockQueue(served.node, Access(served.node), reads, StorageQuota(served.node, served.services.inflight), hub)
 
 
-def hold(at: LockQueue, lease: int, value: bytes | None, deadline: float | None = None) -> asyncio.Task[Held]:
+def hold(at: LockQueue, lease: int, value: bytes | None, deadline: float | None = None) -> asyncio.Task[HeldKey]:
     return asyncio.ensure_future(at.acquire(Caller(at._node), b"l", lease, value, deadline))
 
 
@@ -45,14 +45,14 @@ async def asked(served: Served, count: int) -> None:
     await until(lambda: len(served.node.deadlines) == count)
 
 
-async def cancel(task: asyncio.Task[Held]) -> None:
+async def cancel(task: asyncio.Task[HeldKey]) -> None:
     task.cancel()
     await asyncio.wait([task])
 
 
 async def settled(at: LockQueue) -> None:
     """Wait until no key is left to be deleted."""
-    await until(lambda: not at._withdrawals and not at._by_key)
+    await until(lambda: not at._withdrawal_tasks and not at._calls_by_key)
 
 
 async def queue_of_two(served: Served) -> int:
@@ -142,7 +142,7 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_a_client_that_waits
     created = served.node.machine.revision
     adopting = hold(slow, 2, None)
     await until(lambda: transactions(served) == 2)
-    waiter = asyncio.ensure_future(other.await_turn(Caller(other._node), b"l", 2, created, None))
+    waiter = asyncio.ensure_future(other.wait_for_existing_key(Caller(other._node), b"l", 2, created, None))
     await until(lambda: len(served.services.watches) == 2)
     await revoke(served, 1)
     held = await waiter
@@ -276,7 +276,7 @@ async def test_a_node_that_stops_leaves_the_keys_of_waiting_calls(served: Served
     at = node_of(served)
     at.end()
     with pytest.raises(Stopping):
-        await at.await_turn(Caller(at._node), b"l", 2, 3, None)
+        await at.wait_for_existing_key(Caller(at._node), b"l", 2, 3, None)
 
 
 async def test_the_leader_of_an_election_is_read_within_the_time_limit_of_reads(served: Served) -> None:

@@ -32,7 +32,7 @@ class Node:
         self.first = 1
         self.machine = SimpleNamespace(applied_index=0)
         log = SimpleNamespace(
-            first_index=lambda: self.first, term=lambda _: 1, compact=self.cut, give_back=self.give_back
+            first_index=lambda: self.first, term=lambda _: 1, compact=self.cut, reclaim_space=self.reclaim_space
         )
         state = SimpleNamespace(sync=self.sync, size_bytes=lambda: self.state_bytes)
         storage = SimpleNamespace(machine=self.machine, log=log, state=state)
@@ -55,7 +55,7 @@ class Node:
         assert meta.index >= self.first
         self.first = meta.index + 1
 
-    def give_back(self) -> bool:
+    def reclaim_space(self) -> bool:
         self.given_back.append(self.first)
         return False
 
@@ -162,11 +162,11 @@ def test_a_follower_holds_the_log_back_until_it_has_caught_up(
 ) -> None:
     known = progress[2] = SimpleNamespace(match=0, active=True)
     assert sender.compactable_to(90) is None
-    sender._sending.add(2)
-    sender._catching_up[2] = 40
+    sender._peers_in_transfer.add(2)
+    sender._catch_up_indexes[2] = 40
     assert sender.compactable_to(90) == 40
     assert sender.compactable_to(30) == 40
-    sender._sending.clear()
+    sender._peers_in_transfer.clear()
     assert sender.compactable_to(90) == 40
     known.match = 80
     assert sender.compactable_to(90) == 80
@@ -176,5 +176,5 @@ def test_a_follower_holds_the_log_back_until_it_has_caught_up(
 
 def test_a_follower_that_is_gone_is_not_waited_for(sender: SnapshotSender, progress: dict[NodeId, Any]) -> None:
     progress[2] = SimpleNamespace(match=0, active=False)
-    sender._catching_up = {2: 40, 3: 50}
+    sender._catch_up_indexes = {2: 40, 3: 50}
     assert sender.compactable_to(90) is None

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb import kv_pb2
-from raftkv.server.logs.exceptions import FAULTS_MAX, FRAMES_MAX, facts_of, place_of, text_of
+from raftkv.server.logs.exceptions import FAULTS_MAX, FRAMES_MAX, describe_exception, location_of, text_of
 from raftkv.server.logs.writer import LINE_BYTES_MAX, LogWriter, console_renderer, render_json
 from raftkv.state import validate
 from raftkv.storage.errors import SnapshotFailed
@@ -98,16 +98,16 @@ def test_texts_that_name_no_data_are_shown() -> None:
     missing = caught(lambda: Path("/nowhere/at/all").read_bytes())
     assert text_of(missing) == "[Errno 2] No such file or directory: '/nowhere/at/all'"
     assert text_of(SnapshotFailed("the disk\n is full")) == "the disk is full"
-    assert text_of(caught(lambda: int(SECRET))) == "(a text of 49 characters, which may quote data)"
+    assert text_of(caught(lambda: int(SECRET))) == "(49-character message omitted because it may contain client data)"
     assert text_of(ValueError()) == ""
     assert len(text_of(RuntimeError("x" * 100_000))) < 1000
 
 
 def test_the_place_is_that_in_our_own_code() -> None:
     fault = caught(lambda: validate.check_put(None, None))  # type: ignore[arg-type]
-    assert place_of(fault).startswith("raftkv/state/validate.py:")
-    assert place_of(fault).endswith(" _check_put")
-    assert place_of(ValueError("never raised")) == ""
+    assert location_of(fault).startswith("raftkv/state/validate.py:")
+    assert location_of(fault).endswith(" _check_put")
+    assert location_of(ValueError("never raised")) == ""
 
 
 def test_causes_and_depth_are_bounded() -> None:
@@ -121,7 +121,7 @@ def test_causes_and_depth_are_bounded() -> None:
         except (ValueError, KeyError) as fault:
             raise KeyError(SECRET) from fault
 
-    facts = facts_of(caught(lambda: down(60, 10)))
+    facts = describe_exception(caught(lambda: down(60, 10)))
     assert len(facts) == FAULTS_MAX
     assert max(len(each["frames"]) for each in facts) == FRAMES_MAX
     assert len(json.dumps(facts)) < LINE_BYTES_MAX

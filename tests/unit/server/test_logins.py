@@ -16,8 +16,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
 from raftkv._pb.state_pb2 import StoredUser
-from raftkv.server.auth import passwords
-from raftkv.server.auth.passwords import ADDRESS_GUESSES, USER_GUESSES, Passwords
+from raftkv.server.auth import guess_limits
+from raftkv.server.auth.guess_limits import ADDRESS_GUESSES, CONNECTION_GUESSES, USER_GUESSES, LoginAttempt
+from raftkv.server.auth.passwords import Passwords
 from raftkv.server.auth.tokens import NewerThanState, Tokens
 from raftkv.server.errors import ConfigError, InvalidField, TooManyRequests
 from raftkv.server.jwt_settings import load_jwt_settings
@@ -73,8 +74,8 @@ def test_a_token_is_valid_at_every_node_of_its_cluster_for_its_time(method: str,
         ("priv-key=ES256,sign-method=none", "sign-method must be one of"),
         ("priv-key=missing,sign-method=ES256", "missing cannot be read"),
         ("priv-key=locked,sign-method=ES256", "is encrypted"),
-        ("priv-key=ES256,sign-method=RS256", "no private key for RS256"),
-        ("priv-key=ES256.pub,sign-method=ES256", "no private key for ES256"),
+        ("priv-key=ES256,sign-method=RS256", "not a private key for RS256"),
+        ("priv-key=ES256.pub,sign-method=ES256", "not a private key for ES256"),
         ("priv-key=ES256,pub-key=locked.pub,sign-method=ES256", "not the public key"),
         ("priv-key=HS256,sign-method=HS512", "needs at least 64"),
         ("priv-key=HS256,sign-method=HS256,ttl=5", "must be a duration"),
@@ -102,37 +103,74 @@ def checks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 @pytest.fixture
 def checker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Passwords]:
-    monkeypatch.setattr(passwords, "GUESSES_PER_S", 1e-4)  # no bucket fills during a test
+    monkeypatch.setattr(guess_limits, "GUESSES_PER_S", 1e-4)  # no bucket fills during a test
     made = Passwords(4)
     yield made
     made.close()
 
 
+async def log_in(checker: Passwords, connection: str, password: str, password_hash: bytes = HASH) -> bool | None:
+    """Return whether the password is correct, or None if the login was rejected without a check."""
+    try:
+        return await checker.check(LoginAttempt(connection, password_hash), password)
+    except TooManyRequests:
+        return None
+
+
+async def guess_and_reconnect(checker: Passwords, password_hash: bytes = HASH) -> list[bool | None]:
+    return await asyncio.gather(*(log_in(checker, f"a:{port}", str(port), password_hash) for port in range(100, 200)))
+
+
 async def test_a_repeated_password_is_checked_once(checker: Passwords, checks: list[bytes]) -> None:
     for _ in range(2):
-        outcomes = await asyncio.gather(*(checker.check("a", each, HASH) for each in ["wrong", "right"] * 50))
+        outcomes = await asyncio.gather(*(log_in(checker, "a:1", each) for each in ["wrong", "right"] * 50))
         assert outcomes == [False, True] * 50
     assert checks == [b"wrong", b"right"]
 
 
 async def test_guesses_are_limited_for_their_address_only(checker: Passwords, checks: list[bytes]) -> None:
-    assert await checker.check("a", "right", HASH)
-    guesses = [*map(str, range(100)), "right"]
-    outcomes = await asyncio.gather(*(checker.check("a", each, HASH) for each in guesses), return_exceptions=True)
-    assert outcomes[:USER_GUESSES] == [False] * USER_GUESSES
-    assert all(isinstance(each, TooManyRequests) for each in outcomes[USER_GUESSES:])
-    assert await checker.check("b", "right", HASH)
-    others = [await checker.hash("right", "") for _ in range(5)]
-    await asyncio.gather(*(checker.check("a", x, other) for other in others for x in guesses), return_exceptions=True)
+    assert await log_in(checker, "a:1", "right")
+    assert await guess_and_reconnect(checker) == [False] * USER_GUESSES + [None] * (100 - USER_GUESSES)
+    assert await log_in(checker, "a:2", "right") is None
+    assert await log_in(checker, "b:1", "right")
+    others = [await checker.hash("right", "") for _ in range(20)]
+    await asyncio.gather(*(guess_and_reconnect(checker, other) for other in others))
     assert len(checks) == 1 + ADDRESS_GUESSES
+
+
+async def test_a_guessing_connection_locks_out_only_itself(checker: Passwords) -> None:
+    outcomes = await asyncio.gather(*(log_in(checker, "a:1", str(number)) for number in range(100)))
+    assert outcomes == [False] * CONNECTION_GUESSES + [None] * (100 - CONNECTION_GUESSES)
+    assert await log_in(checker, "a:2", "right")
+    assert await log_in(checker, "a:1", "right") is None
+
+
+async def test_a_reconnecting_guesser_spares_running_clients_and_other_users(checker: Passwords) -> None:
+    assert await log_in(checker, "a:1", "right")
+    bystander, *targets = [await checker.hash("right", "") for _ in range(6)]
+    for target in (HASH, *targets):
+        await guess_and_reconnect(checker, target)
+    assert await log_in(checker, "a:2", "right", bystander)
+    assert await log_in(checker, "a:1", "right")
+    assert not await log_in(checker, "a:1", "wrong")
+    assert await log_in(checker, "a:1", "right") is None, "an earlier login allows only one extra guess"
+
+
+async def test_only_a_repeated_wrong_password_is_delayed(checker: Passwords) -> None:
+    for password in ("right", "wrong"):
+        await log_in(checker, "a:1", password)
+        throttling = asyncio.create_task(checker.throttle(LoginAttempt("a:1", HASH), password))
+        await asyncio.sleep(0)
+        assert throttling.done() == (password == "right")
+        await throttling
 
 
 async def test_odd_passwords_and_hashes(checker: Passwords) -> None:
     assert await checker.hash("", base64.b64encode(HASH).decode()) == HASH
     for password in ("", "a\0b", "é" * 36):
         hashed = await checker.hash(password, "")
-        assert [await checker.check("a", each, hashed) for each in (password, password + "x")] == [True, False]
-    assert not await checker.check("a", "", b"")
+        assert [await log_in(checker, "a:1", each, hashed) for each in (password, password + "x")] == [True, False]
+    assert await log_in(checker, "a:1", "", b"") is False
     for password, given in (("é" * 37, ""), ("", "é"), ("", base64.b64encode(HASH.replace(b"$04", b"$31")).decode())):
         with pytest.raises(InvalidField):
             await checker.hash(password, given)

@@ -123,7 +123,7 @@ def test_a_line_that_is_put_while_the_thread_falls_idle_is_waited_for() -> None:
     read = threading.Event()
     reader, writer_end = os.pipe()
     writer = LogWriter(writer_end, render)
-    first_wake, writer._wake, writer._queue = writer._wake, Wake(), Queue()
+    first_wake, writer._wake_event, writer._queue = writer._wake_event, Wake(), Queue()
     writer._queue.append({"event": "first"})
     first_wake.set()
     writer.put({"event": "second"})

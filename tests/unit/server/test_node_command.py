@@ -126,7 +126,7 @@ def test_bad_usage_is_code_2_and_starts_nothing(
         ("name = 5", "name must be a string, not 5"),
         ('tick_ms = "fast"', "tick_ms must be a number, not 'fast'"),
         ("tick_ms = true", "tick_ms must be a number, not True"),
-        ("name = [", "is no TOML"),
+        ("name = [", "is not valid TOML"),
         ('name = "\xff"'.encode("latin-1"), "cannot be read"),
         ("tick_ms = 5000", "--tick-ms: 5000 must be from 1 to 1000"),
     ],
@@ -173,8 +173,8 @@ def test_a_misspelt_variable_stops_the_first_start_and_no_other(
 def test_a_missing_setting_is_told_with_the_variable_that_was_meant(started: list[NodeConfig]) -> None:
     shown = call("--data-dir", "d", ETCD_NAME="n1", RAFTKV_NODENAME="n1").output
     assert "Missing option '--name'" in shown
-    assert "ETCD_NAME is etcd's" in shown
-    assert "'RAFTKV_NODENAME' is no variable of raftkv's" in shown
+    assert "ETCD_NAME is an etcd variable" in shown
+    assert "'RAFTKV_NODENAME' is not a raftkv variable" in shown
 
 
 def test_the_exit_code_is_the_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

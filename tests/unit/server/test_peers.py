@@ -27,25 +27,25 @@ from raftkv.server.peers.links import Link, Peers
 
 def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     streams, stream = IncomingStreams(), cast("Any", FakeCall())
-    assert not streams.is_amid_message(2)
+    assert not streams.is_receiving_message(2)
     streams.opened(2, stream)
-    assert not streams.is_amid_message(2), "nothing is known of what came before"
-    assert not streams.is_amid_message(2)
+    assert not streams.is_receiving_message(2), "nothing is known of what came before"
+    assert not streams.is_receiving_message(2)
     stream.arrivals += 1
-    assert streams.is_amid_message(2)
+    assert streams.is_receiving_message(2)
     stream.arrivals += 1
     streams.received(2, 10)
-    assert not streams.is_amid_message(2), "that was heard anyway"
+    assert not streams.is_receiving_message(2), "that was heard anyway"
     stream.arrivals += 1
     streams.closed(2, stream)
-    assert not streams.is_amid_message(2)
+    assert not streams.is_receiving_message(2)
 
 
 def test_the_streams_of_removed_members_are_ended() -> None:
     streams, removed, member = IncomingStreams(), FakeCall(), FakeCall()
     streams.opened(2, cast("Any", removed))
     streams.opened(3, cast("Any", member))
-    streams.end_removed(lambda peer: peer == 3)
+    streams.cancel_removed_members(lambda peer: peer == 3)
     assert (removed.cancelled, member.cancelled) == (True, False)
 
 
@@ -318,7 +318,7 @@ async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(wo
         (OSError(113, "Connect call failed ('10.0.0.1', 1)"), "no route to host"),
         (TimeoutError("timed out after 1 s"), "timed out after 1 s"),
         (TimeoutError(), "timed out"),
-        (OSError("'..' is no host name"), "'..' is no host name"),
+        (OSError("'..' is not a valid host name"), "'..' is not a valid host name"),
     ],
 )
 def test_errors_have_plain_reasons(fault: OSError, reason: str) -> None:

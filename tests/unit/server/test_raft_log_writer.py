@@ -118,6 +118,25 @@ async def test_other_work_runs_in_its_place_and_answers() -> None:
     h.disk.close()
 
 
+async def test_the_writer_is_idle_before_it_reports_a_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    h = Harness()
+    loop = asyncio.get_running_loop()
+    notify, busy_at_report = loop.call_soon_threadsafe, []
+
+    def record(*args, **kwargs):
+        busy_at_report.append(h.disk.busy_since)
+        return notify(*args, **kwargs)
+
+    monkeypatch.setattr(loop, "call_soon_threadsafe", record)
+    h.disk.install(Persist(1, None, (entry(11, 3),), SnapshotMeta(10, 3, ConfState((1,)))), "state-2")
+    h.disk.persist(persist(2, entry(12, 3)))
+    busy_during_job = h.disk.run(lambda: h.disk.busy_since)
+    h.log.gate.set()
+    assert await asyncio.wait_for(busy_during_job, 10) is not None
+    h.disk.close()
+    assert busy_at_report == [None, None, None]
+
+
 @pytest.mark.parametrize("fault", [OSError(28, "No space left on device"), RuntimeError("anything")])
 async def test_after_a_failed_write_nothing_is_reported_and_nothing_more_is_written(fault: BaseException) -> None:
     """Rule Z1: no reply after the first failed write."""

@@ -204,7 +204,7 @@ def test_directories_of_two_clusters_are_refused(tmp_path: Path, old: Path) -> N
         pass
     text = refused([old, tmp_path / "x"], config(tmp_path / "new"))
     assert text.startswith(f"{tmp_path / 'x'}: belongs to cluster ")
-    assert text.endswith("name directories of one cluster")
+    assert text.endswith("specify directories from a single cluster")
 
 
 @pytest.mark.parametrize("wrong", ["empty", "parent", "log", "other database"])
@@ -217,13 +217,15 @@ def test_what_is_no_data_directory_is_refused(tmp_path: Path, old: Path, wrong: 
         shutil.copytree(old / "state-1", path / "log")
         assert "a LevelDB, but not a raftkv log" in refused([path], wanted)
     else:
-        assert "is no data directory of a node: there is no log in it" in refused([path], wanted)
+        assert "is not a node's data directory: it contains no log" in refused([path], wanted)
 
 
 def test_a_node_that_never_had_anything_is_refused(tmp_path: Path) -> None:
     with started(tmp_path / "old", "n3"):
         pass
-    assert "never had an entry; there is nothing to recover" in refused([tmp_path / "old"], config(tmp_path / "new"))
+    assert "never had any log entries; there is nothing to recover" in refused(
+        [tmp_path / "old"], config(tmp_path / "new")
+    )
 
 
 def test_a_directory_in_use_is_refused_and_cannot_be_used_meanwhile(tmp_path: Path, old: Path) -> None:
@@ -256,7 +258,7 @@ def test_the_new_directory_must_be_new_and_elsewhere(tmp_path: Path, old: Path) 
     (tmp_path / "full" / "x").touch()
     assert "is not empty (x); nothing was changed" in refused([old], config(tmp_path / "full"))
     for place_ in (old, old / "new", old / "a" / "b"):
-        with pytest.raises(RestoreFailed, match="surviving directory, which must stay as it is"):
+        with pytest.raises(RestoreFailed, match="surviving directories, which must remain unchanged"):
             recover([old], config(place_))
     assert not (old / "a").exists()
 
@@ -266,7 +268,9 @@ def test_too_little_space_is_said_before_anything_is_copied(
 ) -> None:
     usage = shutil.disk_usage(tmp_path)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=5_000_000))
-    assert "5 MB are free on this disk, 67 MB are needed; name a --data-dir" in refused([old], config(tmp_path / "new"))
+    assert "5 MB are free on this disk, but 67 MB are needed; choose a --data-dir" in refused(
+        [old], config(tmp_path / "new")
+    )
 
 
 @pytest.mark.parametrize("limit", [10, 3_000, 20_000])
@@ -325,7 +329,7 @@ def no_watermark(old: Path) -> None:
     [
         (newest_entry, "checksum mismatch", 40),  # the log is refused as a whole: the state alone
         (lost_end, "the newest part of the log is lost", 53),
-        (no_watermark, "cannot be proven whole", 60),
+        (no_watermark, "cannot be verified as complete", 60),
     ],
 )
 def test_damage_is_refused_with_what_is_left_and_salvage_goes_on_with_that(
@@ -335,8 +339,8 @@ def test_damage_is_refused_with_what_is_left_and_salvage_goes_on_with_that(
     text = refused([old], config(tmp_path / "new", name="n3"))
     assert text.startswith(f"{old}/log")
     assert fault in text
-    assert f"What can be read ends with log entry {last}: revision " in text
-    assert "--salvage goes on with this one" in text
+    assert f"The readable data ends with log entry {last}: revision " in text
+    assert "use --salvage to continue with this one" in text
     told = recover([old], config(tmp_path / "new", name="n3", salvage=True))
     assert len(told.found.damage) == 1
     assert fault in told.found.damage[0]
@@ -346,9 +350,9 @@ def test_damage_is_refused_with_what_is_left_and_salvage_goes_on_with_that(
 
 def test_without_a_log_it_asks_for_the_name(tmp_path: Path, old: Path) -> None:
     newest_entry(old)
-    with pytest.raises(ConfigError, match=r"name: is needed, .* the members were: n3"):
+    with pytest.raises(ConfigError, match=r"name: is required because .* the members were: n3"):
         recover([old], config(tmp_path / "new", salvage=True))
-    with pytest.raises(ConfigError, match=r"initial_cluster: is needed: .* no peer address of 'n9'; .* were: n3"):
+    with pytest.raises(ConfigError, match=r"initial_cluster: is required: .* no peer address for 'n9'; .* were: n3"):
         recover([old], config(tmp_path / "new", salvage=True, name="n9"))
     assert list(tmp_path.iterdir()) == [old]
 
@@ -361,7 +365,7 @@ def test_a_damaged_log_cannot_be_compared(tmp_path: Path, old: Path, damage: Cal
     for order in ([old, other], [other, old]):
         text = refused(order, config(tmp_path / "new", salvage=True))
         assert text.startswith(f"{old}: cannot be compared with the others: {old}/log")
-        assert text.endswith("name it alone to see how far it goes, and the others without it")
+        assert text.endswith("recover from it alone to see how much data it has, then from the others without it")
 
 
 def damaged_state(old: Path) -> None:
@@ -385,7 +389,7 @@ def test_a_damaged_state_is_made_anew_from_a_log_that_has_everything(
     told = recover([old], config(tmp_path / "new"))
     assert told.found.damage == []
     assert str(old / "state-1") in told.found.notes[0]
-    assert "it was made anew from the log" in told.found.notes[0]
+    assert "it was rebuilt from the log" in told.found.notes[0]
     assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", 60)).dump())
 
 

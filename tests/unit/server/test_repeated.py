@@ -83,7 +83,7 @@ async def test_reminders_come_at_growing_intervals(lines: list[Any], time: Time)
 
 
 async def test_what_is_over_soon_enough_gets_no_line(lines: list[Any], time: Time) -> None:
-    trouble = Repeated(structlog.get_logger(), "peer_unreachable", patience_s=1)
+    trouble = Repeated(structlog.get_logger(), "peer_unreachable", grace_period_s=1)
     trouble.add(reason="connection refused")
     time.go_on(0.9)
     assert trouble.end() == {}

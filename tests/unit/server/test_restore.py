@@ -141,7 +141,7 @@ def test_a_damaged_backup_is_refused(tmp_path: Path, file: Path) -> None:
 def test_a_backup_that_says_what_it_is_not_is_refused(tmp_path: Path, machine: StateMachine) -> None:
     """S1: otherwise entries would be applied to it from a wrong index on."""
     file = backup_of(machine, tmp_path / "backup", machine.applied_index + 1)
-    assert "as of index 104, but is of 103" in nothing_was_made(tmp_path, file)
+    assert "at index 104, but its state is at 103" in nothing_was_made(tmp_path, file)
 
 
 def test_a_backup_without_a_state_is_refused(tmp_path: Path) -> None:
@@ -156,7 +156,7 @@ def test_a_state_of_another_format_is_refused(tmp_path: Path, machine: StateMach
     stored = machine.store.get(STATE_KEY)
     assert stored is not None
     machine.store.write([(STATE_KEY, bytes((other,)) + stored[1:])], ())
-    assert f"not of format {STATE_FORMAT}" in nothing_was_made(tmp_path, backup_of(machine, tmp_path / "backup"))
+    assert f"not in format {STATE_FORMAT}" in nothing_was_made(tmp_path, backup_of(machine, tmp_path / "backup"))
 
 
 def test_numbers_that_would_run_out_are_refused(tmp_path: Path, machine: StateMachine) -> None:
@@ -166,7 +166,7 @@ def test_numbers_that_would_run_out_are_refused(tmp_path: Path, machine: StateMa
 
 def test_a_directory_in_use_is_refused(tmp_path: Path, file: Path) -> None:
     restore(file, config(tmp_path))
-    with pytest.raises(RestoreFailed, match=r"n1: is not empty \(log, .*; nothing was changed; name a directory"):
+    with pytest.raises(RestoreFailed, match=r"n1: is not empty \(log, .*; nothing was changed; specify a directory"):
         restore(file, config(tmp_path))
 
 

@@ -6,10 +6,13 @@ A cluster of one, with its real disk; `write_log` holds the disk's thread up.
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import random
 import threading
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -17,6 +20,7 @@ from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
+from raftkv.raft.errors import InvalidTransferee
 from raftkv.replica.replica import Replica
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
@@ -53,7 +57,7 @@ async def runtime(tmp_path: Path) -> AsyncIterator[Runtime]:
         async with asyncio.timeout(20):
             await put(runtime, b"first")
         yield runtime
-        runtime.end_tasks()
+        runtime.cancel_tasks()
     runtime.close()
 
 
@@ -163,3 +167,33 @@ async def test_a_malformed_address_of_a_peer_is_not_dialled(runtime: Runtime) ->
     assert "127.0.0.1:2380?" not in runtime.storage.peer_addresses(runtime.conf)[runtime.node_id]
     runtime.on_peer_address(7, "127.0.0.1:2380#")
     assert not runtime.peers.knows(7)
+
+
+async def test_a_request_that_wakes_the_clock_does_not_pass_its_context_to_later_ticks(
+    runtime: Runtime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request_name = contextvars.ContextVar("request_name", default="")
+    names_at_ticks: asyncio.Queue[str] = asyncio.Queue()
+    await asyncio.sleep(0)  # let a scheduled turn finish
+    monkeypatch.setattr(runtime._ticker, "_tick", lambda _: names_at_ticks.put_nowait(request_name.get()))
+    runtime._ticker._set_timer(5)
+    request_name.set("transfer")
+    with pytest.raises(InvalidTransferee):
+        await runtime.transfer_leadership(12345, None)
+    assert await names_at_ticks.get() == ""
+
+
+async def test_a_leader_sends_heartbeats_while_clients_keep_its_timers_from_running(
+    runtime: Runtime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    raft = runtime.replica.raft
+    runtime._ticker.stop()
+    first_round, tick, now = raft.token, raft.now, time.monotonic() + 1
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.server.runtime.time", SimpleNamespace(**{**vars(time), "monotonic": lambda: now}))
+        for round_count in (1, 2):
+            for _ in range(3):
+                runtime.send_overdue_heartbeat()
+            assert raft.token == first_round + round_count
+            now += 0.1
+    assert raft.now == tick, "the replies are still unread, so the time for them must not run out"

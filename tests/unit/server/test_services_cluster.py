@@ -171,7 +171,7 @@ async def test_a_cancelled_snapshot_is_closed(served: Served) -> None:
 async def test_bytes_that_are_no_request_are_refused(served: Served, method: str) -> None:
     error = await failure(served.raw(f"/raftkv.v1.Maintenance/{method}", b"\xff\xff"))
     assert error.code() is Code.INVALID_ARGUMENT
-    assert error.details() == f"raftkv: the bytes are no request of {method}"
+    assert error.details() == f"raftkv: the message is not a valid {method} request"
 
 
 async def test_unknown_methods_are_unimplemented(served: Served) -> None:

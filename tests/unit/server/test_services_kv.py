@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from fake_node import FakeNode, Served, failure, serve, trailers, until
 
 from raftkv._pb import kv_pb2 as pb
+from raftkv.rpc.call import Call
 from raftkv.server.errors import (
     LeaderChanged,
     NoLeader,
@@ -303,14 +305,14 @@ BAD: list[tuple[str, Callable[[], Any], Code, str, str]] = [
         "Txn",
         lambda: pb.TxnRequest(compare=[pb.Compare(key=b"k", result=4)]),  # type: ignore[arg-type]
         Code.INVALID_ARGUMENT,
-        "raftkv: compare.result: 4 is none of 0 to 3",
+        "raftkv: compare.result: 4 is not in the range 0 to 3",
         "INVALID_FIELD",
     ),
     (
         "Txn",
         lambda: nested(1, pb.TxnRequest(compare=[pb.Compare(key=b"k", target=-7)])),  # type: ignore[arg-type]
         Code.INVALID_ARGUMENT,
-        "raftkv: compare.target: -7 is none of 0 to 4",
+        "raftkv: compare.target: -7 is not in the range 0 to 4",
         "INVALID_FIELD",
     ),
     (
@@ -367,7 +369,8 @@ async def test_a_bad_request_gets_etcds_error_and_changes_nothing(
         assert said["raftkv-compact-revision"] == "3"
     if name in ("KEY_TOO_LARGE", "REQUEST_TOO_LARGE", "TOO_MANY_OPS"):
         assert said["raftkv-field"]
-        assert int(said["raftkv-limit"]) in (1_572_864, 1_572_865, 128)
+        is_nested = method == "Txn" and any(op.HasField("request_txn") for op in make().success)
+        assert int(said["raftkv-limit"]) in ((32,) if is_nested else (1_572_864, 1_572_865, 128))
     assert served.node.machine.revision == revision
 
 
@@ -376,7 +379,7 @@ async def test_a_bad_request_gets_etcds_error_and_changes_nothing(
 async def test_bytes_that_are_no_request_are_refused(served: Served, method: str, garbage: bytes) -> None:
     error = await failure(served.raw(f"/etcdserverpb.KV/{method}", garbage))
     assert error.code() is Code.INVALID_ARGUMENT
-    assert error.details() == f"raftkv: the bytes are no request of {method}"
+    assert error.details() == f"raftkv: the message is not a valid {method} request"
     assert trailers(error)["raftkv-error"] == "MALFORMED"
     assert served.node.proposed == []
 
@@ -564,6 +567,37 @@ async def test_a_cancelled_call_leaves_nothing_behind(served: Served) -> None:
 
 
 # Budgets.
+
+
+@pytest.mark.parametrize("outcome", ["rejected", "invalid", "cancelled", "timed out"])
+async def test_a_failed_call_is_freed_without_the_garbage_collector(tmp_path: Path, outcome: str) -> None:
+    """Collecting the calls of an overload would pause a leader for long enough to cause an election."""
+
+    def count_live_calls() -> int:
+        return sum(type(each) is Call and each.headers.get("outcome") == outcome for each in gc.get_objects(0))
+
+    async with serve(FakeNode(tmp_path, inflight_requests_max=1)) as served:
+        served.node.hold()
+        if outcome == "rejected":
+            admitted = served.kv.Put(pb.PutRequest(key=b"k"))
+            await until(lambda: served.node.deadlines)
+        gc.disable()
+        try:
+            request = pb.PutRequest(key=b"" if outcome == "invalid" else b"k")
+            call = served.kv.Put(
+                request, metadata=[("outcome", outcome)], timeout=0.2 if outcome == "timed out" else 30
+            )
+            if outcome == "cancelled":
+                await until(lambda: served.node.deadlines)
+                assert count_live_calls() == 1
+                call.cancel()
+            else:
+                await failure(call)
+            await until(lambda: count_live_calls() == 0)
+        finally:
+            gc.enable()
+        if outcome == "rejected":
+            admitted.cancel()
 
 
 async def test_requests_above_the_limit_are_refused_at_once(tmp_path: Path) -> None:

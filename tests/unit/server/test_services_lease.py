@@ -143,7 +143,7 @@ async def test_unknown_fields_do_not_get_into_the_log(served: Served, method: st
 
 async def test_threads_encode_the_lists_of_leases_and_keys(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     threads: list[str] = []
-    for name in ("_keys", "_statuses"):
+    for name in ("_encode_keys", "_encode_statuses"):
         original = getattr(lease_service, name)
 
         def noted(*arguments: object, call: Callable[..., bytes] = original) -> bytes:

@@ -15,7 +15,7 @@ from raftkv._pb import cluster_pb2 as pb
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChangeKind, Store
-from raftkv.server.grpc_errors import Answer, Relayed
+from raftkv.server.grpc_errors import ErrorStatus, Relayed
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
 
@@ -103,7 +103,7 @@ async def test_bad_input_changes_nothing(served: Served, call: Callable[[Any], A
 
 async def test_a_name_is_used_once(served: Served) -> None:
     error = await failure(served.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[NEW], name="n1")))
-    assert error.details() == "raftkv: name: there is a member n1 already"
+    assert error.details() == "raftkv: name: a member named n1 already exists"
     assert trailers(error)["raftkv-field"] == "name"
 
 
@@ -155,12 +155,12 @@ async def test_only_a_member_whose_store_is_lost_is_replaced(served: Served) -> 
     node, ask = served.node, pb.MemberReplaceRequest(ID=77)
     node.progress[77] = progress()
     error = await failure(served.cluster.MemberReplace(ask))
-    assert error.details() == "raftkv: 4d votes with the store on record: there is nothing to replace"
+    assert error.details() == "raftkv: 4d still uses the store on record, so there is nothing to replace"
     node.progress[77] = progress(on_record=False)
     node.standing[77] = "store not on record"
     added = await served.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[NEW], name="n3"))
     error = await failure(served.cluster.MemberReplace(ask))
-    assert error.details() == "raftkv: n3 is still catching up: wait until it votes, or remove it first"
+    assert error.details() == "raftkv: n3 is still catching up: wait until it becomes a voter, or remove it first"
     await served.cluster.MemberRemove(pb.MemberRemoveRequest(ID=added.member.ID))
     members = (await served.cluster.MemberReplace(ask)).members
     assert [(each.isLearner, each.joining) for each in members if each.ID == 77] == [(True, True)]
@@ -179,14 +179,14 @@ async def test_a_follower_asks_the_leader_and_passes_its_answer_on(served: Serve
     gone = (("raftkv-error", "NOT_LEADER"), ("raftkv-executed", "no"))
     refused = (("raftkv-error", "MEMBER_NOT_FOUND"), ("raftkv-executed", "no"))
     node.refusals = [
-        Relayed(Answer.relayed(Code.FAILED_PRECONDITION, "etcdserver: not leader", gone)),
+        Relayed(ErrorStatus.relayed(Code.FAILED_PRECONDITION, "etcdserver: not leader", gone)),
         ConnectionRefusedError(),
-        Relayed(Answer.relayed(Code.NOT_FOUND, "etcdserver: member not found", refused)),
+        Relayed(ErrorStatus.relayed(Code.NOT_FOUND, "etcdserver: member not found", refused)),
     ]
     error = await failure(served.cluster.MemberRemove(ask))
     assert (error.code(), error.details()) == (Code.NOT_FOUND, "etcdserver: member not found")
     assert node.asked == [("MemberRemove", ask.SerializeToString())] * 3
-    node.refusals = [Relayed(Answer.relayed(Code.UNAVAILABLE, "etcdserver: request timed out", ()))]
+    node.refusals = [Relayed(ErrorStatus.relayed(Code.UNAVAILABLE, "etcdserver: request timed out", ()))]
     error = await failure(served.cluster.MemberRemove(ask))
     assert trailers(error)["raftkv-executed"] == "unknown"
     assert len(node.asked) == 4
@@ -200,5 +200,5 @@ async def test_a_node_with_data_of_its_own_is_not_added(served: Served) -> None:
     assert error.details() == "raftkv: peerURLs: the node at 127.0.0.1:2580 belongs to another cluster, abc"
     served.node.occupied = {"127.0.0.1:2580": served.node.cluster_id}
     error = await failure(served.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[NEW])))
-    assert "belongs to this cluster already, or was removed from it" in str(error.details())
+    assert "already belongs to this cluster, or was removed from it" in str(error.details())
     assert served.node.changes == []

@@ -12,6 +12,9 @@ from fake_node import FakeNode, Served, failure, serve, trailers, until
 from raftkv._pb import session_pb2
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.rpc.budget import Budget
+from raftkv.rpc.call import CallStatus
+from raftkv.rpc.connection import dial
+from raftkv.rpc.limits import Limits
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
@@ -154,8 +157,8 @@ async def test_quotas(root: Login, app: Login, monkeypatch: pytest.MonkeyPatch) 
     assert list((await app("QuotaList")).quotas) == [quota]
     assert "max_keys" in await root.outcome("Put", key=b"app/3")
     assert "max_bytes" in await app.outcome("Put", key=b"app/0", value=b"1234567")
-    assert "prefix: it has 0 bytes" in await root.outcome("QuotaSet", max_keys=1)
-    assert "must be above 0" in await root.outcome("QuotaSet", prefix=b"app/")
+    assert "prefix: must be 1 to 1024 bytes long, got 0" in await root.outcome("QuotaSet", max_keys=1)
+    assert "must be positive" in await root.outcome("QuotaSet", prefix=b"app/")
     assert [(await root("QuotaDelete", prefix=b"app/")).deleted for _ in range(2)] == [True, False]
     await app("Put", key=b"app/3")
 
@@ -211,6 +214,18 @@ async def test_reads_leave_room_for_writes_and_keepalives_need_none(served: Serv
     served.node.release()
     assert (await asyncio.gather(renewal, *calls))[0] == OK
     assert served.services.inflight.requests == 0
+
+
+@pytest.mark.parametrize("served", [{"inflight_requests_max": 300}], indirect=True)
+async def test_a_flood_of_unary_calls_reaches_the_limit_instead_of_queueing(served: Served) -> None:
+    connections = [await dial(served.address, 10.0, Limits(keepalive_s=60.0, answer_s=60.0)) for _ in range(20)]
+    calls = [connection.open("/etcdserverpb.KV/Put", ()) for connection in connections for _ in range(50)]
+    for call in calls:
+        call.send_last(PutRequest(key=b"k").SerializeToString())
+    outcomes = await asyncio.gather(*(call.read() for call in calls), return_exceptions=True)
+    for connection in connections:
+        connection.abort("the test is over")
+    assert {each.reason for each in outcomes if isinstance(each, CallStatus)} == {TOO_MANY}
 
 
 async def test_a_budget_spreads_work_over_rounds_in_order() -> None:

@@ -16,6 +16,7 @@ from raftkv._pb import kv_pb2, lease_pb2
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.client import AsyncClient, Get, Put
+from raftkv.rpc.budget import Budget
 from raftkv.server import listeners
 from raftkv.server.errors import NoLeader, RequestTimeout
 from raftkv.server.services import session_stream
@@ -90,6 +91,28 @@ async def test_a_batch_is_answered_and_its_bytes_are_proposed_as_they_came(serve
     assert (header.cluster_id, header.member_id) == (served.node.cluster_id, served.node.node_id)
     assert (header.raft_term, header.leader) == (3, served.node.leader)
     assert talk.messages < 20, "what finishes in one turn leaves as one message"
+
+
+async def test_requests_that_wait_for_a_budget_count_as_in_flight(
+    served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    budget, debt = Budget(10), 1 << 60
+    budget.take(debt)
+    monkeypatch.setattr(session_stream.SessionStreamHandler, "_budget_of", lambda *_: budget)
+    served.services.inflight.requests_max = 4
+    await talk.send(put(1), put(2), put(3, timeout_ms=1), put(4))
+    rejected = (await talk.ask(put(5))).error
+    assert (rejected.reason, rejected.executed, rejected.retry_after_ms) == ("TOO_MANY_REQUESTS", "no", 100)
+    await talk.send(cancelled=[2])
+    await talk.send(put(6))
+    assert (await talk.ask(pb.SessionRequest(id=7, method=pb.SESSION_METHOD_LEASE_KEEP_ALIVE))).payload
+    await asyncio.sleep(0.005)  # the timeout of request 3
+    assert served.node.proposed == []
+    budget.overdraw(-debt)
+    expired = (await talk.receive(6))[3].error
+    assert (expired.reason, expired.executed) == ("DEADLINE_EXCEEDED", "no")
+    assert served.node.proposed == [(CommandKind.PUT, put(each).payload) for each in (1, 4, 6)]
+    assert served.services.inflight.requests == 0
 
 
 async def test_every_method(served: Served, talk: Talk) -> None:

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.server.health import serving_status
-from raftkv.server.health.serving_status import DISK_STALLED_S, ELECTION_SHARE, ServingStatus
+from raftkv.server.health.serving_status import DISK_STALLED_S, NO_LEADER_GRACE_FRACTION, ServingStatus
 
 ELECTION_S = 1.0
 
@@ -60,11 +60,11 @@ def test_a_normal_election_is_no_reason(node: Node) -> None:
     node.update(2)
     assert node.status.leaderless_s == 0
     assert node.update(0) == set()
-    node.now += ELECTION_S * ELECTION_SHARE / 2
+    node.now += ELECTION_S * NO_LEADER_GRACE_FRACTION / 2
     assert node.update(0) == set()
-    node.now += ELECTION_S * ELECTION_SHARE / 2
+    node.now += ELECTION_S * NO_LEADER_GRACE_FRACTION / 2
     assert node.update(0) == {"no leader"}
-    assert node.status.leaderless_s == pytest.approx(ELECTION_S * ELECTION_SHARE)
+    assert node.status.leaderless_s == pytest.approx(ELECTION_S * NO_LEADER_GRACE_FRACTION)
     assert node.update(3) == set()
 
 

@@ -26,7 +26,7 @@ from raftkv.server.snapshots.receiver import SnapshotReceiver
 from raftkv.server.snapshots.transfer import OutgoingTransfer
 from raftkv.state.store import MemoryStore
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.received_file import Build, ReceivedFile
+from raftkv.storage.received_file import BuildStateFunction, ReceivedFile
 from raftkv.storage.snapshots import IncomingSnapshot, SnapshotFile, SnapshotSpool
 from raftkv.storage.state_store import StateStore
 
@@ -174,7 +174,7 @@ async def test_a_node_of_the_first_release_can_send(
 ) -> None:
     """The test is the sender. That release takes every acknowledgement for that of the last chunk, so the receiver must
     not send signs of life."""
-    monkeypatch.setattr(transfer, "WORKING_EVERY_S", 0.001)
+    monkeypatch.setattr(transfer, "KEEPALIVE_INTERVAL_S", 0.001)
     file = spooled(tmp_path / "sender", content())
     receiver = await node(content())
     connection = await dial(receiver.address, 5)
@@ -233,7 +233,7 @@ def slow_build(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, thread
     begun, go = threading.Event(), threading.Event()
     build = ReceivedFile.build
 
-    def wait(self: ReceivedFile, make: Build) -> str:
+    def wait(self: ReceivedFile, make: BuildStateFunction) -> str:
         begun.set()
         assert go.wait(30)
         return build(self, make)
@@ -249,7 +249,7 @@ async def test_a_receiver_may_take_its_time_to_make_a_state(
     slow_build: tuple[threading.Event, threading.Event],
 ) -> None:
     monkeypatch.setattr(transfer, "SILENCE_S", 0.5)
-    monkeypatch.setattr(transfer, "WORKING_EVERY_S", 0.02)
+    monkeypatch.setattr(transfer, "KEEPALIVE_INTERVAL_S", 0.02)
     begun, go = slow_build
     receiver = await node(content())
     sending = asyncio.create_task(send(spooled(tmp_path / "sender", content()), receiver.address))
@@ -300,5 +300,5 @@ async def test_impossible_snapshots_are_refused_with_a_reason(tmp_path: Path, no
     receiver = await node({})
     file = spooled(tmp_path / "sender", content())
     file.snapshot_id = b"../../x"
-    with pytest.raises(SnapshotFailed, match="is no id of a snapshot"):
+    with pytest.raises(SnapshotFailed, match="is not a valid id for a snapshot"):
         await send(file, receiver.address)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from raftkv.server.measures import Histogram
-from raftkv.server.ticker import READ_FIRST_S, TICKS_AT_ONCE_MAX, Ticker
+from raftkv.server.ticker import DELAY_AFTER_STALL_S, TICKS_AT_ONCE_MAX, Ticker
 
 
 class FakeLoop:
@@ -60,13 +60,13 @@ def test_a_loop_that_was_held_up_catches_up_within_bounds() -> None:
     loop, _, ticks = begun()
     loop.move(101.7)
     assert ticks == [], "first it hears what has come meanwhile"
-    loop.move(101.7 + READ_FIRST_S)
+    loop.move(101.7 + DELAY_AFTER_STALL_S)
     assert ticks == [3]
     loop.move(200.0)
-    loop.move(200.0 + READ_FIRST_S)
+    loop.move(200.0 + DELAY_AFTER_STALL_S)
     assert ticks == [3, TICKS_AT_ONCE_MAX]
     assert loop.timer is not None
-    assert 200.0 < loop.timer[0] <= 200.5 + READ_FIRST_S
+    assert 200.0 < loop.timer[0] <= 200.5 + DELAY_AFTER_STALL_S
 
 
 def test_a_loop_that_is_always_late_has_its_ticks_all_the_same() -> None:
@@ -82,3 +82,55 @@ def test_a_stopped_clock_stands_still() -> None:
     ticker.stop()
     loop.move(200.0)
     assert ticks == []
+
+
+def test_the_ticks_of_a_sleep_come_together_at_its_end() -> None:
+    loop, ticker, ticks = begun()
+    ticker.sleep(7)
+    loop.move(103.4)
+    assert ticks == []
+    loop.move(103.5)
+    loop.move(104.0)
+    assert ticks == [7, 1]
+
+
+def test_waking_early_neither_loses_nor_repeats_a_tick() -> None:
+    loop, ticker, ticks = begun()
+    ticker.sleep(7)
+    loop.move(100.2)
+    assert ticker.wake() == 0
+    ticker.sleep(7)
+    loop.move(101.7)
+    assert (ticker.wake(), ticker.wake()) == (3, 0)
+    loop.move(102.0)
+    assert ticks == [1]
+
+
+def test_a_process_that_was_suspended_in_its_sleep_counts_only_the_sleep_before_it_reads() -> None:
+    loop, ticker, ticks = begun()
+    ticker.sleep(7)
+    loop.move(200.0)
+    assert ticks == []
+    assert ticker.wake() == 6
+    loop.move(200.0 + DELAY_AFTER_STALL_S)
+    assert ticks == [TICKS_AT_ONCE_MAX]
+
+
+def test_a_stopped_clock_is_not_restarted_by_sleeping_or_waking() -> None:
+    loop, ticker, _ = begun()
+    ticker.sleep(7)
+    ticker.stop()
+    ticker.wake()
+    ticker.sleep(7)
+    assert loop.timer is None
+
+
+def test_messages_that_are_read_first_after_a_stall_do_not_bring_back_its_ticks() -> None:
+    loop, ticker, ticks = begun()
+    ticker.sleep(7)
+    loop.now = 200.0  # the loop reads a heartbeat before it runs the overdue timer
+    assert ticker.wake() == 6
+    ticker.sleep(7)
+    loop.move(200.0)
+    loop.move(200.0 + DELAY_AFTER_STALL_S)
+    assert ticks == [TICKS_AT_ONCE_MAX]

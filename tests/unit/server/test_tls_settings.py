@@ -26,7 +26,7 @@ def config(**settings):
         ({**CLIENTS, "client_cert_auth": True}, "trusted_ca_file", "--client-cert-auth needs it"),
         ({**PEERS, "peer_trusted_ca_file": ""}, "peer_trusted_ca_file", "missing"),
         ({**CLIENTS, "listen_peer": "https://a:1"}, "listen_peer", "needs --peer-cert-file"),
-        ({**CLIENTS, "listen_client": "https://a:1,http://b:1"}, "listen_client", "write https://"),
+        ({**CLIENTS, "listen_client": "https://a:1,http://b:1"}, "listen_client", "use https://"),
         ({"listen_metrics": "127.0.0.1:2379"}, "listen_metrics", "another port"),
         ({"cors": "https://a.example/page"}, "cors", "without a path"),
     ],
@@ -47,12 +47,12 @@ def test_files_that_cannot_be_used(tmp_path):
     )
     (tmp_path / "short").write_bytes(good.cert.read_bytes()[:200])
     for cert_file, key_file, text in (
-        (old.cert, old.key, "cert_file: the certificate has expired on"),
+        (old.cert, old.key, "cert_file: the certificate expired on"),
         (good.cert, old.key, "key_file: this is not the key of"),
         (good.cert, tmp_path / "locked", "the key is encrypted"),
         (good.cert, tmp_path / "none", "key_file: cannot read"),
         (good.cert, good.key.read_text(), "key_file: this is the content of a PEM file, not its path$"),
-        (tmp_path / "short", good.key, "cut short"),
+        (tmp_path / "short", good.key, "truncated certificate"),
     ):
         with pytest.raises(ConfigError, match=text):
             NodeTls(config(cert_file=str(cert_file), key_file=str(key_file)))

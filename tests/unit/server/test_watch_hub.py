@@ -19,7 +19,7 @@ from raftkv._pb.common_pb2 import Event
 from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from raftkv._pb.watch_pb2 import WatchResponse
 from raftkv.server.watch.buffers import RESPONSE_BYTES_MAX, STREAM_BYTES_MAX, Listener, StreamBuffer, StreamWaker
-from raftkv.server.watch.change import Change, varint
+from raftkv.server.watch.change import WatchChange, varint
 from raftkv.server.watch.history import (
     BUSY_S,
     PAUSE_HALVES_EVERY_S,
@@ -308,7 +308,7 @@ def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: in
             assert watch not in client.buffer.ids
         elif each.alive:
             assert len(seen) == len(wanted)
-            assert node.hub.has_all(watch) or each.start > node.machine.revision + 1
+            assert node.hub.is_up_to_date(watch) or each.start > node.machine.revision + 1
 
 
 @given(st.sampled_from(RANGES), st.sampled_from([*KEYS, b"a\xff0", b"zz", b"\xff", b"\0"]))
@@ -550,7 +550,7 @@ def test_later_changes_join_a_response_that_is_not_sent_yet() -> None:
 
 
 def test_an_event_says_that_its_key_has_expired() -> None:
-    change = Change(5, Event(type=Event.DELETE, kv={"key": b"k"}, prev_kv={"key": b"k"}, expired=True))
+    change = WatchChange(5, Event(type=Event.DELETE, kv={"key": b"k"}, prev_kv={"key": b"k"}, expired=True))
     for prev_kv in (False, True):
         (event,) = WatchResponse.FromString(change.encoded(prev_kv)).events
         assert event.expired
@@ -573,9 +573,9 @@ async def test_a_client_that_only_asks_waits_for_room() -> None:
     """Responses without events count too: while a client does not read them, its requests are not read either."""
     client = Client(Node(), bytes_max=100)
     while client.buffer.bytes <= 100:
-        await asyncio.wait_for(client.buffer.wait_room(), 20)
+        await asyncio.wait_for(client.buffer.wait_for_capacity(), 20)
         client.buffer.respond(1, watch_id=-1, created=True, canceled=True, cancel_reason="no")
-    waiting = asyncio.ensure_future(client.buffer.wait_room())
+    waiting = asyncio.ensure_future(client.buffer.wait_for_capacity())
     await asyncio.sleep(0.01)
     assert not waiting.done()
     for _ in range(8):
@@ -583,7 +583,7 @@ async def test_a_client_that_only_asks_waits_for_room() -> None:
     await asyncio.wait_for(waiting, 20)
     for _ in range(20):
         client.buffer.respond(1, watch_id=-1, created=True, canceled=True, cancel_reason="no")
-    waiting = asyncio.ensure_future(client.buffer.wait_room())
+    waiting = asyncio.ensure_future(client.buffer.wait_for_capacity())
     await asyncio.sleep(0.01)
     client.buffer.closed()  # the node stops
     await asyncio.wait_for(waiting, 20)

@@ -72,14 +72,16 @@ async def test_a_stream_that_has_much_to_send_lets_others_have_their_turn() -> N
     for _ in range(10):
         buffer.respond(1, watch_id=1, cancel_reason="x" * 30_000)
     writer: Any = Writer()
-    task = loop.create_task(service._write(writer, buffer, writer, None))  # without rates, the caller is not used
+    task = loop.create_task(
+        service._write_responses(writer, buffer, writer, None)
+    )  # without rates, the caller is not used
     written = []
     for _ in range(6):
         for _ in range(5):
             await asyncio.sleep(0)
         written.append(sum(writer.written))
         rounds.run()
-    bound = service.TURN_BYTES + 31_000
+    bound = service.YIELD_AFTER_BYTES + 31_000
     assert all(0 <= b - a <= bound for a, b in zip([0, *written], written, strict=False))
     assert written[0] < written[1] < 300_000 < written[-1]
     task.cancel()

@@ -65,7 +65,10 @@ def test_the_errors_of_the_process_are_raised_here(tmp_path: Path, state: StateS
         WorkerProcess().build(tmp_path / "part", tmp_path / "state-2")
     with closing(StateCopy(state, tmp_path / "copy")) as copy, pytest.raises(OSError, match="No such file"):
         WorkerProcess().write(copy, MARK, tmp_path / "missing" / "file", META)
-    with closing(StateCopy(state, tmp_path / "copy")) as copy, pytest.raises(WorkerFailed, match="another moment"):
+    with (
+        closing(StateCopy(state, tmp_path / "copy")) as copy,
+        pytest.raises(WorkerFailed, match="different point in time"),
+    ):
         WorkerProcess().write(copy, (b"mark", b"2"), tmp_path / "file", META)
 
 
@@ -94,7 +97,7 @@ def test_an_ended_worker_does_no_more_work(tmp_path: Path, state: StateStore) ->
     apart.end()
     waiting.start()
     waiting.join(30)
-    assert [str(fault) for fault in faults] == ["nobody waits for it any more"]
+    assert [str(fault) for fault in faults] == ["the snapshot job was cancelled"]
 
 
 async def test_a_cancelled_wait_ends_the_process(tmp_path: Path, state: StateStore) -> None:

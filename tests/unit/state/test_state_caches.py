@@ -95,7 +95,7 @@ def test_a_key_with_a_million_slashes_costs_few_lookups(monkeypatch: pytest.Monk
             looked_up.append(key)
             return super().get(key, default)
 
-    cache._listed = Counted(cache._listed)
+    cache._listings = Counted(cache._listings)
     key = b"d" + b"/" * 1_000_000
     cache.put(key, b"")
     cache.delete(key)
@@ -165,7 +165,7 @@ def test_leases_with_many_keys_and_many_leases_are_read_from_the_store(monkeypat
     monkeypatch.setattr(lease_key_cache, "KEYS_MAX", 2)
     known = LeaseKeyCache()
     for lease in (1, 2, 3):
-        known.granted(lease)
+        known.add_lease(lease)
     assert [known.keys_of(lease) for lease in (1, 2, 3)] == [None, [], []]
     for key in (b"c", b"a", b"b"):
         known.attach(2, key)

@@ -81,7 +81,7 @@ def test_the_layout_of_a_call_does_not_change() -> None:
 
 
 def test_a_version_from_the_future_is_named() -> None:
-    with pytest.raises(MalformedBatch, match="version 2; this node knows 1"):
+    with pytest.raises(MalformedBatch, match="version 2; this node supports version 1"):
         decode_batch(b"\x02\0\0\0\0")
 
 

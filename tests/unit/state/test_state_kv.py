@@ -246,10 +246,10 @@ def test_a_key_with_a_long_history_is_found_by_seeking(kv: Driver) -> None:
     """So many versions on both sides of the revision that the reader must seek past them, between two other keys."""
     kv.put(b"a", b"first")
     kv.put(b"c", b"last")
-    for number in range(3 * mvcc._SEEK_AFTER):
+    for number in range(3 * mvcc._SKIPS_BEFORE_SEEK):
         kv.put(b"b", b"%d" % number)
     kv.delete(b"\0", b"\0")
-    for number in range(3 * mvcc._SEEK_AFTER):
+    for number in range(3 * mvcc._SKIPS_BEFORE_SEEK):
         revision = 4 + number
         assert kv.values(revision=revision) == {b"a": b"first", b"b": b"%d" % number, b"c": b"last"}
     assert kv.values() == {}
@@ -355,11 +355,11 @@ def test_a_store_that_contradicts_itself_is_damaged() -> None:
     kv.put(b"a", b"1")
     record = next(key for key, _ in store.iterate(RECORD, b"s"))
     store.write((), [record])
-    with pytest.raises(StateDamaged, match="no record of change 0 of revision 2"):
+    with pytest.raises(StateDamaged, match="missing record: change 0 of revision 2"):
         kv.range(b"a")
     for bad in (b"", b"\x02" + bytes(48), b"\x01" * 10):
         store.write([(STATE_KEY, bad)], ())
-        with pytest.raises(StateDamaged, match="not of format 2"):
+        with pytest.raises(StateDamaged, match="not in format 2"):
             StateMachine(store)
 
 

@@ -16,6 +16,7 @@ from state_ops import KEYS, VALUES, Chooser, Ops
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, Guard, PutRequest, RangeRequest, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
+from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import SessionOpen
 from raftkv.state import machine as machines
 from raftkv.state import plain_puts, sessions
@@ -44,7 +45,7 @@ class Commands:
         choose = self.choose
         self.ops.revision, self.ops.compact_revision = self.machine.revision, self.machine.compact_revision
         kind = choose.pick(
-            ("put",) * 8 + ("call",) * 16 + ("other",) * 4 + ("leased", "leased", "open", "alarm", "cut")
+            ("put",) * 8 + ("call",) * 16 + ("other",) * 4 + ("leased", "leased", "open", "alarm", "cut", "quota")
         )
         if kind == "put":
             return 1, CommandKind.PUT, self.put()
@@ -52,6 +53,10 @@ class Commands:
             return 1, CommandKind.SESSION_CALL, self.call()
         if kind == "leased":
             return command(PutRequest(key=choose.pick(FRESH[:20]), value=b"v", lease=LEASE))
+        if kind == "quota":
+            prefix = choose.pick((b"1", b"12", b"2", b"d/", b"k"))
+            quota = QuotaSetRequest(prefix=prefix, max_keys=choose.number(0, 4), max_bytes=choose.pick((0, 9, 300)))
+            return command(quota if choose.chance(80) else QuotaDeleteRequest(prefix=prefix))
         if kind == "open":
             return command(SessionOpen())
         if kind == "alarm":
@@ -241,8 +246,11 @@ def call_of(session: int, seq: int, done: int = 0, request: Any = None) -> Sessi
     return SessionCall(session, seq, kind, request.SerializeToString(), done)
 
 
-def test_plain_puts_are_taken(left: list[CommandFields]) -> None:
+@pytest.mark.parametrize("quota_prefixes", [(), (b"k", b"k1", b"there")])
+def test_plain_puts_are_taken(left: list[CommandFields], quota_prefixes: tuple[bytes, ...]) -> None:
     kv = Driver()
+    for prefix in quota_prefixes:
+        kv.apply(QuotaSetRequest(prefix=prefix, max_keys=100))
     one, two = (kv.call(SessionOpen()).session for _ in range(2))
     kv.put(b"there", b"v")
     left.clear()

@@ -20,11 +20,11 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
     SessionOpened,
 )
-from raftkv.state.keys import CONF_KEY, MEMBER, MEMBER_END, RECORD, SESSIONS, SESSIONS_END, STATE_KEY, Head
+from raftkv.state.keys import CONF_KEY, MEMBER, MEMBER_END, RECORD, SESSIONS, SESSIONS_END, STATE_KEY, StateHeader
 from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
-from raftkv.state.restoring import BUMP_MAX, BUMP_MIN, NoRoom, head_of, renew, summarize
+from raftkv.state.restoring import BUMP_MAX, BUMP_MIN, BumpOverflow, head_of, renew, summarize
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.store import MemoryStore, StateDamaged
 
@@ -216,7 +216,7 @@ def test_numbers_that_would_run_out_are_refused(field: str) -> None:
     high = 1 << 62 if field != "applied_index" else 1 << 43
     kv.store.write([(STATE_KEY, head_of(kv.store)._replace(**{field: high}).encode())], ())
     before = list(kv.store.iterate(b"", None))
-    with pytest.raises(NoRoom, match=str(high)):
+    with pytest.raises(BumpOverflow, match=str(high)):
         renew(kv.store, BUMP_MIN)
     assert list(kv.store.iterate(b"", None)) == before
 
@@ -227,8 +227,8 @@ def test_a_store_without_a_state_is_refused() -> None:
     with pytest.raises(StateDamaged, match="no record"):
         summarize([(b"ca", b"")])
     store = MemoryStore()
-    store.write([(STATE_KEY, b"\x63" + Head(1, 1, 1, -1, 0).encode()[1:])], ())
-    with pytest.raises(StateDamaged, match="not of format 2"):
+    store.write([(STATE_KEY, b"\x63" + StateHeader(1, 1, 1, -1, 0).encode()[1:])], ())
+    with pytest.raises(StateDamaged, match="not in format 2"):
         renew(store, BUMP_MIN)
 
 

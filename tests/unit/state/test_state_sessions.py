@@ -324,7 +324,7 @@ def test_large_answers_lie_apart_and_go_with_the_small_ones(kv: Driver) -> None:
 
 
 def test_sessions_beyond_those_in_memory_are_read_again(kv: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "_LOADED_MAX", 2)
+    monkeypatch.setattr(sessions, "_CACHED_SESSIONS_MAX", 2)
     ids = [opened(kv) for _ in range(5)]
     first = [call(kv, session, 3, PutRequest(key=b"%d" % session)) for session in ids]
     assert kv.apply(*(call_of(session, 3, PutRequest(key=b"again")) for session in ids)) == first

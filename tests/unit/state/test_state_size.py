@@ -80,7 +80,7 @@ def test_a_store_is_divided_before_its_size_is_known() -> None:
     while machine.sweep(100):
         pass
     assert machine.size.bytes < 0
-    assert machine.store_cuts() == []
+    assert machine.store_split_keys() == []
 
 
 @pytest.mark.parametrize("stale", [b"", b"\0", b"\0" * 16], ids=["none", "of another form", "of another index"])

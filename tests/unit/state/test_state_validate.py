@@ -115,6 +115,7 @@ def test_nested_transactions_share_the_rest_of_the_outer_limit() -> None:
 def test_depth() -> None:
     check_txn(txn(txn(txn())), LIMITS)
     assert fault(check_txn, txn(txn(txn(txn())))).code is InvalidCode.TOO_MANY_OPS
+    assert fault(check_txn, txn(txn(txn(txn())))).limit == LIMITS.txn_depth_max
 
 
 def test_every_operation_is_checked() -> None:
@@ -193,7 +194,7 @@ def test_guards_inside_a_transaction() -> None:
     guards = [Guard(key=b"g", token=1)]
     for inner in (put(b"a", guards=guards), DeleteRangeRequest(key=b"a", guards=guards), TxnRequest(guards=guards)):
         for request in (txn(inner), txn(failure=[inner]), txn(txn(failure=[inner]))):
-            assert fault(check_txn, request).text == "raftkv: guards belong to the outermost request"
+            assert fault(check_txn, request).text == "raftkv: guards are only allowed on the outermost request"
 
 
 def test_lease_grants() -> None:
@@ -210,7 +211,7 @@ def test_lease_grants() -> None:
 def test_sessions() -> None:
     check_session_open(SessionOpen())
     check_session_open(SessionOpen(ttl_ms=2**63 - 1))
-    with pytest.raises(InvalidRequest, match="time to live of a session is negative"):
+    with pytest.raises(InvalidRequest, match="session's time to live must not be negative"):
         check_session_open(SessionOpen(ttl_ms=-1))
     good: dict[str, int] = {"session": 1, "seq": 2, "first_incomplete": 2, "kind": CommandKind.TXN}
     check_session_call(**good)

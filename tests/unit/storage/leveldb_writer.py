@@ -8,7 +8,7 @@ from pathlib import Path
 
 from google_crc32c import value as crc32c
 
-from raftkv.storage.keys import seal
+from raftkv.storage.keys import append_checksum
 
 _BLOCK_BYTES = 32768
 
@@ -32,7 +32,7 @@ def write_log(path: Path, batches: Iterable[bytes]) -> None:
 
 def batch(sequence: int, puts: Iterable[tuple[bytes, bytes]]) -> bytes:
     """A write batch like those of `StateStore.write`. Its first operation has the number `sequence`."""
-    operations = [b"\x01" + _string(key) + _string(seal(key, value)) for key, value in puts]
+    operations = [b"\x01" + _string(key) + _string(append_checksum(key, value)) for key, value in puts]
     return struct.pack("<QI", sequence, len(operations)) + b"".join(operations)
 
 

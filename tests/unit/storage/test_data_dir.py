@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.private_files import opener, umask
-from raftkv.storage.data_dir import make_private, mask_for
+from raftkv.storage.data_dir import make_private, umask_for
 
 
 def mode(path: Path) -> int:
@@ -32,7 +32,7 @@ def test_files_of_older_versions_become_private(tmp_path: Path, given: int, mask
         (tmp_path / name).chmod(0o644)
     tmp_path.chmod(given)
     make_private(tmp_path)
-    assert mask_for(tmp_path) == mask
+    assert umask_for(tmp_path) == mask
     assert (mode(tmp_path / "log"), mode(tmp_path / "store")) == (log, store)
     assert (mode(tmp_path), mode(tmp_path / "notes")) == (given, 0o644)  # not the node's
 

@@ -355,7 +355,7 @@ def of_another_term(log: LogStore) -> None:
 
 def of_no_kind(log: LogStore) -> None:
     key = keys.entry_key(30)
-    put(log, key, keys.seal(key, bytes(7) + b"\x01" + bytes(7) + b"\x01" + b"\x09data"))
+    put(log, key, keys.append_checksum(key, bytes(7) + b"\x01" + bytes(7) + b"\x01" + b"\x09data"))
 
 
 def without_tails(log: LogStore) -> None:
@@ -364,18 +364,18 @@ def without_tails(log: LogStore) -> None:
 
 
 CHAIN_FAULTS: list[tuple[Callable[[LogStore], None], str]] = [
-    (lambda log: put(log, keys.entry_key(30), None), "log entry 30: the entry is missing, the next is 31"),
+    (lambda log: put(log, keys.entry_key(30), None), "log entry 30: the entry is missing; the next entry is 31"),
     (lambda log: put(log, keys.entry_key(80), None), "the entries end at index 79, term 1; the last write ended at"),
     (lambda log: put(log, *keys.encode_entry(entry(81, 1), 1)), "the entries end at index 81"),
     (lambda log: put(log, keys.entry_key(30), b"short"), "log entry 30: checksum does not match"),
     (swapped, "log entry 31: checksum does not match"),
     (of_another_term, "log entry 30: follows an entry of term 7, but the one before it has term 1"),
     (of_no_kind, "log entry 30: unknown kind 9"),
-    (lambda log: put(log, keys.KEY_ENTRY + b"junk", b"junk"), "an entry's key has 9 bytes, this one 5"),
+    (lambda log: put(log, keys.KEY_ENTRY + b"junk", b"junk"), "the entry's key has 5 bytes, expected 9"),
     (lambda log: put(log, keys.tail_key(80), None), "but batch "),
     (lambda log: put(log, keys.tail_key(80), bytes(52)), "checksum does not match"),
     (without_tails, "the record with the hard state is missing"),
-    (lambda log: put(log, keys.KEY_META, keys.seal(keys.KEY_META, b"short")), "too short"),
+    (lambda log: put(log, keys.KEY_META, keys.append_checksum(keys.KEY_META, b"short")), "too short"),
     (lambda log: put(log, keys.KEY_STATE_NAME, b"state-1"), "checksum does not match"),
     (lambda log: put(log, keys.KEY_IDENTITY, keys.encode_identity(IDENTITY)[:-1] + b"?"), "identity: checksum"),
 ]

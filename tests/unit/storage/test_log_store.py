@@ -97,7 +97,7 @@ def test_the_space_of_compacted_entries_is_freed(tmp_path: Path) -> None:
         log.append(HardState(1, 1, index), written[-1:])
         if index % 20 == 0:
             log.compact(SnapshotMeta(index - 10, 1, CONF))
-            while log.give_back():
+            while log.reclaim_space():
                 pass
             most = max(most, log.size_bytes())
     assert most < 4 * 20 * len(data) < len(written) * len(data) / 2
@@ -113,15 +113,15 @@ def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
     ended = threading.Event()
     faults: list[BaseException] = []
 
-    def give_back() -> None:
+    def reclaim_space() -> None:
         try:
             while not ended.is_set():
-                log.give_back()
+                log.reclaim_space()
         except BaseException as fault:
             faults.append(fault)
             raise
 
-    giving = threading.Thread(target=give_back)
+    giving = threading.Thread(target=reclaim_space)
     giving.start()
     written = []
     try:
@@ -322,7 +322,7 @@ def test_a_later_format_is_refused(tmp_path: Path) -> None:
     put_identity(log, later[:-6] + b"whatever that format has here")
     log.close()
     with pytest.raises(
-        StoreFormatUnknown, match=r"written in format 4; this version knows the formats 2 and 3; .* or a later one"
+        StoreFormatUnknown, match=r"written in format 4; this version supports formats 2 and 3; .* or a later one"
     ):
         open_log(tmp_path)
 
@@ -332,14 +332,14 @@ def test_an_older_format_is_refused(tmp_path: Path) -> None:
     put_identity(log, keys.encode_identity(replace(IDENTITY, format_version=1)))
     log.close()
     with pytest.raises(
-        StoreFormatUnknown, match=r"format 1; this version knows the formats 2 and 3; .* version that wrote it$"
+        StoreFormatUnknown, match=r"format 1; this version supports formats 2 and 3; .* version that wrote it$"
     ):
         open_log(tmp_path)
 
 
 def test_a_start_cut_short_before_anything_was_stored_is_repeated(tmp_path: Path) -> None:
     leveldb.DB(str(tmp_path / "log"), create_if_missing=True).close()
-    with pytest.raises(StoreMissing, match="never finished"):
+    with pytest.raises(StoreMissing, match="never fully initialized"):
         open_log(tmp_path)
     log = open_log(tmp_path, create=True)
     assert log.last_index() == 0

@@ -72,7 +72,9 @@ def test_a_backup_that_is_cut_short_is_refused(file: Path, missing: int) -> None
     whole = file.read_bytes()
     for cut in (whole[:-missing], whole[: missing - 1]):
         file.write_bytes(cut)
-        with pytest.raises(SnapshotFailed, match=r"too early|cut off|not a raftkv snapshot|digest") as caught:
+        with pytest.raises(
+            SnapshotFailed, match=r"too early|invalid backup size|not a raftkv snapshot|digest"
+        ) as caught:
             read(file)
         assert str(caught.value).startswith(f"{file}: ")
 
@@ -81,7 +83,7 @@ def test_a_backup_with_something_behind_it_is_refused(file: Path) -> None:
     whole = file.read_bytes()
     for more in (b"x", bytes(512), bytes(32)):
         file.write_bytes(whole + more)
-        with pytest.raises(SnapshotFailed, match=r"added|digest|end"):
+        with pytest.raises(SnapshotFailed, match=r"extra data|digest|end"):
             read(file)
 
 
@@ -119,7 +121,7 @@ def test_another_file_is_refused(tmp_path: Path, garbage: bytes) -> None:
 def test_a_spooled_snapshot_is_no_backup(file: Path) -> None:
     """The file is complete, but nothing at its end proves that all of it has arrived."""
     file.write_bytes(file.read_bytes()[:-32])
-    with pytest.raises(SnapshotFailed, match="not a whole backup"):
+    with pytest.raises(SnapshotFailed, match="invalid backup size"):
         read(file)
 
 
@@ -223,7 +225,7 @@ def test_a_mount_point_is_refused(tmp_path: Path, file: Path, monkeypatch: pytes
     data_dir = tmp_path / "data"
     data_dir.mkdir()
     monkeypatch.setattr(Path, "is_mount", lambda path: path == data_dir)
-    assert "name a directory in it" in str(occupied(tmp_path, file, data_dir))
+    assert "specify a directory inside it" in str(occupied(tmp_path, file, data_dir))
 
 
 def test_the_faster_command_keeps_the_directory(tmp_path: Path, file: Path, content: dict[bytes, bytes]) -> None:

@@ -94,7 +94,7 @@ def test_a_node_killed_while_building_the_state_requests_only_the_lost_part(
     tmp_path: Path, file: SnapshotFile, content: Content, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The file's space is freed while the state grows."""
-    monkeypatch.setattr(received_file, "FREED_BYTES", file.size // 10)
+    monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
     receiving = begin(tmp_path / "receiver", file, view_of({}))
     transfer(file, receiving)
     write, written = StateStore.write, 0
@@ -224,7 +224,7 @@ def test_another_snapshot_takes_over_the_blocks_of_the_one_before(
 def test_unrequested_data_is_refused(tmp_path: Path, file: SnapshotFile, content: Content) -> None:
     older = {**content, b"c000100": b"older"}
     receiving = begin(tmp_path, file, view_of(older))
-    with pytest.raises(SnapshotFailed, match="came unasked"):
+    with pytest.raises(SnapshotFailed, match="unrequested bytes"):
         receiving.add(0, b"x", crc32c(b"x"), ())
     wants = receiving.next_wants()
     head = file.read(0, wants[0].length)
@@ -237,7 +237,7 @@ def test_unrequested_data_is_refused(tmp_path: Path, file: SnapshotFile, content
         with pytest.raises(ChunkRefused):
             receiving.add(offset, data, checksum, ())
     receiving.add(0, head.data, head.crc32c, ())
-    with pytest.raises(SnapshotFailed, match="are not here"):
+    with pytest.raises(SnapshotFailed, match="have not arrived"):
         receiving.finish()
     block = next(want for want in wants if want.pieces is not None)
     with pytest.raises(ChunkRefused):

@@ -283,7 +283,7 @@ def test_every_byte_of_a_snapshot_file_counts(tmp_path: Path) -> None:
         with pytest.raises(SnapshotFailed):
             SnapshotFile.open(damaged)
     damaged.write_bytes(whole + b"x")
-    with pytest.raises(SnapshotFailed, match="something follows"):
+    with pytest.raises(SnapshotFailed, match="unexpected data after"):
         SnapshotFile.open(damaged)
 
 
@@ -293,13 +293,13 @@ ID = f"{120:016x}-{7:016x}-{'ab' * 8}".encode()
 @pytest.mark.parametrize(
     ("snapshot_id", "total", "fault"),
     [
-        (b"", 512, "is no id"),
-        (b"../../etc/passwd", 512, "is no id"),
-        (ID.replace(b"-", b"/"), 512, "is no id"),
-        (ID + b"\n", 512, "is no id"),
-        (ID[:-1] + b"\xff", 512, "is no id"),
-        (b"0" + ID[:-1], 512, "is no id"),
-        (f"{121:016x}".encode() + ID[16:], 512, "is no id of a snapshot at index 120"),
+        (b"", 512, "is not a valid id"),
+        (b"../../etc/passwd", 512, "is not a valid id"),
+        (ID.replace(b"-", b"/"), 512, "is not a valid id"),
+        (ID + b"\n", 512, "is not a valid id"),
+        (ID[:-1] + b"\xff", 512, "is not a valid id"),
+        (b"0" + ID[:-1], 512, "is not a valid id"),
+        (f"{121:016x}".encode() + ID[16:], 512, "is not a valid id for a snapshot at index 120"),
         (ID, 0, "not a positive multiple"),
         (ID, -512, "not a positive multiple"),
         (ID, 513, "not a positive multiple"),
@@ -315,7 +315,7 @@ def test_an_invalid_announcement_is_refused(receiver: Path, snapshot_id: bytes, 
 def test_a_snapshot_must_match_its_announcement(file: SnapshotFile, receiver: Path) -> None:
     for wrong_id, wrong_meta, fault in (
         (file.snapshot_id[:34] + b"0" * 16, META, "digest is not the one"),
-        (file.snapshot_id, SnapshotMeta(120, 7, ConfState((1,))), "stands for something else"),
+        (file.snapshot_id, SnapshotMeta(120, 7, ConfState((1,))), "metadata differs"),
     ):
         receiving = IncomingSnapshot.open(receiver, wrong_id, wrong_meta, file.size)
         send(file, receiving)
@@ -435,7 +435,7 @@ def test_the_file_gives_its_room_to_the_state(
     tmp_path: Path, file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So both together never take much more space than one."""
-    monkeypatch.setattr(received_file, "FREED_BYTES", file.size // 10)
+    monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
     receiving = incoming(receiver, file)
     send(file, receiving)
     left: list[int] = []
@@ -454,7 +454,7 @@ def test_the_file_gives_its_room_to_the_state(
 def test_a_receiver_killed_while_building_gets_the_lost_part_again(
     tmp_path: Path, file: SnapshotFile, receiver: Path, monkeypatch: pytest.MonkeyPatch, content: dict[bytes, bytes]
 ) -> None:
-    monkeypatch.setattr(received_file, "FREED_BYTES", file.size // 10)
+    monkeypatch.setattr(received_file, "FREE_STEP_BYTES", file.size // 10)
     receiving = incoming(receiver, file)
     send(file, receiving)
     killed = []

@@ -69,7 +69,7 @@ def test_a_copy_of_another_moment_is_refused(tmp_path: Path) -> None:
         store.write([(MARK, b"1")], ())
         with (
             closing(StateCopy(store, tmp_path / "copy")) as copy,
-            pytest.raises(StoreDamaged, match="another moment"),
+            pytest.raises(StoreDamaged, match="different point in time"),
         ):
             read(copy, b"2")
 

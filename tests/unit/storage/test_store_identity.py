@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.storage import store_identity
-from raftkv.storage.store_identity import born_ns, claim, renew
+from raftkv.storage.store_identity import birth_time_ns, claim, renew
 
 
 @pytest.fixture
@@ -16,12 +16,12 @@ def directory(tmp_path: Path) -> Path:
     made = tmp_path / "data"
     made.mkdir()
     (made / "mark").write_bytes(b"watermark")
-    if not born_ns(made / "mark"):
+    if not birth_time_ns(made / "mark"):
         pytest.fail(f"{tmp_path} is on a file system that keeps no times of birth: copies cannot be told there")
     return made
 
 
-def claimed(directory: Path, *, new: bool = False) -> store_identity.Claimed:
+def claimed(directory: Path, *, new: bool = False) -> store_identity.ClaimedIdentity:
     return claim(directory, directory / "mark", new=new)
 
 
@@ -85,7 +85,7 @@ def test_a_store_that_lost_something_is_another_one(directory: Path) -> None:
 
 
 def test_without_times_of_birth_a_copy_passes(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store_identity, "born_ns", lambda _: 0)
+    monkeypatch.setattr(store_identity, "birth_time_ns", lambda _: 0)
     first = claimed(directory, new=True)
     copy = directory.with_name("copy")
     shutil.copytree(directory, copy)

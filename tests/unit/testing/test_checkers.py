@@ -31,7 +31,7 @@ WRONG = {
     "no call explains": [A, op("event", 2, None, 3)],
     "condition was false": [A, B, op("put", 4, "c", 4, if_revision=2)],
     "had reached": [B, Operation("put", "other", 5, 6, value="", revision=3)],
-    "done twice": [A, op("get", 2, "a", 3)],
+    "applied twice": [A, op("get", 2, "a", 3)],
     "at most 2": [A, op("put", 2, "b", 4), op("get", 4, "b", 4, version=3)],
     "lost: 2": [A, B, op("get", 4, "b", 3, version=1)],
     "had failed": [op("put", 0, "a", outcome="failed"), op("get", 2, "a", 2)],
@@ -139,7 +139,7 @@ def test_errors_decide_the_outcome_and_any_bytes_survive_a_file(tmp_path: Path) 
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("{", "it is no JSON"),
+        ("{", "it is not valid JSON"),
         ('{"kind": "read"}', "kind: 'read' is not one of"),
         ('{"kind": "get", "start": "0"}', "start: '0' is not float"),
         ('{"kind": "get", "start": 0}', "end is missing"),

@@ -2,7 +2,7 @@
 import { useEffect, useListener, useState } from "./ui.js";
 
 const RETRY_MS = 1000;
-const GONE = "The command that serves this page does not answer. Has it ended?";
+const SERVER_GONE_MESSAGE = "The command that serves this page does not answer. Has it ended?";
 
 const tokenInAddress = () => new URLSearchParams(location.hash.slice(1)).get("token");
 
@@ -21,7 +21,7 @@ export async function greet() {
 async function request(path, options = {}) {
   const headers = { authorization: `Bearer ${localStorage.token}` };
   const response = await fetch(`api/${path}`, { ...options, headers }).catch(() => null);
-  if (!response) throw new Error(GONE);
+  if (!response) throw new Error(SERVER_GONE_MESSAGE);
   if (response.ok) return response;
   const answer = await response.json().catch(() => ({ error: response.statusText }));
   throw new Error(answer.error);
@@ -39,19 +39,19 @@ export async function download(path, name) {
 /** Calls `onUpdate` for each line of JSON, until the stream ends. Unlike `EventSource`, this can send the token. */
 async function readLines(path, signal, onUpdate) {
   const reader = (await request(path, { signal })).body.pipeThrough(new TextDecoderStream()).getReader();
-  let rest = "";
+  let partialLine = "";
   for (;;) {
     const { value, done } = await reader.read().catch(() => ({ done: true }));
     if (done) return;
-    const lines = (rest + value).split("\n");
-    rest = lines.pop();
+    const lines = (partialLine + value).split("\n");
+    partialLine = lines.pop();
     for (const line of lines) onUpdate(JSON.parse(line));
   }
 }
 
 /**
- * The updates of a stream, merged into one object. Its `error` says why it is out of date.
- * A hidden tab closes its streams: they cost the cluster time, and a browser allows only six.
+ * Returns the updates of a stream, merged into one object. The field `error` is set while the stream is broken.
+ * A hidden tab closes its streams, because they cost the nodes CPU time and a browser allows only six connections.
  */
 export function useStream(path) {
   const [state, setState] = useState({});

@@ -20,5 +20,5 @@ export function duration(seconds) {
   return seconds < 172_800 ? `${number(seconds / 3600)} h` : `${number(seconds / 86_400)} days`;
 }
 
-/** What a node is now, in one word. */
+/** Returns a running node's role, or else the state of its process. */
 export const standing = (node) => (node.process === "up" ? node.role : node.process);

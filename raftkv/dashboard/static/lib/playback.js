@@ -1,7 +1,7 @@
 // Moves through a recording (see `recording.py`), forwards and backwards.
-import { prefersStillness, useFrames, useState } from "./ui.js";
+import { prefersReducedMotion, useFrames, useState } from "./ui.js";
 
-const GLIDE_MS = 600; // from one step to the next, at the press of a button
+const GLIDE_MS = 600; // the duration of the animation when the user steps forward or back
 const IDLE_SPEED = 3;
 const STORY_STEP_MS = 1300;
 
@@ -15,20 +15,20 @@ export function sceneAt(recording, time) {
   return { nodes: [...nodes.values()], faults: recording.faults.findLast(([at]) => at <= time)?.[1] ?? [] };
 }
 
-/** The time after `ms`. It passes faster while no message is under way, because there is little to see. */
+/** Returns `time` advanced by `ms`. Time runs faster while no message is in flight, because there is little to see. */
 function advance(flights, time, ms) {
   const nextSent = flights.find((flight) => flight.arrived > time)?.sent ?? Infinity;
   return Math.max(time + ms, Math.min(nextSent, time + IDLE_SPEED * ms));
 }
 
 /**
- * The time in a recording, and the ways to change it.
- * With a `slowdown`, time passes that much slower. Without, every step takes equally long: in a real failover, some steps are
- * microseconds apart and others half a second.
+ * Returns the current time in a recording, and functions that change it.
+ * With a `slowdown`, time passes that much slower. Otherwise every step takes equally long to play, because the steps
+ * of a real failover can be anything from microseconds to half a second apart.
  */
 export function usePlayback(recording, { slowdown, autoplay = false } = {}) {
   const { start, end, steps } = recording;
-  const [state, setState] = useState({ time: start, playing: autoplay && !prefersStillness() });
+  const [state, setState] = useState({ time: start, playing: autoplay && !prefersReducedMotion() });
   const { playing, glide, until = end } = state;
   const time = Math.min(Math.max(state.time, start), end);
   const after = (at) => steps.find((step) => step.at > at)?.at ?? end;
@@ -36,20 +36,20 @@ export function usePlayback(recording, { slowdown, autoplay = false } = {}) {
 
   useFrames(Boolean(playing || glide), (elapsed) => {
     if (glide) {
-      const moved = time + glide.speed * elapsed;
-      setState((moved - glide.to) * glide.speed >= 0 ? { time: glide.to } : { time: moved, glide });
+      const newTime = time + glide.speed * elapsed;
+      setState((newTime - glide.to) * glide.speed >= 0 ? { time: glide.to } : { time: newTime, glide });
     } else if (playing) {
       const next = after(time);
-      const moved = slowdown
+      const newTime = slowdown
         ? Math.min(until, end, advance(recording.flights, time, elapsed / slowdown))
         : Math.min(next, time + ((next - before(next)) * elapsed) / STORY_STEP_MS);
-      setState({ ...state, time: moved, playing: moved < Math.min(until, end) });
+      setState({ ...state, time: newTime, playing: newTime < Math.min(until, end) });
     }
   });
 
   const seek = (to) => setState({ time: to });
   const glideTo = (to) =>
-    prefersStillness() ? seek(to) : setState({ time, glide: { to, speed: (to - time) / GLIDE_MS } });
+    prefersReducedMotion() ? seek(to) : setState({ time, glide: { to, speed: (to - time) / GLIDE_MS } });
   return {
     time,
     playing,

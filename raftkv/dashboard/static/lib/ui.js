@@ -1,4 +1,4 @@
-// Preact with tagged templates in the place of JSX, and our general hooks.
+// Preact with tagged templates instead of JSX, and our general hooks.
 import { useEffect, useRef, useState } from "../vendor/hooks.js";
 import htm from "../vendor/htm.js";
 import { h } from "../vendor/preact.js";
@@ -7,9 +7,9 @@ export { useEffect, useLayoutEffect, useMemo, useRef, useState } from "../vendor
 export { render } from "../vendor/preact.js";
 export const html = htm.bind(h);
 
-export const prefersStillness = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
+export const prefersReducedMotion = () => matchMedia("(prefers-reduced-motion: reduce)").matches;
 
-/** A reference to the value of the latest render, for callbacks that outlive theirs. */
+/** Returns a ref that always has the latest `value`, for callbacks that were created in an earlier render. */
 function useLatest(value) {
   const latest = useRef();
   latest.current = value;
@@ -33,7 +33,7 @@ export function useFrames(active, onFrame) {
     let previous;
     let request = requestAnimationFrame(function frame(now) {
       request = requestAnimationFrame(frame);
-      latest.current(Math.min(now - (previous ?? now), 200)); // a hidden tab gets no frames, and must not jump
+      latest.current(Math.min(now - (previous ?? now), 200)); // capped, because a hidden tab gets no frames
       previous = now;
     });
     return () => cancelAnimationFrame(request);

@@ -1,8 +1,9 @@
-// The buttons that break and mend things. They call `act` with one or more pairs of an action and its target, for a
-// live cluster as for the simulator. `actions` are those that exist there.
+// The buttons that inject and heal faults. They call `act` with one or more pairs of an action and its target.
+// `actions` lists the actions that the live cluster or the simulator supports.
 import { html } from "../lib/ui.js";
+import { Button } from "./shell.js";
 
-// Action, label, and the states of a node's process in which it is offered.
+// Action, label, and the states of a node's process in which it is availableActions.
 const NODE_ACTIONS = [
   ["kill", "Kill", ["up", "paused", "silent"]],
   ["restart", "Restart", ["down"]],
@@ -16,20 +17,20 @@ const NODE_ACTIONS = [
   ["clock", "Fast clock", ["up"]],
 ];
 
-/** It keeps the keyboard's focus while it is not `enabled`, which a disabled button would lose. */
-const Button = ({ enabled, onClick, kind, children }) =>
-  html`<button class=${kind} aria-disabled=${!enabled} onClick=${() => enabled && onClick()}>${children}</button>`;
-
 /** `leader` is a name, null while there is none, or undefined for an algorithm without leaders. */
 export function QuickFaults({ nodes, faults, leader, act }) {
   const names = nodes.map((node) => node.name);
-  const fromLeader = [...names.slice(names.indexOf(leader)), ...names]; // its neighbours in the ring
+  const fromLeader = [...names.slice(names.indexOf(leader)), ...names]; // the leader, then its neighbours in the ring
   const minority = fromLeader.slice(0, Math.max(1, Math.floor((names.length - 1) / 2)));
-  const all = (process, action) => {
+  const repairAll = (process, action) => {
     const target = names.filter((_, index) => nodes[index].process === process).join(",");
     return target ? [[action, target]] : [];
   };
-  const repairs = [...(faults.length ? [["heal", ""]] : []), ...all("paused", "resume"), ...all("down", "restart")];
+  const repairs = [
+    ...(faults.length ? [["heal", ""]] : []),
+    ...repairAll("paused", "resume"),
+    ...repairAll("down", "restart"),
+  ];
   const isSplit = faults.some((fault) => fault.kind === "partition");
   return html`
     ${
@@ -46,18 +47,18 @@ export function QuickFaults({ nodes, faults, leader, act }) {
   `;
 }
 
-/** What can be done to the selected node. `more` are further rows as in NODE_ACTIONS. */
+/** The buttons for the selected node. `more` has additional rows in the format of NODE_ACTIONS. */
 export function NodeFaults({ nodes, selected, actions, act, more = [] }) {
   const node = nodes.find((each) => each.name === selected);
   if (!node) return html`<p class="panel muted">Pick a node to kill it, cut it off or slow it down.</p>`;
-  const offered = [...NODE_ACTIONS, ...more].filter(
-    ([action, , when]) => actions.includes(action) && when.includes(node.process),
+  const availableActions = [...NODE_ACTIONS, ...more].filter(
+    ([action, , states]) => actions.includes(action) && states.includes(node.process),
   );
   const peers = node.process === "up" && actions.includes("cut") ? nodes.filter((each) => each !== node) : [];
   return html`
     <div class="panel row" role="group" aria-label="Faults of ${node.name}">
       <strong>${node.name}</strong>
-      ${offered.map(([action, label]) => html`<button onClick=${() => act([action, node.name])}>${label}</button>`)}
+      ${availableActions.map(([action, label]) => html`<button onClick=${() => act([action, node.name])}>${label}</button>`)}
       ${
         peers.length > 0 &&
         html` <span class="row">

@@ -1,4 +1,4 @@
-// Messages on their way between the nodes. Each kind has a shape: filled for a request, hollow for its reply.
+// Messages in flight between the nodes. Each kind has a shape: filled for a request, hollow for its reply.
 import { share } from "../lib/format.js";
 import { VIEW_BOX, placesOf, pointOnLane } from "../lib/geometry.js";
 import { html } from "../lib/ui.js";
@@ -16,7 +16,7 @@ const Shape = ({ kind }) =>
   html`<path class="shape ${family(kind)} ${isReply(kind) ? "reply" : ""}" d=${SHAPES[family(kind)]} />`;
 export const ShapeIcon = ({ kind }) => html`<svg class="icon" viewBox="-9 -9 18 18"><${Shape} kind=${kind} /></svg>`;
 
-/** Those of `flights` that are under way at `time`. A lost one fades out on its way. */
+/** Draws the messages that are in flight at `time`. A lost message fades out halfway. */
 export function Flights({ nodes, flights, time }) {
   const places = placesOf(nodes);
   const isShown = (each) =>

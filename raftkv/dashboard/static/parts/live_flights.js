@@ -1,11 +1,11 @@
-// A sample of the messages that the nodes have counted, slowed down. Its cost does not grow with their number.
+// A sample of the messages that the nodes have counted, slowed down. The cost is independent of the message rate.
 // Each message is a CSS animation, which the browser runs without this page's scripts.
 import { placesOf, pointOnLane } from "../lib/geometry.js";
 import { html, useMemo, useRef } from "../lib/ui.js";
 import { ShapeIcon, family, isReply } from "./flights.js";
 
 const FLIGHT_MS = 1100;
-const SIZE = 18; // of a message, in the units of the ring; a translation counts in per cent of this
+const SIZE = 18; // of a message, in the ring's SVG units; CSS translations are percentages of this size
 // A link shows at most one message of a kind in each period. Their phases keep two kinds from covering each other.
 const TIMING = {
   heartbeat: { period: 1500, phase: 250 },
@@ -27,15 +27,15 @@ export function LiveFlights({ nodes, messages }) {
   const elements = useMemo(() => {
     const now = performance.now();
     const places = placesOf(nodes);
-    const runs = (name) => nodes.some((node) => node.name === name && node.process !== "down");
+    const isRunning = (name) => nodes.some((node) => node.name === name && node.process !== "down");
     for (const [key, { ends, link }] of flights) {
-      if (ends < now || !link.every(runs)) flights.delete(key);
+      if (ends < now || !link.every(isRunning)) flights.delete(key);
     }
     for (const [sender, receiver, kind] of messages.counts) {
       const { period, phase } = TIMING[family(kind)];
       const slot = Math.ceil((now - phase) / period);
       const key = JSON.stringify([sender, receiver, kind, slot]);
-      if (flights.has(key) || !runs(sender) || !runs(receiver)) continue;
+      if (flights.has(key) || !isRunning(sender) || !isRunning(receiver)) continue;
       const sent = slot * period + phase + (isReply(kind) ? FLIGHT_MS : 0); // a reply leaves after its request
       const element = flight(key, kind, places.get(sender), places.get(receiver), sent - now);
       flights.set(key, { element, link: [sender, receiver], ends: sent + FLIGHT_MS });

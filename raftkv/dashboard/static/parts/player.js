@@ -48,7 +48,7 @@ export function Steps({ steps, playback }) {
   const list = useRef();
   const current = steps.findLastIndex((step) => step.at <= playback.time);
   useEffect(() => {
-    // Not `scrollIntoView`, which would move the whole page too.
+    // `scrollIntoView` is avoided because it would scroll the whole page too.
     list.current.scrollTop = (list.current.children[current]?.offsetTop ?? 0) - list.current.clientHeight / 2;
   }, [current]);
   const item = (step, index) => html`
@@ -67,7 +67,7 @@ export function Steps({ steps, playback }) {
   </ol>`;
 }
 
-/** Steps that are only read. `format` turns their times into text. */
+/** A list of steps without playback. `format` turns their times into text. */
 export function StepList({ steps, format }) {
   const item = (step) => html`
     <li class=${step.major ? "major" : ""}>

@@ -1,11 +1,11 @@
-// The nodes in a ring, and the links between them. A shape or a word repeats whatever a colour says.
+// The nodes in a ring, and the links between them. Colour is never the only sign of a state.
 import { share, standing, termClass } from "../lib/format.js";
 import { NODE_RADIUS, VIEW_BOX, placesOf, pointOnLane } from "../lib/geometry.js";
 import { html } from "../lib/ui.js";
 
 const NAME_LENGTH_MAX = 12;
 const CUTTING = ["partition", "cut"];
-const TERM_WORDS = { proposer: "proposal", acceptor: "promised" }; // what Paxos has in the place of a term
+const TERM_WORDS = { proposer: "proposal", acceptor: "promised" }; // shown instead of "term" for Paxos
 const EMBLEMS = {
   leader: "M-11 6-13-6l7 5 6-8 6 8 7-5-2 12z",
   down: "M-7-4l3-3 4 4 4-4 3 3-4 4 4 4-3 3-4-4-4 4-3-3 4-4z",

@@ -82,6 +82,10 @@ export function Empty({ title, command, children }) {
 
 export const Problem = ({ text }) => text && html`<p class="problem" role="alert">${text}</p>`;
 
+/** Uses `aria-disabled`, because a button with the `disabled` attribute would lose the keyboard focus. */
+export const Button = ({ enabled, onClick, kind, children }) =>
+  html`<button class=${kind} aria-disabled=${!enabled} onClick=${() => enabled && onClick()}>${children}</button>`;
+
 /** One of a few options, which are pairs of a value and its label. */
 export function Choice({ label, options, value, onChange }) {
   const button = ([each, text]) =>

@@ -1,7 +1,7 @@
 // The first view: the cluster at a glance, and the buttons that break it.
 import { post } from "../lib/api.js";
 import { clock, duration, exactClock, milliseconds, moment, number, termClass } from "../lib/format.js";
-import { html, prefersStillness, useState } from "../lib/ui.js";
+import { html, prefersReducedMotion, useState } from "../lib/ui.js";
 import { FaultList, NodeFaults, QuickFaults } from "../parts/faults.js";
 import { Legend } from "../parts/flights.js";
 import { LiveFlights } from "../parts/live_flights.js";
@@ -70,7 +70,7 @@ function Requests({ cluster, onLoad }) {
   `;
 }
 
-function LastFailover({ story, mayBreak }) {
+function LastFailover({ story, mayInjectFaults }) {
   return html`
     <${Card}
       title="Last failover"
@@ -80,7 +80,7 @@ function LastFailover({ story, mayBreak }) {
       ${
         story
           ? html`<${Outcome} story=${story} /><${StepList} steps=${story.summary} format=${moment} />`
-          : html`<${Empty} title=${mayBreak ? "Go on, kill the leader" : "No failover so far"}>
+          : html`<${Empty} title=${mayInjectFaults ? "Go on, kill the leader" : "No failover so far"}>
               When the leader fails, the others elect a new one. The story will stand here, to the millisecond.
             <//>`
       }
@@ -105,9 +105,9 @@ function Leaders({ leaders, at }) {
 export function Cluster({ cluster, mayChange }) {
   const { nodes, links, faults, actions } = cluster;
   const [selected, setSelected] = useState(null);
-  const [moving, setMoving] = useState(!prefersStillness());
+  const [moving, setMoving] = useState(!prefersReducedMotion());
   const [problem, setProblem] = useState("");
-  const mayBreak = mayChange && actions.length > 0;
+  const mayInjectFaults = mayChange && actions.length > 0;
   const change = (path, body) => post(path, body).catch((error) => setProblem(error.message));
   const act = async (...pairs) => {
     setProblem("");
@@ -118,21 +118,21 @@ export function Cluster({ cluster, mayChange }) {
   >`;
   return html`
     <${Heading} ...${headline(cluster)}>
-      ${mayBreak && html`<${QuickFaults} ...${{ nodes, faults, act }} leader=${cluster.leader?.name ?? null} />`}
+      ${mayInjectFaults && html`<${QuickFaults} ...${{ nodes, faults, act }} leader=${cluster.leader?.name ?? null} />`}
     <//>
     <${Problem} text=${problem} />
     <div class="columns">
       <${Card} title="Who hears whom" kind="stage" aside=${motion}>
-        <${Ring} ...${{ nodes, links, faults, selected }} onSelect=${mayBreak && setSelected}>
+        <${Ring} ...${{ nodes, links, faults, selected }} onSelect=${mayInjectFaults && setSelected}>
           ${moving && html`<${LiveFlights} nodes=${nodes} messages=${cluster.messages} />`}
         <//>
         <${Legend} />
-        ${mayBreak && html`<${NodeFaults} ...${{ nodes, selected, actions, act }} />`}
-        <${FaultList} faults=${faults} act=${mayBreak && act} />
+        ${mayInjectFaults && html`<${NodeFaults} ...${{ nodes, selected, actions, act }} />`}
+        <${FaultList} faults=${faults} act=${mayInjectFaults && act} />
       <//>
       <div class="stack">
         <${Requests} cluster=${cluster} onLoad=${mayChange && ((rate) => change("load", { rate }))} />
-        <${LastFailover} story=${cluster.stories[0]} mayBreak=${mayBreak} />
+        <${LastFailover} story=${cluster.stories[0]} mayInjectFaults=${mayInjectFaults} />
       </div>
       <${Logs} nodes=${nodes} />
       <${Card} title="Leaders and events" kind="fill">

@@ -1,49 +1,61 @@
 // The keys with a prefix, their changes as they happen, and the history of one key.
-import { get, useStream } from "../lib/api.js";
+import { get } from "../lib/api.js";
 import { number, plural } from "../lib/format.js";
-import { html, useEffect, useState } from "../lib/ui.js";
+import { html, useEffect, useRef, useState } from "../lib/ui.js";
+import { usePagedStream } from "../parts/pager.js";
 import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
-const HISTORY_PAUSE_MS = 2000; // a history takes a read for each version, and a busy key changes all the time
+const VERSIONS_SHOWN = 20;
 
 function describe({ version, revision, bytes, lease }) {
+  if (!version) return `Deleted · revision ${number(revision)}`;
   const facts = [`Version ${number(version)}`, `revision ${number(revision)}`, plural(bytes, "byte")];
   return [...facts, ...(lease ? [`lease ${lease}`] : [])].join(" · ");
 }
 
-function History({ item, revision, onClose }) {
-  const [history, setHistory] = useState({ versions: [], revision: null });
-  const [resting, setResting] = useState(false);
-  useEffect(() => {
-    if (resting || history.revision === revision) return;
-    setResting(true);
-    get("history", { key: item.id })
-      .then(
-        (found) => setHistory({ ...found, revision }),
-        (error) => setHistory({ ...history, end: error.message }),
-      )
-      .then(() => setTimeout(() => setResting(false), HISTORY_PAUSE_MS));
-  }, [revision, resting]);
+/** Returns the newest versions, each once. If both lists have a revision, the row from `preferredRows` is kept. */
+function mergeVersions(rows, preferredRows) {
+  const rowsByRevision = new Map([...rows, ...preferredRows].map((row) => [row.revision, row]));
+  return [...rowsByRevision.values()].sort((one, other) => other.revision - one.revision).slice(0, VERSIONS_SHOWN);
+}
+
+/**
+ * Reading a history takes one request for each version, so it is read only on demand. Later versions are added from
+ * `liveRows`, which have only the start of a long value and may skip versions of a busy key.
+ */
+function History({ item, liveRows, onClose }) {
+  const [history, setHistory] = useState({ versions: [] });
+  const reload = () =>
+    get("history", { key: item.id }).then(setHistory, (error) => setHistory({ versions: [], end: error.message }));
+  useEffect(() => void reload(), []);
+  const shownRows = useRef([]);
+  const versions = (shownRows.current = mergeVersions([...liveRows, ...shownRows.current], history.versions));
+  const hasLiveRows = history.versions.length > 0 && versions.some((row) => !history.versions.includes(row));
+  const buttons = html`
+    <div class="row"><button onClick=${reload}>Reload</button><button onClick=${onClose}>Close</button></div>
+  `;
   const version = (each) => html`
     <li>
       <p class="muted small">${describe(each)}</p>
-      <pre>${each.value}</pre>
+      ${each.version > 0 && html`<pre>${each.value}</pre>`}
     </li>
   `;
   return html`
-    <${Card} title="History" kind="history" aside=${html`<button onClick=${onClose}>Close</button>`}>
+    <${Card} title="History" kind="history" aside=${buttons}>
       <h3 class="data">${history.versions[0]?.key ?? item.key}</h3>
       <ol class="versions scroll" tabindex="0">
-        ${history.versions.map(version)}
+        ${versions.map(version)}
       </ol>
-      <p class="muted small">${history.end}</p>
+      <p class="muted small">
+        ${hasLiveRows ? "Reload shows long values in full, and skipped versions." : history.end}
+      </p>
     <//>
   `;
 }
 
 function Changes({ changes, sampled }) {
   const row = (each) => html`
-    <tr>
+    <tr key="${each.revision} ${each.kind} ${each.id}">
       <td>${number(each.revision)}</td>
       <td><span class="pill ${each.kind}">${each.kind}</span></td>
       <td class="data">${each.key}</td>
@@ -51,7 +63,7 @@ function Changes({ changes, sampled }) {
     </tr>
   `;
   return html`
-    <${Card} title="Live watch" aside=${sampled && "Too many changes: some were left out. Narrow the prefix."}>
+    <${Card} title="Live watch" aside=${sampled && "Some changes may be missing. raftkv watch shows all."}>
       ${
         changes.length
           ? html`<${Table} columns=${["Revision", "Change", "Key", "Value"]}>${changes.map(row)}<//>`
@@ -63,16 +75,21 @@ function Changes({ changes, sampled }) {
 
 export function Keys() {
   const [prefix, setPrefix] = useState("");
-  const [chosen, setChosen] = useState(null);
-  const { keys = [], count, changes = [], sampled, error } = useStream(`keys?${new URLSearchParams({ prefix })}`);
+  const [selectedKey, setSelectedKey] = useState(null);
+  const { keys = [], count, changes = [], sampled, error, pager } = usePagedStream("keys", prefix);
+  const changePrefix = (event) => {
+    setPrefix(event.target.value);
+    setSelectedKey(null);
+  };
   const row = (item) => html`
-    <tr key=${item.id} aria-current=${item.id === chosen?.id}>
-      <td><button class="text data" onClick=${() => setChosen(item)}>${item.key}</button></td>
+    <tr key=${item.id} aria-current=${item.id === selectedKey?.id}>
+      <td><button class="text data" onClick=${() => setSelectedKey(item)}>${item.key}</button></td>
       <td class="data">${item.value}</td>
       <td>${number(item.version)}</td>
     </tr>
   `;
-  const revision = keys.find((item) => item.id === chosen?.id)?.revision;
+  const liveRows = [...changes, ...keys].filter((item) => item.id === selectedKey?.id);
+  const total = count > keys.length ? `about ${number(count)}` : pager && "many";
   return html`
     <${Heading} title="Keys" detail="Pick a key to see its history.">
       <input
@@ -81,23 +98,21 @@ export function Keys() {
         placeholder="Prefix, such as config/"
         autocapitalize="off"
         value=${prefix}
-        onInput=${(event) => setPrefix(event.target.value)}
+        onInput=${changePrefix}
       />
     <//>
     <${Problem} text=${error} />
     <div class="columns ragged">
-      <${Card}
-        title="Keys"
-        aside=${count > keys.length ? `the first ${keys.length} of ${number(count)}` : plural(count, "key")}
-      >
+      <${Card} title="Keys" aside=${total ? `${keys.length} of ${total}` : plural(count, "key")}>
         ${
-          count === 0
+          count === 0 && !keys.length
             ? html`<${Empty} title=${prefix ? "No key has this prefix" : "No keys yet"} />`
             : html`<${Table} columns=${["Key", "Value", "Version"]}>${keys.map(row)}<//>`
         }
+        ${pager}
       <//>
       <div class="stack">
-        ${chosen && html`<${History} key=${chosen.id} item=${chosen} revision=${revision} onClose=${() => setChosen(null)} />`}
+        ${selectedKey && html`<${History} key=${selectedKey.id} item=${selectedKey} liveRows=${liveRows} onClose=${() => setSelectedKey(null)} />`}
         <${Changes} changes=${changes} sampled=${sampled} />
       </div>
     </div>

@@ -1,32 +1,36 @@
-// Two views of one stream: the leases, and the locks and elections that are held through them.
-import { useStream } from "../lib/api.js";
+// The Leases view, and the Locks view, which shows locks and elections with the leases of their contenders.
 import { duration, number, percent, plural } from "../lib/format.js";
 import { html } from "../lib/ui.js";
+import { usePagedStream } from "../parts/pager.js";
 import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
+const KEYS_COUNTED = 100; // a node stops counting the keys of a lease here
+
 function TimeLeft({ lease, now }) {
-  const left = Math.min(lease.ttl, Math.max(0, lease.ends - now));
+  if (lease.ends == null) return html`<span class="muted small">known only to a leader</span>`;
+  const remaining = Math.min(lease.ttl, Math.max(0, lease.ends - now));
   const text = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(seconds));
   return html`
-    <div class="time-left ${left < lease.ttl / 4 ? "low" : ""}">
-      <div><i style=${{ width: percent(left, 0, lease.ttl) }}></i></div>
-      <span class="muted small">${text(left)} of ${text(lease.ttl)}</span>
+    <div class="time-left ${remaining < lease.ttl / 4 ? "low" : ""}">
+      <div><i style=${{ width: percent(remaining, 0, lease.ttl) }}></i></div>
+      <span class="muted small">${text(remaining)} of ${text(lease.ttl)}</span>
     </div>
   `;
 }
 
-const Limit = ({ count, shown }) =>
+/** etcd and older versions of raftkv are polled, which covers only some of their leases. */
+const PollingLimit = ({ count, shown }) =>
   count > shown && html`<p class="muted">This page looks at ${number(shown)} of ${plural(count, "lease")}.</p>`;
 
 export function Leases({ cluster }) {
-  const { leases = [], count, error } = useStream("leases");
+  const { leases = [], count, error, polled, pager } = usePagedStream("leases");
   const row = (lease) => html`
     <tr key=${lease.id}>
       <td class="data">${lease.id}</td>
       <td><${TimeLeft} lease=${lease} now=${cluster.at} /></td>
       <td>
         ${lease.keys.map((key) => html`<div class="data">${key}</div>`)}
-        ${lease.keyCount > lease.keys.length && `and ${number(lease.keyCount - lease.keys.length)} more`}
+        ${lease.keyCount > lease.keys.length && `and ${lease.keyCount === KEYS_COUNTED ? "at least " : ""}${number(lease.keyCount - lease.keys.length)} more`}
       </td>
     </tr>
   `;
@@ -40,12 +44,12 @@ export function Leases({ cluster }) {
           : html`<${Table} columns=${["Lease", "Time left", "Keys"]}>${leases.map(row)}<//>`
       }
     <//>
-    <${Limit} count=${count} shown=${leases.length} />
+    ${pager} ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}
   `;
 }
 
 export function Locks({ cluster }) {
-  const { locks, leases = [], count, error } = useStream("leases");
+  const { locks, leases = [], count, error, polled, pager } = usePagedStream("locks");
   const contender = ({ owner, lease: id, fence }, place) => {
     const lease = leases.find((each) => each.id === id);
     return html`
@@ -63,7 +67,7 @@ export function Locks({ cluster }) {
       detail="The first in a queue holds the lock, or leads. Each holder has a higher fence than the one before."
     />
     <${Problem} text=${error} />
-    ${locks?.length === 0 && html`<${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">Run this in two terminals.<//>`}
+    ${locks?.length === 0 && !pager && html`<${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">Run this in two terminals.<//>`}
     ${locks?.map(
       ({ name, queue, more }) =>
         html` <${Card} key=${name} title=${name} aside="${number(queue.length - 1 + more)} waiting">
@@ -72,6 +76,6 @@ export function Locks({ cluster }) {
           </ol>
         <//>`,
     )}
-    <${Limit} count=${count} shown=${leases.length} />
+    ${pager} ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}
   `;
 }

@@ -19,8 +19,8 @@ const VIEWS = [
 
 export function Live({ hello }) {
   const cluster = useStream("cluster");
-  const [wanted, argument] = useHash().split("/");
-  const [name, , View] = VIEWS.find(([each]) => each === wanted) ?? VIEWS[0];
+  const [requestedView, argument] = useHash().split("/");
+  const [name, , View] = VIEWS.find(([each]) => each === requestedView) ?? VIEWS[0];
   return html`
     <${Shell} tabs=${VIEWS} current=${name} badge=${cluster.error ? "offline" : "live"}>
       <${Problem} text=${cluster.error || cluster.problem} />

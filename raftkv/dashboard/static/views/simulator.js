@@ -10,7 +10,7 @@ import { Ring } from "../parts/ring.js";
 import { Card, Choice, Heading, Problem, Shell } from "../parts/shell.js";
 
 const SLOWDOWNS = [200, 50, 10].map((factor) => [factor, `${factor}×`]);
-const MORE_MS = 2000;
+const EXTENSION_MS = 2000;
 const WORDS = {
   raft: { ...RAFT_WORDS, refusal: "refusal" },
   paxos: {
@@ -54,7 +54,7 @@ function Run({ recording, run, setRun, autoplay }) {
   const comments = recording.steps.filter((step) => step.major);
   const next = comments.find((step) => step.at > time);
 
-  // An action in the past begins another future, so the actions after it are dropped.
+  // An action in the past changes the rest of the run, so later actions are dropped.
   const act = async (...pairs) => {
     const at = Math.round(time * 10) / 10;
     playback.seek(at);
@@ -66,7 +66,7 @@ function Run({ recording, run, setRun, autoplay }) {
   };
   const goOn = async () => {
     if (next) return playback.playFrom(time, next.at);
-    if (time >= recording.end) await setRun({ ...run, length: recording.end + MORE_MS });
+    if (time >= recording.end) await setRun({ ...run, length: recording.end + EXTENSION_MS });
     playback.playFrom(time);
   };
   const detail = isRaft
@@ -144,8 +144,8 @@ function Lesson({ lesson, seed }) {
 }
 
 export function Simulator({ hello }) {
-  const wanted = useHash();
-  const lesson = Object.hasOwn(hello.lessons, wanted) ? wanted : hello.lesson;
+  const requestedLesson = useHash();
+  const lesson = Object.hasOwn(hello.lessons, requestedLesson) ? requestedLesson : hello.lesson;
   const tabs = Object.entries(hello.lessons).map(([name, title]) => [name, title.split(":")[0]]);
   return html`
     <${Shell} tabs=${tabs} current=${lesson} badge="simulated">

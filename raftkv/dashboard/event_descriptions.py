@@ -1,12 +1,13 @@
-"""Tells an event of consensus as a sentence, for readers who do not know Raft."""
+"""Turns consensus events into sentences for the dashboard page. Its readers may not know Raft."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.dashboard.recording import Step
+from raftkv.dashboard.recording import RecordedStep
 
 MAJOR_KINDS = frozenset({"fault", "became_leader", "quorum_lost", "last_write", "first_write"})
+"""The kinds of events that the page highlights."""
 
 _SENTENCES = {
     "fault": "{detail}",
@@ -21,8 +22,8 @@ _SENTENCES = {
     "vote_refused": "{peer} refuses {node} its vote",
     "became_leader": "{node} has a majority and leads term {term}",
     "stepped_down": "{node} is a follower again",
-    "quorum_lost": "{node} hears no majority and stops leading",
-    "disk_stalled": "The disk of {node} finishes no write",
+    "quorum_lost": "{node} loses contact with the majority and steps down",
+    "disk_stalled": "Disk writes on {node} have stalled",
     "transfer_started": "{node} hands leadership to {peer}",
     "transfer_aborted": "{node} gives up handing leadership to {peer}",
     "snapshot_needed": "{peer} is so far behind that {node} sends it a snapshot",
@@ -34,21 +35,21 @@ _SENTENCES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
-    """An `ActivityEvent` of activity.proto with names for ids, or something that the dashboard itself has seen."""
+class NodeEvent:
+    """An event that a node reported or the dashboard observed. Nodes are identified by name."""
 
-    at: float
+    at: float  # seconds since 1970, on the dashboard's clock
     node: str
     kind: str
     term: int = 0
-    leader: str = ""
-    peer: str = ""
+    leader: str = ""  # the leader according to `node`
+    peer: str = ""  # the other node involved, if any
     detail: str = ""
     revision: int = 0
 
 
-def sentence(event: Event) -> str:
-    """The sentence for an event; empty if it is not worth telling."""
+def sentence(event: NodeEvent) -> str:
+    """Return the sentence for an event, or "" if the page does not show such events."""
     if event.kind == "leader_changed" and event.leader not in ("", event.node):
         return f"{event.node} follows {event.leader}"
     return _SENTENCES.get(event.kind, "").format(
@@ -56,6 +57,6 @@ def sentence(event: Event) -> str:
     )
 
 
-def step_of(event: Event) -> Step:
-    """An event as the page lists it."""
-    return Step(at=event.at, node=event.node, text=sentence(event), major=event.kind in MAJOR_KINDS)
+def step_of(event: NodeEvent) -> RecordedStep:
+    """Convert an event to a timeline entry."""
+    return RecordedStep(at=event.at, node=event.node, text=sentence(event), major=event.kind in MAJOR_KINDS)

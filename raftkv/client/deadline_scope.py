@@ -1,0 +1,140 @@
+"""Makes SDK calls honour the enclosing `raftkv.recipes.deadline` blocks.
+
+A `with deadline(..., interrupt=True)` block sets one deadline for all SDK calls inside it. Blocks can be nested. The
+context variable `current_scope` points to the innermost block, and each block points to the block around it.
+
+The blocking client runs each call in a copy of the calling thread's context, so this works for threads too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import math
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextvars import ContextVar
+from typing import Any, Final, TypeVar, cast
+
+from raftkv.client.errors import RaftkvError
+
+AsyncFunctionT = TypeVar("AsyncFunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
+
+# A call is cancelled this long after the deadline, so that the call's own timeout can fire first. Unlike TimeIsUp, the
+# timeout's error states whether the request may have been executed.
+GRACE_S: Final = 0.05
+
+
+class TimeIsUp(RaftkvError, TimeoutError):
+    """A `deadline` has passed.
+
+    The interrupted operation may have taken effect. In contrast, the SDK error `DeadlineExceeded` guarantees that the
+    operation had no effect.
+    """
+
+
+def deadline_error() -> TimeIsUp:
+    """Return the error to raise when a deadline has passed."""
+    return TimeIsUp("the deadline has passed", code="TIME_IS_UP")
+
+
+class DeadlineScope:
+    """The state of one `deadline` block.
+
+    Attributes:
+        end: the deadline as a `time.monotonic` value. Infinite before the block is entered and after it exits.
+        interrupts: whether SDK calls in this block are cancelled when its deadline or an outer deadline passes.
+        outer: the enclosing block, if any.
+        cancelling_loop: the event loop of an active `async with` block. Such a block cancels its own body when its
+            deadline or an outer deadline passes. None for a plain `with` block.
+    """
+
+    end: float = math.inf
+    interrupts: bool = False
+    outer: DeadlineScope | None = None
+    cancelling_loop: asyncio.AbstractEventLoop | None = None
+
+
+current_scope: Final[ContextVar[DeadlineScope | None]] = ContextVar("raftkv deadline", default=None)
+
+
+@contextlib.contextmanager
+def no_deadline() -> Iterator[None]:
+    """Run the `with` body, and any tasks that it creates, without the caller's deadlines. Use this for cleanup."""
+    token = current_scope.set(None)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(ValueError):  # the garbage collector may close a coroutine in a different context
+            current_scope.reset(token)
+
+
+@contextlib.asynccontextmanager
+async def enforce_deadline() -> AsyncIterator[None]:
+    """Cancel the `async with` body and raise TimeIsUp when the caller's deadline passes.
+
+    If the deadline has already passed, the body does not run at all. The body runs under `no_deadline`, so nested SDK
+    calls do not start competing timers.
+    """
+    loop, scope = asyncio.get_running_loop(), current_scope.get()
+    if _remaining_s(scope, loop) <= 0:
+        raise deadline_error()
+    timeout = asyncio.timeout(None)
+    timer: asyncio.TimerHandle | None = None
+
+    def check_deadline() -> None:
+        # Recompute the remaining time. This task may have outlived a `deadline` block, which then no longer applies.
+        nonlocal timer
+        remaining_s = _remaining_s(scope, loop)
+        if remaining_s <= 0:
+            timeout.reschedule(loop.time())
+        elif remaining_s < math.inf:
+            timer = loop.call_later(remaining_s + GRACE_S, check_deadline)
+
+    try:
+        async with timeout:
+            check_deadline()
+            with no_deadline():
+                yield
+    except TimeoutError as error:
+        if timeout.expired():
+            raise deadline_error() from error
+        raise
+    finally:
+        if timer is not None:
+            timer.cancel()
+
+
+def bounded_by_enclosing_deadline(function: AsyncFunctionT) -> AsyncFunctionT:
+    """Decorate an async function so that each call runs under `enforce_deadline`."""
+
+    @functools.wraps(function)
+    async def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if current_scope.get() is None:
+            return await function(*args, **kwargs)
+        async with enforce_deadline():
+            return await function(*args, **kwargs)
+
+    return cast("AsyncFunctionT", wrapper)
+
+
+@bounded_by_enclosing_deadline
+async def next_within_deadline(iterator: AsyncIterator[Any]) -> Any:
+    """Return the next item of `iterator`, or None if it is exhausted."""
+    return await anext(iterator, None)
+
+
+def _remaining_s(scope: DeadlineScope | None, loop: asyncio.AbstractEventLoop) -> float:
+    """Return the seconds until the earliest deadline that the SDK call must enforce itself.
+
+    The search goes outwards from `scope`, and stops at the first `async with` block that runs in `loop`. That block
+    already enforces its own deadline and all outer deadlines.
+    """
+    end, interrupts = math.inf, False
+    while scope is not None and scope.cancelling_loop is not loop:
+        interrupts = interrupts or scope.interrupts
+        if interrupts:
+            end = min(end, scope.end)
+        scope = scope.outer
+    return end - time.monotonic()

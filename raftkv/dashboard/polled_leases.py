@@ -1,0 +1,164 @@
+"""The dashboard's Locks and Leases views for etcd and older versions of raftkv.
+
+Those servers lack the gRPC service `Samples`, which streams pages of locks and leases for display.
+
+In a lock or an election, each contender has the key `<name>/<its lease id in hex>`. The contender with the oldest
+key is the holder. The leases' keys therefore reveal all lock names, and no full scan is needed.
+
+A watch marks a lease as *stale* when one of its keys changes. Every `UPDATE_S` seconds, an *update* rereads the stale
+leases. The watch misses renewals, and it is paused on a busy cluster. So the leases are also polled round-robin.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Callable
+from typing import Any
+
+from raftkv.client import AsyncClient, LeaseInfo, LeaseNotFound, PermissionDenied, RaftkvError
+from raftkv.dashboard import load
+from raftkv.dashboard.keys import as_text, contender_row
+from raftkv.dashboard.node_feed import now  # seconds since 1970, but monotonic
+from raftkv.dashboard.watched_keys import UPDATE_S, WATCH_PAUSE_S
+
+LEASES_SHOWN = 100
+KEYS_PER_LEASE = 5  # the maximum number of keys shown for one lease
+QUEUE_SHOWN = 100  # the maximum number of contenders shown for one lock
+REFRESH_S = 1.0
+"""A lease that was not read for this long is polled. Each update polls at most one lease."""
+CHANGES_PER_UPDATE_MAX = 20
+"""If more keys than this change between two updates, the watch is closed for `WATCH_PAUSE_S`."""
+LIST_S_PER_LEASE = 0.0005
+"""Each lease adds this much to the minimum interval between reads of the lease list: 1 s for 2,000 leases."""
+
+
+class _LeaseView:
+    """The leases that are shown, and their locks."""
+
+    def __init__(self, client: AsyncClient) -> None:
+        self._client = client
+        self.count = 0  # the number of leases in the cluster, shown or not
+        self._leases: dict[int, tuple[LeaseInfo, float]] = {}  # by id: the lease, and when it was read
+        self._locks: dict[bytes, dict[str, Any]] = {}  # rows by lock name
+        self._stale_ids: set[int] = set()  # leases to read at the next update
+        self._change_count = 0  # watch events since the last update
+
+    async def watch(self, first: bytes, end: bytes) -> None:
+        """Mark leases as stale when their keys in this range change, until cancelled."""
+        has_paused = False
+        while True:
+            with contextlib.suppress(RaftkvError):  # the user may lack permission to watch everything
+                async with self._client.watch(first, end, prev=True) as watch:
+                    if not has_paused:
+                        self._stale_ids.update(self._leases)  # the leases may have changed before the watch began
+                    async for event in watch:
+                        self._stale_ids.update(
+                            item.lease
+                            for item in (event.item, event.previous)
+                            if item is not None and item.lease in self._leases
+                        )
+                        self._change_count += 1
+                        if self._change_count > CHANGES_PER_UPDATE_MAX:
+                            break
+            await asyncio.sleep(WATCH_PAUSE_S)
+            has_paused = True
+
+    async def read_list(self) -> None:
+        """Read the list of all leases, and mark new and removed leases as stale."""
+        ids = set(await self._client.leases())
+        self.count = len(ids)
+        free_rows = LEASES_SHOWN - len(ids & self._leases.keys())
+        self._stale_ids.update(self._leases.keys() - ids, sorted(ids - self._leases.keys())[:free_rows])
+
+    async def update(self) -> bool:
+        """Read the stale leases and their locks. Return whether any lease was stale."""
+        leases = self._leases
+        oldest_id = min(leases, key=lambda each: leases[each][1], default=0)
+        if oldest_id and now() > leases[oldest_id][1] + REFRESH_S:
+            self._stale_ids.add(oldest_id)
+        stale_ids, self._change_count = list(self._stale_ids), 0
+        # Read a new lease again at the next update. The watch ignores changes that occur during the first read.
+        self._stale_ids = self._stale_ids - leases.keys()
+        changed_leases = [leases[each][0] for each in stale_ids if each in leases]
+        for lease, info in zip(
+            stale_ids, await asyncio.gather(*(_read_lease(self._client, each) for each in stale_ids)), strict=True
+        ):
+            if info is None:
+                leases.pop(lease, None)
+                self._stale_ids.discard(lease)
+            else:
+                leases[lease] = (info, now())
+                changed_leases.append(info)
+        changed_names = {name for info in changed_leases for key in info.keys if (name := _lock_name(key, info.id))}
+        names = [
+            *(changed_names & self._locks.keys()),
+            *sorted(changed_names - self._locks.keys())[: LEASES_SHOWN - len(self._locks)],
+        ]
+        self._locks.update(
+            zip(names, await asyncio.gather(*(_read_lock(self._client, each) for each in names)), strict=True)
+        )
+        # Keep a lock only if a contender's lease is shown. Otherwise nothing would refresh the lock.
+        shown_ids = {f"{each:x}" for each in leases}
+        self._locks = {
+            name: lock
+            for name, lock in sorted(self._locks.items())
+            if any(each["lease"] in shown_ids for each in lock["queue"])
+        }
+        return bool(stale_ids)
+
+    def page(self) -> dict[str, Any]:
+        """Return the data for the browser."""
+        leases = [_lease_row(*self._leases[each]) for each in sorted(self._leases)]
+        return {"count": self.count, "leases": leases, "locks": list(self._locks.values())}
+
+
+async def follow_leases(client: AsyncClient, commit: Callable[[], int]) -> AsyncGenerator[dict[str, Any], None]:
+    """Yield the leases and locks now and whenever they change. `commit` returns the cluster's commit index."""
+    view, load_key = _LeaseView(client), load.KEY.encode()
+    # Watch all keys except the key of the dashboard's test load, which changes often and has no lease.
+    watches = [asyncio.create_task(view.watch(*span)) for span in ((b"\0", load_key), (load_key + b"\0", b"\0"))]
+    listed_commit, next_list_at = -1, 0.0
+    try:
+        while True:
+            if must_list := commit() != listed_commit and now() >= next_list_at:
+                listed_commit = commit()
+                await view.read_list()
+                next_list_at = now() + view.count * LIST_S_PER_LEASE
+            if await view.update() or must_list:
+                yield view.page()
+            await asyncio.sleep(UPDATE_S)
+    finally:
+        for task in watches:
+            task.cancel()
+
+
+async def _read_lease(client: AsyncClient, lease: int) -> LeaseInfo | None:
+    try:
+        with contextlib.suppress(PermissionDenied):  # the user is not allowed to read the keys of this lease
+            return await client.lease_info(lease, keys=True)
+        return await client.lease_info(lease)
+    except LeaseNotFound:
+        return None  # the lease has just expired or been revoked
+
+
+def _lock_name(key: bytes, lease: int) -> bytes:
+    """Return the name of the lock that this key contends for, or b"" for an ordinary key."""
+    name, _, suffix = key.rpartition(b"/")
+    return name if lease and suffix == b"%x" % lease else b""
+
+
+def _lease_row(lease: LeaseInfo, read_at: float) -> dict[str, Any]:
+    return {
+        "id": f"{lease.id:x}",
+        "ttl": lease.granted_s,
+        "ends": read_at + lease.remaining_s,
+        "keys": [as_text(key) for key in lease.keys[:KEYS_PER_LEASE]],
+        "keyCount": len(lease.keys),
+    }
+
+
+async def _read_lock(client: AsyncClient, name: bytes) -> dict[str, Any]:
+    result = await client.range(name + b"/", prefix=True, sort="create", limit=QUEUE_SHOWN)
+    queue = [contender_row(item) for item in result.items if _lock_name(item.key, item.lease) == name]
+    return {"name": as_text(name), "queue": queue, "more": result.count - len(result.items)}

@@ -1,0 +1,207 @@
+"""Builds the updates for the Keys, Locks and Leases views from one node's samples.
+
+A *sample* describes only the rows that are on screen; see `proto/raftkv/v1/samples.proto`. etcd and older versions of
+raftkv do not send samples. For them, this module falls back to `watched_keys` and `polled_leases`.
+
+Samples come from the *best* node: the leader, or else any responding node. A *page* is one screenful of a list.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncGenerator
+from typing import Any
+
+from raftkv._pb.samples_pb2 import KeyVersion, Sample, SampledLease, SampleRequest
+from raftkv.client import AsyncClient, Overloaded, RaftkvError, Unavailable
+from raftkv.client.methods import Method
+from raftkv.dashboard import load, polled_leases, watched_keys
+from raftkv.dashboard.keys import CHANGES_SHOWN, as_text, contender_row, key_row
+from raftkv.dashboard.live import LiveCluster
+from raftkv.dashboard.node_feed import RETRY_S, now
+
+FOLLOW = Method("/raftkv.v1.Samples/Follow", SampleRequest.SerializeToString, Sample.FromString)
+ROWS_PER_PAGE = {SampleRequest.KEYS: 20, SampleRequest.LEASES: 50, SampleRequest.LOCKS: 20}
+SOURCE_CHECK_S = 0.03
+"""How often to check whether the best node has changed."""
+RECOUNT_S = 10.0
+"""The minimum pause before the keys under the displayed prefix are counted again."""
+RECOUNT_S_PER_KEY = 0.002
+"""The extra pause per key. Counting is costly, because it visits every key with the prefix."""
+
+Update = dict[str, Any]
+
+
+def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: str) -> SampleRequest:
+    """Return the request for one page. `cursor` is the previous page's `next` field, or empty for the first page."""
+    request = SampleRequest(subject=subject, limit=ROWS_PER_PAGE[subject])
+    try:
+        if subject == SampleRequest.KEYS:
+            # The dashboard's test load writes `load.KEY`. Omit that key from the list of recent changes.
+            request.prefix, request.unlogged_key = prefix.encode(), load.KEY.encode()
+            request.start = bytes.fromhex(cursor)
+        else:
+            request.offset = int(cursor or 0)
+    except ValueError:
+        raise ValueError(f"cursor: {cursor!r} is not the `next` value of a page") from None
+    return request
+
+
+async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerator[Update, None]:
+    """Yield the page whenever it changes. A slow consumer skips intermediate states."""
+    follower = _ListFollower(live, request)
+    task = asyncio.create_task(follower.run())
+    task.add_done_callback(lambda _: follower.changed.set())
+    live.open_list_count += 1
+    try:
+        while not task.done():
+            await follower.changed.wait()
+            follower.changed.clear()
+            if follower.page:
+                yield dict(follower.page)
+        task.result()
+    finally:
+        live.open_list_count -= 1
+        task.cancel()
+
+
+class SampleDecoder:
+    """Turns samples, which omit unchanged rows, into complete pages."""
+
+    def __init__(self, request: SampleRequest) -> None:
+        self._request = request
+        self._versions: dict[bytes, KeyVersion] = {}  # by version id, which identifies one change of a key
+        self._leases: dict[int, Update] = {}  # rows by lease id
+        self._changes: deque[Update] = deque(maxlen=CHANGES_SHOWN)  # the newest first
+
+    def decode(self, sample: Sample) -> Update:
+        """Return the page as of `sample`. All samples of a stream must be decoded, in order."""
+        version_ids = [*sample.version_ids, *(each for lock in sample.locks for each in lock.version_ids)]
+        versions = self._versions | {item.id: item for item in sample.new_versions}
+        self._versions = {each: versions[each] for each in version_ids if each in versions}
+        return self._keys_page(sample) if self._request.subject == SampleRequest.KEYS else self._leases_page(sample)
+
+    def _keys_page(self, sample: Sample) -> Update:
+        for item in sample.changes:
+            kind = "put" if item.version else "expire" if item.expired else "delete"
+            self._changes.appendleft({**_version_row(item), "kind": kind})
+        page = {
+            "keys": [_version_row(item) for item in self._versions.values()],
+            "changes": list(self._changes),
+            "sampled": sample.has_skipped_changes,
+            "next": sample.next_key.hex(),
+        }
+        if not sample.next_key and not self._request.start:
+            page["count"] = len(sample.version_ids)
+        return page
+
+    def _leases_page(self, sample: Sample) -> Update:
+        leases = self._leases | {lease.id: _lease_row(lease) for lease in sample.changed_leases}
+        self._leases = {each: leases[each] for each in sample.lease_ids}
+        locks = []
+        for lock in sample.locks:
+            if all(each in self._versions for each in lock.version_ids):  # a partial queue could lack the holder
+                queue = [self._versions[each] for each in lock.version_ids]
+                name, unlisted_count = as_text(queue[0].key.rpartition(b"/")[0]), lock.contender_count - len(queue)
+                locks.append({"name": name, "queue": list(map(contender_row, queue)), "more": unlisted_count})
+        next_offset = self._request.offset + self._request.limit
+        return {
+            "count": sample.count,
+            "leases": list(self._leases.values()),
+            "locks": locks,
+            "next": str(next_offset) if next_offset < sample.count else "",
+        }
+
+
+def _version_row(item: KeyVersion) -> Update:
+    return {**key_row(item), "bytes": item.value_bytes}
+
+
+def _lease_row(lease: SampledLease) -> Update:
+    return {
+        "id": f"{lease.id:x}",
+        "ttl": lease.ttl_ms / 1000,
+        "ends": now() + lease.remaining_s if lease.HasField("remaining_s") else None,
+        "keys": [as_text(key) for key in lease.keys],
+        "keyCount": lease.key_count,
+    }
+
+
+class _ListFollower:
+    """Keeps `page` current, and sets `changed` after each change."""
+
+    def __init__(self, live: LiveCluster, request: SampleRequest) -> None:
+        self.page: Update = {}
+        self.changed = asyncio.Event()
+        self._live = live
+        self._request = request
+        self._decoder = SampleDecoder(request)
+        self._needs_count = asyncio.Event()
+
+    async def run(self) -> None:
+        """Stream samples from the best node. Raises RaftkvError if a request is rejected."""
+        counting = asyncio.create_task(self._count_keys())
+        try:
+            while True:
+                if client := self._live.best_node_client():
+                    await self._follow_while_best(client)
+                else:
+                    await asyncio.sleep(SOURCE_CHECK_S)
+        finally:
+            counting.cancel()
+
+    async def _follow_while_best(self, client: AsyncClient) -> None:
+        reading = asyncio.create_task(self._read(client))
+        try:
+            while self._live.best_node_client() in (client, None):
+                if reading.done():
+                    return reading.result()
+                await asyncio.sleep(SOURCE_CHECK_S)
+        except Overloaded:
+            raise  # the browser shows this error, and retries more slowly
+        except Unavailable:
+            await asyncio.sleep(RETRY_S)
+        finally:
+            reading.cancel()
+
+    async def _read(self, client: AsyncClient) -> None:
+        # Changes between two streams are missed. `sampled` tells the browser that its change log has gaps.
+        gap_fields = {"sampled": True} if self.page else {}
+        try:
+            async with contextlib.aclosing(client.stream(FOLLOW, self._request)) as samples:
+                async for sample in samples:
+                    page = self._decoder.decode(sample)
+                    self._publish({**page, **gap_fields, "polled": False})
+                    if "count" not in page:
+                        self._needs_count.set()
+        except RaftkvError as error:
+            if error.code != "UNIMPLEMENTED":
+                raise
+            async with contextlib.aclosing(self._fallback()) as pages:
+                async for page in pages:
+                    self._publish({**page, "next": "", "polled": True})
+
+    def _fallback(self) -> AsyncGenerator[Update, None]:
+        if self._request.subject == SampleRequest.KEYS:
+            return watched_keys.follow_keys(self._live.client, self._request.prefix)
+        return polled_leases.follow_leases(self._live.client, lambda: self._live.view.commit)  # the commit index
+
+    async def _count_keys(self) -> None:
+        """Count the keys with the prefix periodically, while they fill more than one page."""
+        while await self._needs_count.wait():
+            self._needs_count.clear()
+            count = 0
+            try:
+                count = (await self._live.client.range(self._request.prefix, prefix=True, count_only=True)).count
+            except RaftkvError:
+                self._needs_count.set()
+            else:
+                if self.page["next"] or self._request.start:
+                    self._publish({"count": count})
+            await asyncio.sleep(RECOUNT_S + count * RECOUNT_S_PER_KEY)
+
+    def _publish(self, fields: Update) -> None:
+        self.page |= fields
+        self.changed.set()

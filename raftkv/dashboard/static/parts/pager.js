@@ -1,0 +1,26 @@
+// A list that the server streams one page at a time, and the buttons that turn its pages.
+import { useStream } from "../lib/api.js";
+import { html, useMemo, useState } from "../lib/ui.js";
+import { Button } from "./shell.js";
+
+/** Returns the fields of the current page, plus `pager`: the buttons, or false if there is only one page. */
+export function usePagedStream(path, prefix = "") {
+  // `cursors` identifies each page after the first, up to the current one. A new prefix starts at the first page.
+  const listId = useMemo(() => Symbol(), [prefix]);
+  const [position, setPosition] = useState({});
+  const cursors = position.listId === listId ? position.cursors : [];
+  const cursor = cursors.at(-1) ?? "";
+  const page = useStream(`${path}?${new URLSearchParams({ prefix, cursor })}`);
+  const goBack = () => setPosition({ listId, cursors: cursors.slice(0, -1) });
+  const goForward = () => setPosition({ listId, cursors: [...cursors, page.next] });
+  const pager =
+    Boolean(cursor || page.next) &&
+    html`
+      <div class="row pager" role="group" aria-label="Pages">
+        <${Button} enabled=${cursor} onClick=${goBack}>Previous<//>
+        <span class="muted">Page ${cursors.length + 1}</span>
+        <${Button} enabled=${page.next && page.next !== cursor} onClick=${goForward}>Next<//>
+      </div>
+    `;
+  return { ...page, pager };
+}

@@ -1,0 +1,83 @@
+"""Keeps the dashboard's Keys view up to date, using a range read followed by a watch.
+
+The view normally uses raftkv's `Samples` gRPC service. This module is the fallback for etcd and older versions of
+raftkv, which lack that service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import AsyncGenerator
+from typing import Any
+
+from raftkv.client import AsyncClient, Compacted, Watch
+from raftkv.dashboard import load
+from raftkv.dashboard.keys import CHANGES_SHOWN, key_row
+
+KEYS_SHOWN = 100
+UPDATE_S = 0.1  # the interval between updates sent to the browser
+CHANGES_PER_UPDATE_MAX = 100
+"""If more changes arrive between two updates, the watch pauses for `WATCH_PAUSE_S` to save the node's CPU time."""
+WATCH_PAUSE_S = 2.0
+
+
+class _Listing:
+    """The first `KEYS_SHOWN` keys under a prefix, kept up to date by a watch."""
+
+    def __init__(self) -> None:
+        self.rows: dict[bytes, dict[str, Any]] = {}  # key -> its table row in the browser
+        self.count = 0  # the number of keys under the prefix, including those without a row
+        self.changes: deque[dict[str, Any]] = deque(maxlen=CHANGES_SHOWN)
+        self.unsent_change_count = 0  # changes since the last update
+
+    async def follow(self, watch: Watch) -> None:
+        """Apply changes. Return when changes arrive too fast or deletions leave too few rows."""
+        async for event in watch:
+            row = key_row(event.item)
+            if row["key"] != load.KEY:  # the dashboard's own test writes would crowd out all other changes
+                self.changes.appendleft({**row, "kind": "expire" if event.expired else event.kind})
+            self.unsent_change_count += 1
+            if event.kind == "delete":
+                self.count -= 1
+                self.rows.pop(event.key, None)
+            else:
+                if self.count == len(self.rows) or event.key <= max(self.rows):
+                    self.rows[event.key] = row
+                self.count += event.item.version == 1
+                if len(self.rows) > KEYS_SHOWN:
+                    del self.rows[max(self.rows)]
+            if self.unsent_change_count > CHANGES_PER_UPDATE_MAX or len(self.rows) < min(self.count, KEYS_SHOWN // 2):
+                return
+
+    def update(self, *, sampled: bool) -> dict[str, Any]:
+        """Return the next update for the browser. `sampled` is True if some changes were skipped."""
+        self.unsent_change_count = 0
+        rows = [row for _, row in sorted(self.rows.items())]
+        return {"keys": rows, "count": self.count, "changes": list(self.changes), "sampled": sampled}
+
+
+async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict[str, Any], None]:
+    """Yield the keys with this prefix and their latest changes. Yield again whenever the keys have changed."""
+    listing, sampled = _Listing(), False
+    loop = asyncio.get_running_loop()
+    while True:
+        started_at = loop.time()
+        result = await client.range(prefix, prefix=True, limit=KEYS_SHOWN, serializable=True)
+        read_s = loop.time() - started_at
+        listing.rows, listing.count = {item.key: key_row(item) for item in result.items}, result.count
+        yield listing.update(sampled=sampled)
+        async with client.watch(prefix, prefix=True, start_revision=result.revision + 1) as watch:
+            watch_task = asyncio.create_task(listing.follow(watch))
+            try:
+                while not (await asyncio.wait([watch_task], timeout=UPDATE_S))[0]:
+                    if listing.unsent_change_count:
+                        yield listing.update(sampled=sampled)
+                with contextlib.suppress(Compacted):
+                    watch_task.result()
+            finally:
+                watch_task.cancel()
+        sampled = True
+        yield listing.update(sampled=sampled)
+        await asyncio.sleep(max(WATCH_PAUSE_S, 20 * read_s))  # back off after a costly range read

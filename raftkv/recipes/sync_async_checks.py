@@ -1,0 +1,45 @@
+"""Raises clear errors when asynchronous and blocking clients or functions are mixed up."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from raftkv.client import AsyncClient, Client, ConfigError
+
+T = TypeVar("T")
+
+
+def check_client(client: object, expected_class: type[AsyncClient | Client]) -> None:
+    """Raise ConfigError unless `client` has the expected class.
+
+    Without this early check, a recipe with the wrong kind of client could write to the cluster and only then fail.
+    """
+    if not isinstance(client, expected_class):
+        rule = "raftkv.recipes takes an AsyncClient, and raftkv.recipes.blocking takes a Client"
+        raise ConfigError("client", f"{rule}; this recipe got {type(client).__name__}")
+
+
+def is_async(function: Callable[..., Any]) -> bool:
+    """Return whether `function` or its `__call__` method was defined with `async def`."""
+    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__)
+
+
+def check_synchronous(parameter: str, function: object) -> None:
+    """Raise ConfigError unless `function` is a synchronous callable. `parameter` is its name in the error message."""
+    if not callable(function) or is_async(function):
+        raise ConfigError(parameter, f"{function!r} must be a synchronous function, not an `async def`")
+
+
+def call_synchronous(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    """Call `function` and return its result. Raise TypeError if the result is a coroutine."""
+    return reject_coroutine(function, function(*args, **kwargs))
+
+
+def reject_coroutine(function: Callable[..., object], result: T) -> T:
+    """Return `result`, the return value of `function`. Raise TypeError if it is a coroutine, which would never run."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(f"{function!r} returned a coroutine: define it with `async def`, and use raftkv.recipes")
+    return result

@@ -1,0 +1,98 @@
+"""Rate limits on wrong passwords, designed so that a guessing client does not lock out other clients.
+
+Three token buckets apply, from the narrowest to the widest:
+
+1. Per connection and user. This bucket is smaller and refills more slowly than bucket 2. So one guessing connection
+   cannot empty bucket 2, and other connections from the same IP address can still log in as that user.
+2. Per IP address and user. This bucket stops a client that reconnects for each guess. A connection that has logged in
+   as the user before may overdraw the bucket by one token, so running clients can still renew their logins.
+3. Per IP address, for all users. This bucket bounds the CPU time for bcrypt. Some of its tokens form a reserve. A
+   login may use the reserve only if the address has not recently sent a wrong password for the same user.
+
+When bucket 1 or 2 allows no more guesses, even the correct password is rejected. Otherwise each rejection would reveal
+a wrong guess, and the client could keep guessing without limit.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftkv.server.errors import TooManyRequests
+from raftkv.server.limits import RETRY_AFTER_S
+from raftkv.server.token_buckets import TokenBuckets
+
+# The sizes of buckets 1, 2 and 3.
+CONNECTION_GUESSES = 5
+USER_GUESSES = 10
+ADDRESS_GUESSES = 30
+ADDRESS_RESERVE = 10
+"""How many of the `ADDRESS_GUESSES` are reserved for users without a recent wrong password."""
+GUESSES_PER_S = 0.1
+"""The refill rate of buckets 2 and 3. Bucket 1 refills at a third of this rate."""
+RECENT_FAILURE_S = 600.0
+"""How long a wrong password counts as recent."""
+LOGINS_MAX = 10_000
+"""How many successful logins are remembered, so that their connections may overdraw bucket 2."""
+
+
+class LoginAttempt(NamedTuple):
+    """The origin and the user of a login."""
+
+    connection: str
+    """The client's `host:port`."""
+    password_hash: bytes
+    """The user's stored hash, which identifies the user. Empty if the user does not exist or has no password."""
+
+    @property
+    def host(self) -> str:
+        return self.connection.rpartition(":")[0]
+
+    @property
+    def host_and_user(self) -> tuple[str, bytes]:
+        return self.host, self.password_hash
+
+
+class GuessLimits:
+    """The buckets of one node."""
+
+    def __init__(self) -> None:
+        self._by_connection = TokenBuckets(GUESSES_PER_S / 3, CONNECTION_GUESSES)
+        self._by_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES)
+        self._by_address = TokenBuckets(GUESSES_PER_S, ADDRESS_GUESSES)
+        self._recent_failures = TokenBuckets(1 / RECENT_FAILURE_S, 1)  # an empty bucket marks a recent wrong password
+        self._successful_logins: dict[LoginAttempt, None] = {}  # an ordered set, oldest first
+
+    def admit_guess(self, attempt: LoginAttempt) -> None:
+        """Raise `TooManyRequests` unless buckets 1 and 2 allow another guess."""
+        required_tokens = 0 if attempt in self._successful_logins else 1
+        user_wait_s = self._by_user.wait_s(attempt.host_and_user, required_tokens)
+        reject_if_delayed(max(self._by_connection.wait_s(attempt), user_wait_s))
+
+    def admit_bcrypt(self, attempt: LoginAttempt) -> None:
+        """Raise `TooManyRequests` unless bucket 3 allows another bcrypt check."""
+        reserved_tokens = ADDRESS_RESERVE if self._recent_failures.wait_s(attempt.host_and_user) else 0
+        reject_if_delayed(self._by_address.wait_s(attempt.host, reserved_tokens + 1))
+
+    def charge_guess(self, attempt: LoginAttempt, tokens: int = 1) -> None:
+        """Take tokens from buckets 1 and 2. A negative number refunds them."""
+        self._by_connection.take(attempt, tokens)
+        self._by_user.take(attempt.host_and_user, tokens)
+
+    def record_failure(self, attempt: LoginAttempt) -> None:
+        """Charge bucket 3 for a password that bcrypt has found to be wrong."""
+        self._by_address.take(attempt.host)
+        if not self._recent_failures.wait_s(attempt.host_and_user):
+            self._recent_failures.take(attempt.host_and_user)
+
+    def record_success(self, attempt: LoginAttempt) -> None:
+        """Remember that the connection knows the user's password."""
+        self._successful_logins.pop(attempt, None)
+        self._successful_logins[attempt] = None
+        if len(self._successful_logins) > LOGINS_MAX:
+            del self._successful_logins[next(iter(self._successful_logins))]
+
+
+def reject_if_delayed(wait_s: float) -> None:
+    """If `wait_s` is not 0, reject the login. The client is told to wait that long, but at least `RETRY_AFTER_S`."""
+    if wait_s:
+        raise TooManyRequests("logins", max(wait_s, RETRY_AFTER_S))

@@ -1,0 +1,53 @@
+"""Decides whether a node is idle, and how many Raft ticks an idle node may sleep through.
+
+An idle leader only has to wake up to send heartbeats. An idle follower is woken by these heartbeats, so its own timer
+only has to fire if a heartbeat is overdue. Sleeping does not lengthen any timeout, because the node counts the skipped
+ticks when it wakes up.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.raft.core import Raft
+from raftkv.raft.types import Role
+
+IDLE_AFTER_TICKS: Final = 50
+"""A node is idle after this many ticks without work. By then, the followers know the latest commit index."""
+SLEEP_TICKS_MAX: Final = 10
+"""The longest sleep. A long heartbeat interval must not delay periodic work such as lease expiry."""
+HEARTBEAT_SLACK_TICKS: Final = 2
+"""A heartbeat may be this late before the follower's timer fires."""
+
+
+class Idleness:
+    """Tracks how long a node has been without work."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._last_index = 0  # the end of the log at the previous check
+        self._busy_at_tick = 0  # Raft's tick count (`raft.now`) when the node last had work
+
+    def mark_busy(self) -> None:
+        """Record work that Raft's state does not show, such as a client's request."""
+        self._busy_at_tick = self._raft.now
+
+    def ticks_to_sleep(self) -> int:
+        """Return the number of ticks until the node must wake up. A result of 1 or less means that it cannot sleep."""
+        raft, log = self._raft, self._raft.log
+        # The node is busy if its log has changed, or if an entry is not yet durable (`stable`) or not yet applied. It
+        # is also busy while there is no leader, and during a leadership transfer.
+        if not (self._last_index == log.last == log.stable == log.applied and raft.leader) or raft.lead_transferee:
+            self._last_index = log.last
+            self._busy_at_tick = raft.now
+        if raft.now - self._busy_at_tick < IDLE_AFTER_TICKS:
+            return 1
+        config = raft.config
+        if raft.role is Role.LEADER:
+            return min(SLEEP_TICKS_MAX, config.heartbeat_ticks - raft.heartbeat_elapsed)
+        # `learned_timeout` is the election timeout, adapted to the observed gaps between heartbeats.
+        timeout_ticks = raft.learned_timeout.ticks or config.election_ticks
+        # Wake up at least one tick before the timeout. A large incoming message can delay heartbeats, but must not
+        # cause an election. To detect such a message, the node compares its received bytes at two consecutive ticks.
+        overdue_ticks = min(config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS, timeout_ticks - 1)
+        return min(SLEEP_TICKS_MAX, overdue_ticks - raft.election_elapsed)

@@ -1,0 +1,125 @@
+"""Samples the keys under a prefix for the dashboard.
+
+A *page* is the part of the key list that the dashboard shows. A *sample* is the state of that page at one moment, plus
+a rate-limited *log* of the recent changes under the prefix.
+
+The sampler mirrors a small *window* of the store's live keys, starting at the page's first key. Scanning the store for
+each sample would be slow, because LevelDB steps over every overwritten or deleted entry that it has not compacted yet.
+
+In the store, `CURRENT + key` holds a live key's *metadata*. The metadata starts with the id of the latest change.
+`RECORD + change id` holds the *record* of that change: a fixed-size header, the key, and the value.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from raftkv._pb.samples_pb2 import Sample, SampleRequest
+from raftkv.server.samples.sampler import READ_BYTES_MAX, Sampler, StoreWrites, VersionEncoder, add_version, scan_step
+from raftkv.state.keys import CHANGE_ID_BYTES, CURRENT, RECORD, RECORD_HEAD, RECORD_HEAD_BYTES, prefix_end
+from raftkv.state.machine import StateMachine
+
+CHANGES_MAX = 50
+"""A token bucket of this size limits the log. Each logged change costs one token."""
+CHANGES_PER_SAMPLE = 5
+"""The number of tokens that each call of `sample` adds to the bucket."""
+
+
+class KeySampler(Sampler):
+    """Samples keys. The bounds of the prefix and of the window are store keys, so they include `CURRENT`."""
+
+    def __init__(self, machine: StateMachine, request: SampleRequest) -> None:
+        self._machine = machine
+        self._limit = request.limit
+        self._prefix_start = CURRENT + request.prefix
+        self._prefix_end = prefix_end(self._prefix_start)
+        self._unlogged_key = CURRENT + request.unlogged_key  # changes of this key are omitted from the log
+        self._window_start = self._window_end = max(self._prefix_start, CURRENT + request.start)
+        self._window: dict[bytes, bytes] = {}  # the metadata of every live key between these bounds, by store key
+        self._window_size = 2 * request.limit + 1  # the spare keys can replace deleted ones without a new scan
+        self._versions = VersionEncoder(machine)  # the encoder skips key versions that the client already has
+        self._next_sample = Sample()  # collects the logged changes
+        self._logged_bytes = 0  # the total length of the keys in `_next_sample`
+        self._change_tokens = CHANGES_MAX
+        self._has_skipped_changes = False
+        self._has_changed = True
+
+    def load_step(self) -> bool:
+        """Load a little more of the window if necessary. Return True once a sample can be taken."""
+        if not self._window_covers_page():
+            self._extend_window()
+        return self._window_covers_page()
+
+    def observe(self, writes: StoreWrites) -> None:
+        """Update the window and the log. `writes` maps store keys to their new values, or to None if deleted."""
+        window, start, end = self._window, self._window_start, self._window_end
+        # Most store keys sort after `end`, so that bound is tested first.
+        store_keys = [store_key for store_key in writes if end > store_key >= start]
+        for store_key in store_keys:
+            if metadata := writes[store_key]:
+                window[store_key] = metadata
+                self._versions.cache_record(metadata[:CHANGE_ID_BYTES], writes)
+            else:
+                window.pop(store_key, None)  # the key was deleted
+            self._has_changed = True
+        # Without tokens, the search for changes serves only to set `_has_skipped_changes`.
+        if self._change_tokens or not self._has_skipped_changes:
+            window_has_all_keys = start == self._prefix_start and end == self._prefix_end
+            if self._has_key_to_log(store_keys if window_has_all_keys else writes):
+                self._log_changes(writes)
+                self._has_changed = True
+        if len(window) > 2 * self._window_size:
+            self._shrink_window()
+
+    def sample(self) -> Sample | None:
+        """Return the next sample, or None if nothing has changed since the previous one."""
+        self._change_tokens = min(CHANGES_MAX, self._change_tokens + CHANGES_PER_SAMPLE)
+        if not self._has_changed:
+            return None
+        sample, self._next_sample, self._logged_bytes = self._next_sample, Sample(), 0
+        store_keys = sorted(self._window)
+        change_ids = [self._window[store_key][:CHANGE_ID_BYTES] for store_key in store_keys[: self._limit]]
+        sample.version_ids.extend(change_ids)
+        if len(store_keys) > self._limit:
+            sample.next_key = store_keys[self._limit].removeprefix(CURRENT)
+        sample.has_skipped_changes = self._has_skipped_changes
+        self._versions.encode(sample, change_ids)
+        self._has_changed = self._versions.has_backlog  # versions that did not fit go into the next sample
+        return sample
+
+    def _has_key_to_log(self, store_keys: Iterable[bytes]) -> bool:
+        start, end = self._prefix_start, self._prefix_end
+        return any(store_key != self._unlogged_key for store_key in store_keys if end > store_key >= start)
+
+    def _log_changes(self, writes: StoreWrites) -> None:
+        prefix = self._prefix_start.removeprefix(CURRENT)
+        for store_key, record in writes.items():
+            # Records sort after all other entries. The `startswith` test can run past the key into the value: the key
+            # "a" with the value "b" matches the prefix "ab". The length test below rejects such a key.
+            if store_key < RECORD or record is None or not record.startswith(prefix, RECORD_HEAD_BYTES):
+                continue
+            *_, key_bytes, _ = RECORD_HEAD.unpack_from(record)  # `key_bytes` is the key's length
+            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_bytes]
+            if key_bytes < len(prefix) or CURRENT + key == self._unlogged_key:
+                continue
+            if not self._change_tokens or self._logged_bytes > READ_BYTES_MAX:
+                self._has_skipped_changes = True
+                return
+            self._change_tokens -= 1
+            self._logged_bytes += key_bytes
+            add_version(self._next_sample.changes, store_key.removeprefix(RECORD), record)
+
+    def _window_covers_page(self) -> bool:
+        """Return whether the window has all keys of the page, and the first key of the next page if there is one."""
+        return len(self._window) > self._limit or self._window_end >= self._prefix_end
+
+    def _extend_window(self) -> None:
+        entries, self._window_end = scan_step(self._machine, self._window_end, self._prefix_end, self._window_size + 1)
+        self._window.update(entries)
+        if len(self._window) > self._window_size:
+            self._shrink_window()
+
+    def _shrink_window(self) -> None:
+        store_keys = sorted(self._window)
+        self._window_end = store_keys[self._window_size]
+        self._window = {store_key: self._window[store_key] for store_key in store_keys[: self._window_size]}

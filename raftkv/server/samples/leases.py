@@ -1,0 +1,112 @@
+"""Keeps a client up to date on one page of the lease list, including each lease's keys and remaining time.
+
+Each update is a *sample*. `observe` is called with every applied batch of writes, and `sample` builds the next update.
+
+A *store key* is a key in the node's database, as opposed to a user's key. Leases use two kinds of store keys:
+
+    LEASE + lease id                     the lease itself
+    LEASE_KEY + lease id + user's key    a key that is attached to the lease
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from itertools import islice
+
+from raftkv._pb.samples_pb2 import Sample, SampleRequest
+from raftkv.server.samples.sampler import (
+    PREVIEW_BYTES,
+    READ_BYTES_MAX,
+    ExpiryTimes,
+    LeaseEncoder,
+    Sampler,
+    StoreWrites,
+    split_attachment,
+)
+from raftkv.state.keys import LEASE, LEASE_ID, LEASE_KEY, LEASES, LEASES_END, prefix_end
+from raftkv.state.machine import StateMachine
+from raftkv.state.rights import KeyRanges
+
+KEYS_LISTED = 5  # per lease
+KEYS_COUNTED = 100  # the maximum number of keys counted per lease
+
+
+@dataclass
+class _KeyScan:
+    """The progress of reading the keys of one lease. If the keys are large, a scan spans several samples."""
+
+    next_store_key: bytes
+    end_store_key: bytes
+    remaining_count: int = KEYS_COUNTED
+    previews: list[bytes] = field(default_factory=list)  # the first bytes of each readable key
+
+
+class LeaseSampler(Sampler):
+    """Samples leases. A new lease appears at the end of the last page, once its keys have been scanned."""
+
+    def __init__(
+        self, machine: StateMachine, request: SampleRequest, readable_keys: KeyRanges, expiry_times: ExpiryTimes
+    ) -> None:
+        self._machine = machine
+        self._request = request
+        self._readable_keys = readable_keys
+        self._leases = LeaseEncoder(machine, expiry_times)  # adds only new or changed leases to a sample
+        self._lease_ids: list[int] = []  # on the page
+        self._scans: dict[int, _KeyScan] = {}  # unfinished scans by lease id, the oldest first
+        self._previews: dict[int, list[bytes]] = {}  # the result of the last finished scan, by lease id
+        self._unchanged_ids: set[int] = set()  # leases that have not changed since their last scan was queued
+        self._has_changed = True
+
+    def observe(self, writes: StoreWrites) -> None:
+        # The range [LEASES, LEASES_END) covers both kinds of store keys. Both have the lease id at the same offset.
+        for store_key in [store_key for store_key in writes if LEASES <= store_key < LEASES_END]:
+            self._unchanged_ids.discard(LEASE_ID.unpack_from(store_key, len(LEASE))[0])
+            self._has_changed = True
+
+    def sample(self) -> Sample | None:
+        machine, request = self._machine, self._request
+        if self._has_changed:
+            self._lease_ids = list(islice(machine.leases, request.offset, request.offset + request.limit))
+            self._queue_scans()
+            self._advance_scans()
+            self._has_changed = bool(self._scans) or not self._unchanged_ids.issuperset(self._lease_ids)
+        elif self._leases.is_current(self._lease_ids):  # the client is up to date
+            return None
+        sample = Sample(count=len(machine.leases))
+        self._leases.encode(sample, [lease_id for lease_id in self._lease_ids if lease_id in self._previews])
+        for lease in sample.changed_leases:
+            previews = self._previews[lease.id]
+            lease.keys.extend(previews[:KEYS_LISTED])
+            lease.key_count = len(previews)
+        return sample
+
+    def _queue_scans(self) -> None:
+        """Forget the leases that have left the page, and queue a scan for each new or changed lease."""
+        page_ids = set(self._lease_ids)
+        self._unchanged_ids &= page_ids
+        self._scans = {lease: scan for lease, scan in self._scans.items() if lease in page_ids}
+        self._previews = {lease: previews for lease, previews in self._previews.items() if lease in page_ids}
+        for lease in self._lease_ids:
+            # Never restart a scan. Otherwise the scan of a busy lease would never finish.
+            if lease not in self._unchanged_ids and lease not in self._scans:
+                prefix = LEASE_KEY + LEASE_ID.pack(lease)
+                self._scans[lease] = _KeyScan(prefix, prefix_end(prefix))
+                self._unchanged_ids.add(lease)
+
+    def _advance_scans(self) -> None:
+        """Run the queued scans until all have finished or READ_BYTES_MAX is reached."""
+        read_bytes = 0
+        for lease, scan in list(self._scans.items()):
+            entries = self._machine.store.iterate(scan.next_store_key, scan.end_store_key)
+            for store_key, _ in islice(entries, scan.remaining_count):
+                scan.remaining_count -= 1
+                key = split_attachment(store_key)[1]  # the user's key, without the lease id
+                # `around` returns None if the user may not read the key.
+                if self._readable_keys.around(key):
+                    scan.previews.append(key[:PREVIEW_BYTES])
+                read_bytes += len(key)
+                if read_bytes >= READ_BYTES_MAX:
+                    scan.next_store_key = store_key + b"\0"
+                    return
+            self._previews[lease] = self._scans.pop(lease).previews
+            self._leases.invalidate(lease)  # send the lease again, with its new keys

@@ -1,0 +1,155 @@
+"""Lists the locks and elections, with their queues, for a client such as the dashboard.
+
+The client requests one page of the list. A *sample* is the current content of that page. The data comes from the
+*store*, the state machine's key-value database.
+
+Each contender has the key `<name>/<lease id in hex>`, attached to its lease. The contender with the oldest key is the
+holder. An *attachment* is a store entry that links a key to its lease. The store has no list of locks, so the sampler
+builds one from the attachments.
+"""
+
+from __future__ import annotations
+
+import bisect
+import heapq
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from raftkv._pb.samples_pb2 import Sample, SampleRequest
+from raftkv.server.samples.sampler import (
+    LEASE_KEY_END,
+    READ_BYTES_MAX,
+    ExpiryTimes,
+    LeaseEncoder,
+    Sampler,
+    StoreWrites,
+    VersionEncoder,
+    scan_step,
+    split_attachment,
+)
+from raftkv.state.keys import CHANGE_ID_BYTES, CURRENT, KEY_META, LEASE_KEY
+from raftkv.state.machine import StateMachine
+from raftkv.state.rights import KeyRanges
+
+CONTENDERS_LISTED = 20
+ENTRIES_PER_STEP = 500
+"""Limits the store entries that one `load_step` processes, so that it does not block the event loop."""
+NEW_ATTACHMENTS_MAX = 10_000
+"""If more attachments than this wait for `load_step`, the sampler drops them and scans the store again."""
+
+
+class _Contender(NamedTuple):
+    """One key in the queue of a lock. Sorting these tuples puts the holder first."""
+
+    create_revision: int
+    change_id: bytes  # identifies the current version of the key
+    lease: int
+
+
+def _pop_batch(store_keys: set[bytes]) -> Iterator[bytes]:
+    """Remove and yield keys until the set is empty, or ENTRIES_PER_STEP or READ_BYTES_MAX is reached."""
+    popped_bytes = 0
+    for _ in range(min(ENTRIES_PER_STEP, len(store_keys))):
+        store_key = store_keys.pop()
+        yield store_key
+        popped_bytes += len(store_key)
+        if popped_bytes >= READ_BYTES_MAX:
+            return
+
+
+class LockSampler(Sampler):
+    """Samples locks. In the store, attachments start with `LEASE_KEY`, and live keys start with `CURRENT`."""
+
+    def __init__(
+        self, machine: StateMachine, request: SampleRequest, readable_keys: KeyRanges, expiry_times: ExpiryTimes
+    ) -> None:
+        """
+        Args:
+            readable_keys: the keys that the client has permission to read.
+            expiry_times: looks up when leases expire.
+        """
+        self._machine = machine
+        self._page = slice(request.offset, request.offset + request.limit)
+        self._readable_keys = readable_keys
+        self._queues: dict[bytes, dict[bytes, _Contender]] = {}  # by lock name, then by the contender's store key
+        self._sorted_names: list[bytes] = []
+        self._names_by_store_key: dict[bytes, bytes] = {}  # the lock name of each contender
+        # The encoders skip the key versions and leases that the client already has.
+        self._versions = VersionEncoder(machine)
+        self._leases = LeaseEncoder(machine, expiry_times)
+        self._lease_ids: list[int] = []  # the leases of the contenders in the last sample
+        self._has_changed = True
+        self._scan_position = LEASE_KEY  # LEASE_KEY_END when the scan of all attachments is complete
+        # Changes wait in these sets until the next sample, so a short-lived lock costs almost nothing.
+        self._new_attachments: set[bytes] = set()
+        self._stale_store_keys: set[bytes] = set()  # contenders whose metadata must be read again
+
+    def load_step(self) -> bool:
+        """Load some more data from the store. Before each `sample`, call this method until it returns True."""
+        machine = self._machine
+        if self._scan_position < LEASE_KEY_END:
+            attachments, self._scan_position = scan_step(machine, self._scan_position, LEASE_KEY_END, ENTRIES_PER_STEP)
+            self._new_attachments.update(attachments)
+        for attachment in _pop_batch(self._new_attachments):
+            self._register(attachment)
+        for store_key in _pop_batch(self._stale_store_keys):
+            self._update(store_key, machine.store.get(store_key))
+        return self._scan_position == LEASE_KEY_END and not self._new_attachments and not self._stale_store_keys
+
+    def observe(self, writes: StoreWrites) -> None:
+        """Track what a batch of applied commands wrote to the store. A value of None is a deletion."""
+        for attachment in [store_key for store_key in writes if LEASE_KEY <= store_key < LEASE_KEY_END]:
+            if writes[attachment] is None:
+                self._new_attachments.discard(attachment)
+            else:
+                self._new_attachments.add(attachment)
+        if len(self._new_attachments) > NEW_ATTACHMENTS_MAX:
+            self._new_attachments.clear()
+            self._scan_position = LEASE_KEY
+        self._stale_store_keys |= self._names_by_store_key.keys() & writes.keys()
+
+    def sample(self) -> Sample | None:
+        if not self._has_changed and self._leases.is_current(self._lease_ids):  # the client's leases are up to date
+            return None
+        sample = Sample(count=len(self._queues))
+        contenders: list[_Contender] = []
+        for name in self._sorted_names[self._page]:
+            queue = self._queues[name]
+            queue_head = heapq.nsmallest(CONTENDERS_LISTED, queue.values())
+            sample.locks.add(version_ids=[each.change_id for each in queue_head], contender_count=len(queue))
+            contenders += queue_head
+        self._lease_ids = list({each.lease for each in contenders})
+        self._leases.encode(sample, self._lease_ids)
+        self._versions.encode(sample, [each.change_id for each in contenders])
+        self._has_changed = self._versions.has_backlog  # some versions did not fit, and go into the next sample
+        return sample
+
+    def _register(self, attachment: bytes) -> None:
+        """Start tracking the attached key if it is a contender. `_update` fills in its metadata later."""
+        lease, key = split_attachment(attachment)
+        name = key.removesuffix(b"/%x" % lease)
+        # Skip a lock unless the client may read its whole queue, because a partial queue could show the wrong holder.
+        # The span covers all keys under `<name>/`, since "0" is the byte after "/".
+        if name == key or not self._readable_keys.covers_span(name + b"/", name + b"0"):
+            return
+        if name not in self._queues:
+            self._queues[name] = {}
+            bisect.insort(self._sorted_names, name)
+        store_key = CURRENT + key
+        self._names_by_store_key[store_key] = name
+        self._queues[name][store_key] = _Contender(0, b"", lease)
+        self._stale_store_keys.add(store_key)
+
+    def _update(self, store_key: bytes, metadata: bytes | None) -> None:
+        """Record the new state of a contender. Remove it if its key was deleted or attached to another lease."""
+        self._has_changed = True
+        name = self._names_by_store_key[store_key]
+        queue = self._queues[name]
+        if metadata is not None:
+            _, _, create_revision, _, lease = KEY_META.unpack(metadata)
+            if lease == queue[store_key].lease:
+                queue[store_key] = _Contender(create_revision, metadata[:CHANGE_ID_BYTES], lease)
+                return
+        del queue[store_key], self._names_by_store_key[store_key]
+        if not queue:
+            del self._queues[name], self._sorted_names[bisect.bisect_left(self._sorted_names, name)]

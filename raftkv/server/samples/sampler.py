@@ -1,0 +1,154 @@
+"""The base class of samplers, and encoders that avoid sending a row twice.
+
+A *page* is the list of keys, locks or leases that a dashboard shows. A *sample* is the state of a page at one moment.
+
+Samplers read the entries of the store directly; `raftkv.state.keys` describes their layout. In short, each change of a
+key has a *change id* and a *record* with the key and value. Each live key has *metadata*, which starts with the id of
+the key's latest change. Clients see a change id as `KeyVersion.id`.
+"""
+
+from __future__ import annotations
+
+import abc
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+from raftkv._pb.samples_pb2 import KeyVersion, Sample
+from raftkv.state.keys import (
+    CHANGE_ID,
+    EXPIRED,
+    LEASE_ID,
+    LEASE_KEY,
+    RECORD,
+    RECORD_HEAD,
+    RECORD_HEAD_BYTES,
+    prefix_end,
+)
+from raftkv.state.machine import StateMachine
+
+PREVIEW_BYTES = 256  # values in a sample are truncated to this length
+CACHED_RECORDS_MAX = 500
+CACHED_RECORD_BYTES_MAX = 4096
+READ_BYTES_MAX = 2 << 20
+"""A sampler reads about this many bytes at a time, so that large records do not block the event loop."""
+LEASE_KEY_END = prefix_end(LEASE_KEY)
+"""The store keys in [LEASE_KEY, LEASE_KEY_END) are *attachments*: each attaches a key to a lease."""
+
+StoreWrites = Mapping[bytes, bytes | None]
+"""The store entries that one batch of commands has written. A value of None is a deletion."""
+ExpiryTimes = Callable[[Iterable[int]], dict[int, float]]
+"""Maps lease ids to their expiry times, as `time.monotonic` values. The result is empty on a follower."""
+
+
+class Sampler(abc.ABC):
+    """Tracks one page for one client. Writes must not accumulate in memory, even if `sample` is never called."""
+
+    def load_step(self) -> bool:
+        """Do a small part of the work that must precede each sample. Return True once all of it is done."""
+        return True
+
+    @abc.abstractmethod
+    def observe(self, writes: StoreWrites) -> None:
+        """Record how a batch affects the page. This runs for every applied batch, so it must be cheap."""
+
+    @abc.abstractmethod
+    def sample(self) -> Sample | None:
+        """Return the page, or None if it has not changed since the previous call."""
+
+
+def scan_step(machine: StateMachine, start: bytes, end: bytes, count_max: int) -> tuple[dict[bytes, bytes], bytes]:
+    """Read the store entries in [start, end), but stop after `count_max` entries or READ_BYTES_MAX bytes of keys.
+
+    Return the entries and the start of the next step. That start equals `end` if the scan is complete.
+    """
+    entries, read_bytes = {}, 0
+    for store_key, value in machine.store.iterate(start, end):
+        entries[store_key] = value
+        read_bytes += len(store_key)
+        if len(entries) >= count_max or read_bytes >= READ_BYTES_MAX:
+            return entries, store_key + b"\0"
+    return entries, end
+
+
+def split_attachment(store_key: bytes) -> tuple[int, bytes]:
+    """Split an attachment's store key into the lease id and the user's key."""
+    return LEASE_ID.unpack_from(store_key, len(LEASE_KEY))[0], store_key[len(LEASE_KEY) + LEASE_ID.size :]
+
+
+def add_version(versions: RepeatedCompositeFieldContainer[KeyVersion], change_id: bytes, record: bytes) -> None:
+    """Decode the record of a change, and append it to `versions`. A record is a RECORD_HEAD, a key and a value."""
+    item = versions.add()
+    flags, _, item.create_revision, item.version, item.lease, key_bytes, value_bytes = RECORD_HEAD.unpack_from(record)
+    item.value_bytes = value_bytes
+    value_offset = RECORD_HEAD_BYTES + key_bytes
+    item.id = change_id
+    item.mod_revision, _ = CHANGE_ID.unpack(change_id)
+    item.key = record[RECORD_HEAD_BYTES:value_offset]
+    item.value = record[value_offset : value_offset + PREVIEW_BYTES]
+    if flags & EXPIRED:  # the key was deleted because its lease expired
+        item.expired = True
+
+
+class VersionEncoder:
+    """Fills `Sample.new_versions` with the key versions that the client does not have."""
+
+    def __init__(self, machine: StateMachine) -> None:
+        self.has_backlog = False  # whether the last sample reached READ_BYTES_MAX and left versions for the next one
+        self._machine = machine
+        self._sent_ids: set[bytes] = set()
+        self._cached_records: dict[bytes, bytes] = {}  # by change id; cleared by each sample
+        self._first_row = 0  # the index in `change_ids` at which `encode` starts
+
+    def cache_record(self, change_id: bytes, writes: StoreWrites) -> None:
+        """Keep a record that was just written, so that the next sample need not read it from the store."""
+        record = writes.get(RECORD + change_id)
+        if record and len(record) <= CACHED_RECORD_BYTES_MAX and len(self._cached_records) < CACHED_RECORDS_MAX:
+            self._cached_records[change_id] = record
+
+    def encode(self, sample: Sample, change_ids: Sequence[bytes]) -> None:
+        """Add the missing versions to `sample`. `change_ids` are all versions that the sample refers to."""
+        self._sent_ids.intersection_update(change_ids)
+        reader, versions, read_bytes = self._machine.reader(), sample.new_versions, 0
+        for change_id in (*change_ids[self._first_row :], *change_ids[: self._first_row]):
+            if change_id not in self._sent_ids:
+                if read_bytes >= READ_BYTES_MAX:
+                    # The next sample resumes here, so large values that change often cannot starve the other rows.
+                    self._first_row = change_ids.index(change_id)
+                    break
+                record = self._cached_records.get(change_id) or reader.record(change_id)
+                read_bytes += len(record)
+                add_version(versions, change_id, record)
+                self._sent_ids.add(change_id)
+        self._cached_records.clear()
+        self.has_backlog = len(self._sent_ids) < len(change_ids)
+
+
+class LeaseEncoder:
+    """Fills `Sample.changed_leases` with the new, renewed and invalidated leases."""
+
+    def __init__(self, machine: StateMachine, expiry_times: ExpiryTimes) -> None:
+        self._machine = machine
+        self._expiry_times = expiry_times
+        self._sent_ids: set[int] = set()
+        self._sent_times: dict[int, float] = {}  # the result of `expiry_times` for the last sample
+
+    def invalidate(self, lease: int) -> None:
+        """Make the next sample resend the lease, if the lease is on the page."""
+        self._sent_ids.discard(lease)
+
+    def is_current(self, lease_ids: Sequence[int]) -> bool:
+        """Return whether the client has exactly these leases, in their current state."""
+        return self._sent_ids == set(lease_ids) and self._sent_times == self._expiry_times(lease_ids)
+
+    def encode(self, sample: Sample, lease_ids: Sequence[int]) -> None:
+        """Fill `sample.lease_ids` and `sample.changed_leases`. The caller adds each lease's keys."""
+        sample.lease_ids.extend(lease_ids)
+        times, now = self._expiry_times(lease_ids), time.monotonic()
+        for lease in lease_ids:
+            expires_at = times.get(lease)
+            if lease not in self._sent_ids or expires_at != self._sent_times.get(lease):
+                remaining_s = None if expires_at is None else expires_at - now
+                sample.changed_leases.add(id=lease, ttl_ms=self._machine.leases[lease].ttl_ms, remaining_s=remaining_s)
+        self._sent_ids, self._sent_times = set(lease_ids), times

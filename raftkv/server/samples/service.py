@@ -1,0 +1,107 @@
+"""The gRPC service Samples, which keeps the dashboard's lists of keys, locks and leases up to date.
+
+Each stream has a *sampler*, which tracks one page of a list and produces periodic updates, called *samples*. Each
+stream also occupies one of `STREAMS_MAX` *slots*.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Generator
+
+from raftkv._pb.samples_pb2 import Sample, SampleRequest
+from raftkv.server.auth.access import Access, Caller
+from raftkv.server.errors import Corrupt, InvalidField, TooManyRequests
+from raftkv.server.node_api import NodeApi, encode_response
+from raftkv.server.samples.keys import KeySampler
+from raftkv.server.samples.leases import LeaseSampler
+from raftkv.server.samples.locks import LockSampler
+from raftkv.server.samples.sampler import ExpiryTimes, Sampler
+from raftkv.server.services.activity import seconds_to_next_tick
+from raftkv.server.services.methods import Context, RequiredLogin, Service, ServiceMethod
+from raftkv.state.keys import prefix_end
+
+INTERVAL_S = 0.1  # the time between two samples
+LIMIT_MAX = 100  # the largest number of items per page that a client may request
+STREAMS_MAX = 32
+"""Each stream inspects every applied batch, so an unlimited number of streams could slow down writes."""
+RETRY_AFTER_S = 1.0
+STALL_TIMEOUT_S = 5.0
+"""If sending a sample blocks for this long, the stream releases its sampler and its slot."""
+
+
+class SampleService:
+    """Serves raftkv.v1.Samples."""
+
+    def __init__(self, node: NodeApi, access: Access, expiry_times: ExpiryTimes) -> None:
+        self._node = node
+        self._access = access
+        self._expiry_times = expiry_times
+        self._stream_count = 0  # the number of slots in use
+
+    def service(self) -> Service:
+        """Return the service, ready to be registered."""
+        # The stream never finishes by itself and is exempt from the in-flight limits.
+        follow = ServiceMethod("Follow", stream=self.follow, endless=True, limited=False, needs=RequiredLogin.ANY_USER)
+        return Service(("raftkv.v1.Samples",), (follow,))
+
+    async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
+        """Send samples until the client disconnects or loses its rights, or the node stops."""
+        request, node, caller = SampleRequest.FromString(raw), self._node, self._access.caller(context)
+        if not 1 <= request.limit <= LIMIT_MAX:
+            raise InvalidField("limit", f"must be from 1 to {LIMIT_MAX}")
+        loop, has_restarted = asyncio.get_running_loop(), False
+        while True:
+            # Restart the sampler whenever it stops. Each restart checks the stream limit and the caller's rights again.
+            with contextlib.closing(self._run_sampler(request, caller)) as steps:
+                for step in steps:
+                    if not isinstance(step, Sample):
+                        await asyncio.sleep(step)
+                        continue
+                    if has_restarted and request.subject == SampleRequest.KEYS:
+                        step.has_skipped_changes = True  # changes during the restart were missed
+                    # If the client stops reading, the `yield` blocks, so a timer must release the sampler.
+                    stall_timer = loop.call_later(STALL_TIMEOUT_S, steps.close)
+                    try:
+                        yield encode_response(node, step)
+                    finally:
+                        stall_timer.cancel()
+            has_restarted = True
+
+    def _run_sampler(self, request: SampleRequest, caller: Caller) -> Generator[Sample | float, None, None]:
+        """Hold a slot and a sampler, and yield each step of the stream: a sample to send, or seconds to sleep.
+
+        The generator finishes when a snapshot replaces the state, or when users or roles change.
+        """
+        if self._stream_count >= STREAMS_MAX:
+            raise TooManyRequests("sample_streams", RETRY_AFTER_S)
+        machine, auth_revision = self._node.machine, self._node.machine.auth.revision
+        sampler = self._create_sampler(request, caller)
+        machine.write_observers.append(sampler.observe)
+        self._stream_count += 1
+        try:
+            while self._node.machine is machine and machine.auth.revision == auth_revision:
+                # `differs` means that this replica has diverged. `corrupt` means a cluster-wide CORRUPT alarm.
+                if machine.differs or (machine.alarms and machine.corrupt):
+                    raise Corrupt
+                if not sampler.load_step():  # the sample needs more loading
+                    yield 0.0
+                    continue
+                if (sample := sampler.sample()) is not None:
+                    yield sample
+                yield seconds_to_next_tick(INTERVAL_S)
+        finally:
+            self._stream_count -= 1
+            machine.write_observers.remove(sampler.observe)
+
+    def _create_sampler(self, request: SampleRequest, caller: Caller) -> Sampler:
+        machine = self._node.machine
+        if request.subject == SampleRequest.KEYS:
+            caller.check_read(request.prefix, prefix_end(request.prefix))
+            return KeySampler(machine, request)
+        if request.subject == SampleRequest.LOCKS:
+            return LockSampler(machine, request, caller.rights().read, self._expiry_times)
+        if request.subject == SampleRequest.LEASES:
+            return LeaseSampler(machine, request, caller.rights().read, self._expiry_times)
+        raise InvalidField("subject", "must be KEYS, LOCKS or LEASES")

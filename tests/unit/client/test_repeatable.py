@@ -1,0 +1,58 @@
+"""After an attempt with an unknown outcome, a lease call never claims that it was not executed."""
+
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
+import pytest
+
+from raftkv.client.calls.context import ClientContext
+from raftkv.client.connections.routing import Purpose
+from raftkv.client.coordination.lease import grant
+from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
+from raftkv.client.errors import Closed, ConditionFailed, NoLeader, OutcomeUnknown, Unavailable
+from raftkv.client.methods import LEASE_REVOKE
+from raftkv.client.options import Timeout
+from tests.unit.client.leasing import started
+
+
+async def revoke_with(*errors):
+    context = SimpleNamespace(call=AsyncMock(side_effect=errors))
+    await call_repeatable(context, LEASE_REVOKE, None, Purpose.WRITE, TimeoutBudget(Timeout(total=None)))
+
+
+async def grant_with(*errors):
+    await grant(SimpleNamespace(call=AsyncMock(side_effect=errors)), 9, TimeoutBudget(Timeout(total=None)))
+
+
+@pytest.mark.parametrize("call_with", [revoke_with, grant_with])
+async def test_a_failed_retry_leaves_the_outcome_unknown(call_with):
+    with pytest.raises(NoLeader):
+        await call_with(NoLeader("no quorum"))
+    with pytest.raises(OutcomeUnknown) as raised:
+        await call_with(OutcomeUnknown("no response"), NoLeader("no quorum"))
+    assert isinstance(raised.value.__cause__, NoLeader)
+    with pytest.raises(Closed) as raised:
+        await call_with(OutcomeUnknown("no response"), Closed("closed"))
+    assert raised.value.perhaps_done
+
+
+async def test_a_granted_lease_whose_ttl_cannot_be_read_is_not_reported_as_unavailable():
+    lease_exists = ConditionFailed("exists", code="LEASE_EXISTS")
+    with pytest.raises(OutcomeUnknown):
+        await grant_with(OutcomeUnknown("no response"), lease_exists, NoLeader("no quorum"))
+
+
+async def test_a_lock_that_loses_the_quorum_still_raises_unavailable(make_client, monkeypatch):
+    called_methods = []
+
+    async def lose_quorum(_, method, *args):
+        called_methods.append(method)
+        raise OutcomeUnknown("no response") if called_methods.count(method) == 1 else NoLeader("no quorum")
+
+    monkeypatch.setattr(ClientContext, "call", lose_quorum)
+    node = await started()
+    try:
+        with pytest.raises(Unavailable):
+            await make_client(node).lock("x", timeout=3).acquire()
+    finally:
+        await node.stop()

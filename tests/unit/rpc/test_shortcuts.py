@@ -1,0 +1,162 @@
+"""The fast paths that bypass h2 and hpack must behave like the libraries themselves."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import defaultdict
+from typing import Any
+
+import hpack
+import pytest
+from h2 import events
+from h2.connection import H2Connection
+from h2.settings import SettingCodes
+
+from raftkv.rpc.budget import Budget
+from raftkv.rpc.call import Call
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.header_codec import HeaderDecoder
+from raftkv.rpc.held_calls import CallBudgets
+from raftkv.rpc.http2 import Http2
+from raftkv.rpc.limits import Limits
+from tests.unit.rpc.raw_client import ECHO, head, message
+from tests.unit.rpc.test_any_frames import Wire
+
+LIMITS = Limits(calls_max=6, keepalive_s=600, window_bytes=1 << 16, call_window_bytes=1 << 16)
+
+
+class Conversation:
+    """A seeded exchange with a server connection. The client is plain h2, which raises on any protocol violation."""
+
+    def __init__(self, seed: int, *, uses_shortcuts: bool, holds_calls: bool = False) -> None:
+        self.rng = random.Random(seed)
+        self.calls: list[Call] = []
+        self.observations: dict[int, list[Any]] = defaultdict(list)  # what either side saw, by stream id
+        self.wire = Wire()
+        self.server = Connection(LIMITS, on_call=self._on_call)
+        if not uses_shortcuts:
+            self.server._reader.shortcut = None
+            self.server._h2.decoder = hpack.Decoder()
+        if holds_calls:
+            budgets = CallBudgets()
+            budgets.shared = budgets.reserve = Budget(1)
+            self.server.limit_new_calls(budgets)
+        self.server.connection_made(self.wire)
+        self.client = H2Connection()
+        self.client.initiate_connection()
+
+    def _on_call(self, call: Call) -> None:
+        self.calls.append(call)
+        self.observations[call.stream_id].append(dict(call.headers))
+        call.set_message_handler(self.observations[call.stream_id].append)
+
+    async def exchange(self) -> None:
+        """Deliver bytes in both directions until neither side has anything to send."""
+        while (data := self.client.data_to_send()) or self.wire.written:
+            cut = len(data) // 3
+            self.server.data_received(data[:cut])
+            self.server.data_received(data[cut:])
+            held = self.server._reader.held
+            while held is not None and held.frames:  # noqa: ASYNC110 - each iteration starts some calls
+                await asyncio.sleep(0)
+            output, self.wire.written = bytes(self.wire.written), bytearray()
+            for event in self.client.receive_data(output):
+                if not isinstance(event, events.WindowUpdated):  # the two paths acknowledge at different thresholds
+                    fields = [getattr(event, name, None) for name in ("headers", "data", "error_code", "ping_data")]
+                    self.observations[getattr(event, "stream_id", 0)].append((type(event), *fields))
+
+    def send_request(self) -> None:
+        rng, client = self.rng, self.client
+        stream_id, request = client.get_next_available_stream_id(), message(rng.choice((0, 10, 4000)))
+        timeout = ("grpc-timeout", f"{rng.randrange(1, 9999)}m")
+        extra_headers = rng.choice(
+            (
+                [],
+                [],
+                [timeout],
+                [hpack.NeverIndexedHeaderTuple(*timeout)],
+                [("content-length", str(len(request) + rng.randrange(2))), timeout],
+                [("content-type", "text/plain"), timeout],
+            )
+        )
+        client.send_headers(stream_id, head(ECHO, *extra_headers))
+        if extra_headers[:1] == [("content-type", "text/plain")]:
+            return  # the server rejects the request without reading a body
+        cut = rng.choice((0, 0, 3, len(request)))
+        if cut:
+            client.send_data(stream_id, request[:cut])
+        padding = rng.choice((None, None, None, 7))
+        client.send_data(stream_id, request[cut:], end_stream=rng.random() < 0.9, pad_length=padding)
+
+    def take_random_step(self) -> None:
+        rng, client = self.rng, self.client
+        open_calls = list(self.server._calls.values())
+        if len(open_calls) < 2:
+            for _ in range(rng.randrange(1, 5)):
+                self.send_request()
+            return
+        call = rng.choice(open_calls)
+        match rng.randrange(14):
+            case 0:
+                client.reset_stream(call.stream_id)
+            case 1:
+                call.cancel()
+            case 2:
+                client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: rng.choice((14, 15, 65_535, 65_535))})
+            case 3:
+                client.increment_flow_control_window(rng.choice((1, 30_000)), rng.choice((None, call.stream_id)))
+            case 4:
+                client.ping(rng.randbytes(8))
+            case _:  # with its prefix, a response of 16,379 bytes exactly fills a frame
+                call.respond(rng.randbytes(rng.choice((0, 10, 10, 16_379, 16_380))))
+
+    async def run(self) -> dict[int, list[Any]]:
+        for _ in range(60):
+            await self.exchange()
+            self.take_random_step()
+        await self.exchange()
+        assert not self.wire.closed, self.server.fault
+        assert {id for id, stream in self.server._h2.streams.items() if stream.open} == set(self.server._calls)
+        assert self.server._h2.outbound_flow_control_window == self.client.inbound_flow_control_window
+        assert self.server._unacked_bytes == 0
+        for call in self.calls:
+            self.observations[call.stream_id].append((str(call.ended), call.answered, call.remote_closed))
+        self.server.abort("the test has finished")
+        return self.observations
+
+
+async def test_unary_calls_behave_as_with_plain_h2(monkeypatch: pytest.MonkeyPatch) -> None:
+    close_light_stream, fast_responses = Http2.close_light_stream, []
+
+    def record_fast_response(*arguments: Any) -> bytes:
+        if frames := close_light_stream(*arguments):
+            fast_responses.append(frames)
+        return frames
+
+    monkeypatch.setattr(Http2, "close_light_stream", record_fast_response)
+    for seed in range(16):
+        expected = await Conversation(seed, uses_shortcuts=False).run()
+        actual = await Conversation(seed, uses_shortcuts=True, holds_calls=seed % 2 == 1).run()
+        assert actual == expected, f"seed {seed}"
+    assert len(fast_responses) > 16
+
+
+def decode_or_none(decoder: hpack.Decoder, block: bytes) -> list[Any] | None:
+    try:
+        return list(decoder.decode(block, raw=True))
+    except hpack.HPACKError:
+        return None
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_short_blocks_decode_as_with_plain_hpack(seed: int) -> None:
+    rng, encoder, ours, reference = random.Random(seed), hpack.Encoder(), HeaderDecoder(), hpack.Decoder()
+    for _ in range(300):  # enough to fill the table, so that some indexes need two bytes
+        timeout = ("grpc-timeout", f"{rng.randrange(200)}m", rng.random() < 0.3)  # True means "never index"
+        block = encoder.encode([*head(ECHO), timeout], huffman=rng.random() < 0.5)
+        assert ours.decode(block, raw=True) == reference.decode(block, raw=True)
+    for first_byte in range(256):
+        block = b"\x82" + bytes([first_byte]) + rng.choice((b"", b"\x01a", b"\x01a\x01b", rng.randbytes(3)))
+        assert decode_or_none(ours, block) == decode_or_none(reference, block), block
+        assert ours.header_table.dynamic_entries == reference.header_table.dynamic_entries

@@ -1,0 +1,73 @@
+"""When a node counts as idle, and how many ticks it may sleep through."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.raft.config import RaftConfig
+from raftkv.server.idleness import HEARTBEAT_SLACK_TICKS, IDLE_AFTER_TICKS, SLEEP_TICKS_MAX, Idleness
+from tests.unit.raft.harness import Cluster
+
+LEADER, FOLLOWER = 1, 2
+
+
+def idle_cluster(node_id: int, heartbeat_ticks: int = 5, election_ticks: int = 40) -> tuple[Cluster, Idleness]:
+    """Return an idle cluster right after a heartbeat, and the `Idleness` of one of its nodes."""
+    cluster = Cluster(config=RaftConfig(heartbeat_ticks=heartbeat_ticks, election_ticks=election_ticks))
+    leader = cluster.elect(LEADER)
+    idleness = Idleness(cluster[node_id].raft)
+    assert idleness.ticks_to_sleep() == 1
+    cluster.tick(IDLE_AFTER_TICKS)
+    while leader.raft.heartbeat_elapsed:
+        cluster.tick()
+    return cluster, idleness
+
+
+@pytest.mark.parametrize(("node_id", "slack_ticks"), [(LEADER, 0), (FOLLOWER, HEARTBEAT_SLACK_TICKS)])
+def test_an_idle_node_sleeps_until_the_next_heartbeat(node_id: int, slack_ticks: int) -> None:
+    cluster, idleness = idle_cluster(node_id)
+    for ticks_to_heartbeat in (5, 4, 3, 2, 1, 5):
+        assert idleness.ticks_to_sleep() == ticks_to_heartbeat + slack_ticks
+        cluster.tick()
+
+
+@pytest.mark.parametrize("node_id", [LEADER, FOLLOWER])
+def test_rare_heartbeats_do_not_delay_periodic_work(node_id: int) -> None:
+    _, idleness = idle_cluster(node_id, heartbeat_ticks=30)
+    assert idleness.ticks_to_sleep() == SLEEP_TICKS_MAX
+
+
+@pytest.mark.parametrize("node_id", [LEADER, FOLLOWER])
+@pytest.mark.parametrize("work", ["request", "entry"])
+def test_work_keeps_a_node_awake_for_a_while(node_id: int, work: str) -> None:
+    cluster, idleness = idle_cluster(node_id)
+    if work == "request":
+        idleness.mark_busy()
+    else:
+        cluster.propose("x")
+        cluster.tick(5)
+    for _ in range(IDLE_AFTER_TICKS):
+        assert idleness.ticks_to_sleep() == 1
+        cluster.tick()
+    assert idleness.ticks_to_sleep() > 1
+
+
+def test_a_follower_stays_awake_once_a_heartbeat_is_overdue() -> None:
+    cluster, idleness = idle_cluster(FOLLOWER)
+    cluster.isolate(FOLLOWER)
+    cluster.tick(idleness.ticks_to_sleep())
+    for _ in range(200):
+        assert idleness.ticks_to_sleep() <= 1
+        cluster.tick()
+    assert not cluster[FOLLOWER].raft.leader
+
+
+def test_a_leader_stays_awake_during_a_transfer() -> None:
+    cluster, idleness = idle_cluster(LEADER)
+    cluster[LEADER].raft.transfer_leadership(FOLLOWER)
+    assert idleness.ticks_to_sleep() == 1
+
+
+def test_a_follower_wakes_up_before_a_short_election_timeout() -> None:
+    cluster, idleness = idle_cluster(FOLLOWER, heartbeat_ticks=1)
+    assert idleness.ticks_to_sleep() < cluster[FOLLOWER].raft.learned_timeout.ticks

@@ -1,0 +1,44 @@
+"""Large files are deleted in steps, and only when nobody can read them any more."""
+
+from __future__ import annotations
+
+import os
+import threading
+from pathlib import Path
+
+from raftkv.raft.types import ConfState, SnapshotMeta
+from raftkv.storage.large_files import SHRINK_BYTES
+from raftkv.storage.snapshots import SnapshotFile, SnapshotSpool
+
+SIZE = 3 * SHRINK_BYTES
+
+
+def create(spool: SnapshotSpool, index: int) -> SnapshotFile:
+    return spool.create_with(
+        SnapshotMeta(index, 1, ConfState((1,))), lambda path: (path.write_bytes(b"x" * SIZE), bytes(32))
+    )
+
+
+def wait_for_shrinking() -> None:
+    for thread in threading.enumerate():
+        if thread.name == "raftkv-shrink":
+            thread.join()
+
+
+def test_a_replaced_snapshot_shrinks_after_its_last_transfer(tmp_path: Path) -> None:
+    spool = SnapshotSpool(tmp_path)
+    in_transfer = create(spool, 1)
+    with in_transfer.path.open("rb") as witness:
+        create(spool, 2)
+        wait_for_shrinking()
+        assert in_transfer.read(SIZE - 1, 1).data == b"x"
+        del in_transfer
+        wait_for_shrinking()
+        assert os.fstat(witness.fileno()).st_size == SHRINK_BYTES
+
+
+def test_closing_the_current_snapshot_leaves_it_whole(tmp_path: Path) -> None:
+    snapshot = create(SnapshotSpool(tmp_path), 1)
+    snapshot.close()
+    wait_for_shrinking()
+    assert snapshot.path.stat().st_size == SIZE

@@ -1,0 +1,65 @@
+"""How a chaos run schedules, heals and reports faults, without a cluster."""
+
+import asyncio
+import contextlib
+import dataclasses
+import random
+import sys
+
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.chaos.drivers import hook_driver
+from raftkv.chaos.errors import ChaosError
+from raftkv.chaos.report import ChaosReport
+from raftkv.chaos.run import ClusterAccess, Run
+from raftkv.chaos.scenario import Scenario, ScenarioStep
+from raftkv.testing.checkers import History, Operation, Verdict
+
+STEP = ScenarioStep("pause", "n1", None, is_offset=False, first_s=0, every_s=None, lasts_s=(60, 60), probability=1)
+SCENARIO = Scenario("test", "", nodes=1, clients=1, duration_s=0.2, steps=(STEP,))
+
+
+def create_run(driver, timeline, leader):
+    run = Run(SCENARIO, ClusterAccess((), AsyncClient, driver), 0, (), lambda _, text: timeline.append(text))
+    run._node_names, run._observer.leader = ["n1"], leader
+    run._now = lambda: 0.0  # so that a stalled machine cannot finish the run before its first step
+    return run
+
+
+async def test_an_interrupt_during_the_last_heal_lets_it_finish():
+    timeline = []
+
+    @contextlib.asynccontextmanager
+    async def driver(*_):
+        yield
+        task.cancel()
+        await asyncio.sleep(0.01)
+
+    task = asyncio.create_task(create_run(driver, timeline, "n1")._play_steps())
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert timeline == ["paused n1", "resumed n1"]
+
+
+async def test_a_run_that_ends_without_a_leader_injects_nothing_and_reports_that():
+    timeline = []
+    await create_run(lambda *_: contextlib.nullcontext(), timeline, "")._play_steps()
+    assert timeline == ["no fault was injected; try a longer --duration"]
+
+
+async def test_a_failed_cleanup_does_not_hide_why_the_hook_failed():
+    driver = hook_driver([sys.executable, "-c", "import sys; sys.exit('cannot ' + sys.argv[1])"])
+    with pytest.raises(ChaosError, match=r"cannot begin; then .* cannot end"):
+        await driver("kill", "n1", None).__aenter__()
+
+
+def test_the_time_before_the_first_write_is_a_gap():
+    history = History()
+    history.operations.append(Operation(kind="put", key="k", start=0, end=0.19))
+    longest_gap = ChaosReport(SCENARIO, 0, history, [], [], {}, Verdict(())).gaps[0]
+    assert (longest_gap.before, longest_gap.after) == (0, 0.19)
+
+
+def test_a_small_amount_is_not_rounded_to_zero():
+    assert dataclasses.replace(STEP, amount=(1e-5, 1e-5)).draw_amount(random.Random(0)) == "0.00001"
