@@ -1,17 +1,23 @@
-"""What the dashboard costs a node, how soon its page shows a new leader, and how smooth the page is under full load.
+"""For each view of the dashboard: its CPU cost for a node, its lag behind the cluster, and its frame rate under load.
 
-It needs Chromium on PATH.
+The cluster has ten held locks, whose leases are renewed, and 500 other leases. The load overwrites 500 keys, including
+the keys on screen. The benchmark needs Chromium on PATH.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
+import random
 import sys
+import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
-from common import Report, make_cluster, make_parser, summary
+from common import Report, make_parser, summary
 from playwright.async_api import Page, async_playwright
 
 from raftkv import AsyncClient
@@ -21,9 +27,14 @@ sys.path.append(str(Path(__file__).parents[1]))
 from tests.browser.browsers import chromium_options, url_in
 
 CALLERS = 500
-NOTE_HEADLINES = """() => {
-    const h1 = document.querySelector("h1");
-    new MutationObserver(() => (window.changedAt = Date.now())).observe(h1, { characterData: true, subtree: true });
+WRITES_PER_S_MAX = 11_000  # a little above the 10,000 for which the goals are stated
+LIST_VIEWS = ("Keys", "Locks", "Leases")
+VIEWS = (*LIST_VIEWS, "Cluster", "Members", "Failovers")
+EXPECT_TEXT = """(text) => {
+    const main = document.querySelector("main");
+    window.shownAt = new Promise((resolve) => new MutationObserver((_, observer) => {
+        if (main.textContent.includes(text)) resolve(Date.now()), observer.disconnect();
+    }).observe(main, { characterData: true, childList: true, subtree: true }));
 }"""
 FRAME_TIMES = """async (ms) => {
     const times = [];
@@ -32,75 +43,154 @@ FRAME_TIMES = """async (ms) => {
 }"""
 
 
-async def core_percents(cluster: AsyncLocalCluster, seconds: float) -> list[float]:
-    """The share of a core that each node's event loop uses. `common.cpu_s` counts too coarsely for this."""
-    files = [Path(f"/proc/{cluster.process(name).pid}/schedstat") for name in cluster.names]
-    before = [int(file.read_text().split()[0]) for file in files]
+def event_loop_ns(pid: int) -> int:
+    """Return the CPU time of a node's event loop. `common.cpu_s` is too coarse for this benchmark."""
+    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+
+
+async def core_percents(cluster: AsyncLocalCluster, seconds: float, cpu_ns: Callable[[int], int]) -> list[float]:
+    """Return the share of a core that each node uses during the next `seconds`. `cpu_ns` takes a pid."""
+    start_ns = {pid: cpu_ns(pid) for pid in (cluster.process(name).pid for name in cluster.names)}
     await asyncio.sleep(seconds)
-    return [(int(file.read_text().split()[0]) - ns) / seconds / 1e7 for file, ns in zip(files, before, strict=True)]
+    return [(cpu_ns(pid) - ns) / seconds / 1e7 for pid, ns in start_ns.items()]
 
 
-async def follow_ms(page: Page, cluster: AsyncLocalCluster, client: AsyncClient) -> list[float]:
-    """From asking for another leader until the page names it. This includes the election."""
-    await page.evaluate(NOTE_HEADLINES)
-    delays = []
-    for _ in range(10):
-        target = (await cluster.resolve("followers"))[0]
-        asked = time.time()
-        await client.cluster.move_leader(target)
-        await page.get_by_role("heading", name=f"{target} leads").wait_for()
-        delays.append(await page.evaluate("window.changedAt") - asked * 1000)
-    return delays
+class Bench:
+    """Measures the view that is open in `page`."""
+
+    def __init__(self, cluster: AsyncLocalCluster, client: AsyncClient, page: Page, probe_lease: int) -> None:
+        self._cluster, self._client, self._page, self._probe_lease = cluster, client, page, probe_lease
+        self._probe_numbers = itertools.count(1000)
+
+    async def open(self, view: str) -> None:
+        await self._page.get_by_role("link", name=view, exact=True).click()
+        await asyncio.sleep(0.7)
+
+    async def write_lag_ms(self) -> float:
+        """Return the time from the acknowledgement of a lock's key until the page has it. All three lists show it."""
+        name = f"a-probe-{next(self._probe_numbers)}"
+        await self._page.evaluate(EXPECT_TEXT, name)
+        await asyncio.sleep(random.uniform(0, 0.1))  # so that probes are not in step with the node's samples
+        await self._client.put(key := f"{name}/{self._probe_lease:x}", "", lease=self._probe_lease)
+        lag_ms = await self._ms_until_shown(time.time())
+        await self._client.delete(key)
+        return lag_ms
+
+    async def leader_lag_ms(self, view: str) -> float:
+        """Return the time from the request for another leader until the page has it. This includes the election."""
+        (leader,), followers = await self._cluster.resolve("leader"), await self._cluster.resolve("followers")
+        target = followers[0]
+        if view == "Failovers":  # the menu of stories has the start time and the title of each failover
+            await asyncio.sleep(1 - time.time() % 1 + 0.01)
+        story = f"{time.strftime('%M:%S')} {target} took over from {leader}"
+        texts = {"Cluster": f"{target} leads term", "Members": f"{target}leader", "Failovers": story}
+        await self._page.evaluate(EXPECT_TEXT, texts[view])
+        requested_at = time.time()
+        await self._client.cluster.move_leader(target)
+        return await self._ms_until_shown(requested_at)
+
+    async def _ms_until_shown(self, since: float) -> float:
+        return await asyncio.wait_for(self._page.evaluate("window.shownAt"), 30) - since * 1000
+
+    async def under_load(self, view: str, seconds: float, dashboard_ns: Callable[[int], int]) -> dict[str, Any]:
+        """Return the write rate, the frame rate, the cost, and for a list the lags, all under load."""
+        client, lags_ms = self._client, []
+        first_revision, started_at = (await client.put("k", "")).revision, time.monotonic()
+
+        async def write(key: str) -> None:
+            next_write_at = started_at
+            while not frames.done():
+                await client.put(key, "value")
+                next_write_at += CALLERS / WRITES_PER_S_MAX
+                if (delay_s := next_write_at - time.monotonic()) > 0:
+                    await asyncio.sleep(delay_s)
+
+        async with asyncio.TaskGroup() as tasks:
+            frames = tasks.create_task(self._page.evaluate(FRAME_TIMES, seconds * 1000))
+            costs = tasks.create_task(core_percents(self._cluster, seconds, dashboard_ns))
+            writers = asyncio.gather(*(write(f"k{number}") for number in range(CALLERS)))
+
+            async def probe() -> None:
+                while view in LIST_VIEWS and not frames.done():
+                    lags_ms.append(await self.write_lag_ms())
+
+            tasks.create_task(probe())
+            await writers
+            write_count, elapsed_s = (
+                (await client.put("k", "")).revision - first_revision,
+                time.monotonic() - started_at,
+            )
+        return {
+            "writes_per_s": round(write_count / elapsed_s),
+            "frames_per_s": round(1000 * len(frames.result()) / sum(frames.result())),
+            "loaded_core_percent": round(max(costs.result()), 2),
+            **({"lag_ms": summary(lags_ms)} if lags_ms else {}),
+        }
 
 
-async def under_load(page: Page, client: AsyncClient, seconds: float) -> tuple[float, list[float]]:
-    """Writes a second, and the milliseconds between the page's frames meanwhile."""
-    first, began = (await client.put("k", "")).revision, time.monotonic()
-    frames = asyncio.create_task(page.evaluate(FRAME_TIMES, seconds * 1000))
+async def open_page(stack: contextlib.AsyncExitStack, cluster: AsyncLocalCluster) -> Page:
+    """Start `raftkv dashboard` and a browser that shows its page."""
+    words = ("-m", "raftkv", "dashboard", "--no-open", "--endpoints", ",".join(cluster.endpoints))
+    command = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
+    stack.push_async_callback(command.wait)
+    stack.callback(command.terminate)
+    playwright = await stack.enter_async_context(async_playwright())
+    page = await (await playwright.chromium.launch(**chromium_options())).new_page()
+    assert command.stdout is not None
+    await page.goto(url_in((await command.stdout.readline()).decode()))
+    await page.get_by_role("heading", name="leads").wait_for()
+    return page
 
-    async def write(key: str) -> None:
-        while not frames.done():
-            await client.put(key, "value")
 
-    await asyncio.gather(*(write(f"k{number}") for number in range(CALLERS)))
-    return ((await client.put("k", "")).revision - first) / (time.monotonic() - began), frames.result()
+def report_view(report: Report, view: str, figures: dict[str, Any]) -> None:
+    """Add the figures and the goals of one view."""
+    report.add(view, figures)
+    costs = figures["quiet_core_percent"], figures["loaded_core_percent"]
+    frame_rate, write_rate = figures["frames_per_s"], figures["writes_per_s"]
+    report.goal(f"{view} costs a node less than 1 % of a core, quiet and under load: {costs}", max(costs) < 1)
+    report.goal(f"{view} follows within 200 ms: {figures['lag_ms']}", figures["lag_ms"]["max"] <= 200)
+    report.goal(
+        f"{view} has 30 frames a second at 10,000 writes: {frame_rate} at {write_rate:,}",
+        frame_rate >= 30 and write_rate >= 10_000,
+    )
 
 
 async def main() -> int:
-    """Run the benchmark; returns the exit code."""
+    """Run the benchmark, and return the exit code."""
     parser = make_parser(__doc__)
-    parser.add_argument("--seconds", type=float, default=8, help="length of each measurement")
+    parser.add_argument("--seconds", type=float, default=2.5, help="length of each measurement")
+    parser.add_argument("--views", nargs="+", choices=VIEWS, default=VIEWS)
     options = parser.parse_args()
     report = Report("dashboard", options)
     async with contextlib.AsyncExitStack() as stack:
-        cluster = await stack.enter_async_context(make_cluster("raftkv", options))
-        await asyncio.sleep(2)
-        alone = await core_percents(cluster, options.seconds)
-        words = ("-m", "raftkv", "dashboard", "--no-open", "--endpoints", ",".join(cluster.endpoints))
-        command = await asyncio.create_subprocess_exec(sys.executable, *words, stdout=asyncio.subprocess.PIPE)
-        stack.push_async_callback(command.wait)
-        stack.callback(command.terminate)
-        assert command.stdout is not None
-        url = url_in((await command.stdout.readline()).decode())
-        await asyncio.sleep(2)
-        followed = await core_percents(cluster, options.seconds)  # the nodes report the same with or without a page
-        playwright = await stack.enter_async_context(async_playwright())
-        page = await (await playwright.chromium.launch(**chromium_options())).new_page()
-        await page.goto(url)
-        await page.get_by_role("heading", name="leads").wait_for()
+        counters = stack.enter_context(tempfile.TemporaryDirectory())
+
+        def dashboard_ns(pid: int) -> int:
+            return int.from_bytes(Path(counters, str(pid)).read_bytes(), sys.byteorder)
+
+        node_command = (sys.executable, str(Path(__file__).with_name("dashboard_node.py")), counters, "node")
+        cluster = AsyncLocalCluster(options.nodes, command=node_command, arguments=options.node_argument)
+        await stack.enter_async_context(cluster)
         client = await stack.enter_async_context(AsyncClient(cluster.endpoints, timeout=30))
-        delays = summary(await follow_ms(page, cluster, client))
-        rate, frames = await under_load(page, client, options.seconds)
-    costs = [round(after - before, 2) for before, after in zip(alone, followed, strict=True)]
-    frame_rate = round(1000 * len(frames) / sum(frames))
-    report.add(
-        "raftkv", {"core_percent": costs, "follow_ms": delays, "writes_per_s": rate, "frame_ms": summary(frames)}
-    )
-    report.goal(f"it costs each node less than 1 % of a core: {costs}", max(costs) < 1)
-    report.goal(f"the page shows a new leader within 200 ms: {delays}", delays["max"] <= 200)
-    report.goal(
-        f"30 frames a second at 10,000 writes: {frame_rate} at {rate:,.0f}", frame_rate >= 30 and rate >= 10_000
-    )
+        probe_lease = (await client.grant_lease(3600)).id
+        for number in range(10):
+            await client.lock(f"lock{number}", ttl=5 + number / 3).acquire()
+        await asyncio.gather(*(client.grant_lease(3600) for _ in range(500)))
+        await asyncio.sleep(2)
+        baseline = await core_percents(cluster, options.seconds, event_loop_ns)
+        bench = Bench(cluster, client, await open_page(stack, cluster), probe_lease)
+        quiet_costs = {}
+        for view in options.views:
+            await bench.open(view)
+            totals = await core_percents(cluster, options.seconds, event_loop_ns)
+            quiet_costs[view] = round(max(total - base for base, total in zip(baseline, totals, strict=True)), 2)
+        for view in options.views:
+            await bench.open(view)
+            figures: dict[str, Any] = {"quiet_core_percent": quiet_costs[view]}
+            if view not in LIST_VIEWS:
+                probe_count = 3 if view == "Failovers" else 10
+                figures["lag_ms"] = summary([await bench.leader_lag_ms(view) for _ in range(probe_count)])
+            report_view(report, view, figures | await bench.under_load(view, options.seconds, dashboard_ns))
     return report.finish()
 
 

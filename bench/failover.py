@@ -27,7 +27,7 @@ from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.load import Gap, Load
 
-GOALS_MS = {"kill": (60, 150), "stop": (250, 600), "cut": (250, 600), "term": (None, 100), "rejoin": (None, None)}
+GOALS_MS = {"kill": (45, 150), "stop": (250, 600), "cut": (250, 600), "term": (None, 100), "rejoin": (None, None)}
 """The median and the 99th percentile of the gaps may be at most this long."""
 AFTERMATH_S = 0.5
 """A gap that begins within this time after the event still belongs to it."""

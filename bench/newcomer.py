@@ -176,7 +176,7 @@ async def main() -> int:
     parser.add_argument("--keys", type=int, default=250_000, help="number of keys before the node joins")
     parser.add_argument("--value-bytes", type=int, default=4_000, help="length of a value")
     parser.add_argument("--rate", type=float, default=5.0, help="MB that all writers put per second")
-    parser.add_argument("--writers", type=int, default=32, help="number of concurrent writers")
+    parser.add_argument("--writers", type=int, default=128, help="number of concurrent writers")
     parser.add_argument("--calm-s", type=float, default=5.0, help="how long they write before the node joins")
     parser.add_argument("--after-s", type=float, default=20.0, help="how long the new node has to keep up")
     parser.add_argument("--limit-s", type=float, default=900.0, help="longest time until the new node votes")

@@ -6,7 +6,8 @@ the messages themselves, because the SDK's work for them would leave the nodes n
     stream    over session streams, as the SDK
     unary     with one gRPC call for each put, as etcd's clients
 
-The callers have a process of their own. This one keeps leases of the shortest time to live alive, and times refusals.
+The callers run in a separate process and time their own refusals. The main process renews leases with the shortest TTL.
+Overload rounds alternate with rounds of the best load, because the rate drifts with the machine and the store's size.
 """
 
 from __future__ import annotations
@@ -16,20 +17,21 @@ import concurrent.futures
 import contextlib
 import itertools
 import multiprocessing
+import statistics
 import sys
 import time
 from collections import defaultdict
+from typing import NamedTuple
 
 import uvloop
 from common import Report, make_cluster, make_parser, summary
+from unary_callers import run_callers
 
-from raftkv import AsyncClient
+from raftkv import AsyncClient, Lease
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.session_pb2 import SESSION_METHOD_PUT, SessionRequests, SessionResponses
-from raftkv.rpc.call import CallStatus
 from raftkv.rpc.connection import Connection, dial
 from raftkv.rpc.limits import Limits
-from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 
 CALLERS_PER_CONNECTION = 100
 LEASES = 100
@@ -37,45 +39,49 @@ PATIENT = Limits(keepalive_s=60.0, answer_s=60.0, batches_writes=True)
 PUTS = [PutRequest(key=b"load/%05d" % number, value=bytes(128)).SerializeToString() for number in range(10_000)]
 
 
-async def put(connection: Connection, payload: bytes) -> float:
-    """Put with a call of its own. Returns 0, or after a refusal the seconds to wait."""
-    call = connection.open("/etcdserverpb.KV/Put", ())
-    call.send_last(payload)
-    try:
-        await call.read()
-    except CallStatus as ended:
-        if RETRY_AFTER_TRAILER not in dict(ended.trailers):
-            raise
-        return int(dict(ended.trailers)[RETRY_AFTER_TRAILER]) / 1000
-    return 0.0
+class Outcome(NamedTuple):
+    """The measurements of one round."""
+
+    puts_per_s: float
+    refusals_per_s: float
+    refusal_ms: list[float]
+    warm_up_refusal_ms: list[float]
 
 
 class Load:
     """The callers of one round."""
 
     def __init__(self) -> None:
-        self.done = self.refused = 0
+        self.done = 0
+        self.refusal_ms: list[float] = []  # the latency of each refusal
         self._payloads = itertools.cycle(PUTS)
 
-    async def unary(self, connection: Connection) -> None:
-        async def caller() -> None:
-            while True:
-                if wait_s := await put(connection, next(self._payloads)):
-                    self.refused += 1
-                    await asyncio.sleep(wait_s)
-                else:
-                    self.done += 1
+    async def unary(self, endpoint: str) -> None:
+        def on_response(sent_at: float, is_refused: bool) -> None:
+            if is_refused:
+                self.refusal_ms.append((time.monotonic() - sent_at) * 1000)
+            else:
+                self.done += 1
 
-        await asyncio.gather(*(caller() for _ in range(CALLERS_PER_CONNECTION)))
+        await run_callers(endpoint, CALLERS_PER_CONNECTION, self._payloads, on_response)
 
-    async def stream(self, connection: Connection) -> None:
+    async def stream(self, endpoint: str) -> None:
+        connection = await dial(endpoint, 10.0, PATIENT)
+        try:
+            await self._stream_on(connection)
+        finally:
+            connection.abort("the round is over")
+
+    async def _stream_on(self, connection: Connection) -> None:
         call = connection.open("/raftkv.v1.Session/Stream", ())
+        sent_at: dict[int, float] = {}  # by caller
 
         def send(*callers: int) -> None:
             message = SessionRequests()
             for caller in callers:
                 message.requests.add(id=caller, method=SESSION_METHOD_PUT, payload=next(self._payloads))
             if callers:
+                sent_at.update(dict.fromkeys(callers, time.monotonic()))
                 call.send(message.SerializeToString())
 
         send(*range(CALLERS_PER_CONNECTION))
@@ -84,7 +90,7 @@ class Load:
             for response in SessionResponses.FromString(raw).responses:
                 if response.HasField("error"):
                     assert response.error.retry_after_ms, response.error
-                    self.refused += 1
+                    self.refusal_ms.append((time.monotonic() - sent_at[response.id]) * 1000)
                     refused[response.error.retry_after_ms].append(response.id)
                 else:
                     served.append(response.id)
@@ -93,41 +99,38 @@ class Load:
             self.done += len(served)
             send(*served)
 
-    async def run(self, endpoint: str, way: str, callers: int, seconds: float) -> tuple[float, float]:
-        """Puts and refusals a second. All callers begin at once; the first quarter of the time does not count."""
-        connections = [await dial(endpoint, 10.0, PATIENT) for _ in range(callers // CALLERS_PER_CONNECTION)]
+    async def run(self, endpoint: str, way: str, callers: int, seconds: float) -> Outcome:
+        """Start all callers at once, warm up for a third of `seconds`, and measure for the remaining time."""
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(getattr(self, way)(connection)) for connection in connections]
-            await asyncio.sleep(seconds / 4)
-            self.done, self.refused, began = 0, 0, time.monotonic()
-            await asyncio.sleep(seconds * 3 / 4)
+            tasks = [group.create_task(getattr(self, way)(endpoint)) for _ in range(callers // CALLERS_PER_CONNECTION)]
+            await asyncio.sleep(seconds / 3)
+            warm_up_refusal_ms = self.refusal_ms
+            self.done, self.refusal_ms, began = 0, [], time.monotonic()
+            await asyncio.sleep(seconds * 2 / 3)
             passed = time.monotonic() - began
             for task in tasks:
                 task.cancel()
-        for connection in connections:
-            connection.abort("the round is over")
-        return self.done / passed, self.refused / passed
+        return Outcome(self.done / passed, len(self.refusal_ms) / passed, self.refusal_ms, warm_up_refusal_ms)
 
 
-def run_load(endpoint: str, way: str, callers: int, seconds: float) -> tuple[float, float]:
+def run_load(endpoint: str, way: str, callers: int, seconds: float) -> Outcome:
     return uvloop.run(Load().run(endpoint, way, callers, seconds))
 
 
-async def time_refusals(endpoint: str, load: asyncio.Future[tuple[float, float]]) -> list[float]:
-    """Put now and then while the load lasts; returns the milliseconds that each refusal took."""
-    connection, took = await dial(endpoint, 10.0, PATIENT), []
-
-    async def probe() -> None:
+async def report_stalls(report: Report) -> None:
+    """Report when this process cannot run, which distinguishes a stalled machine from a node that loses leases."""
+    while True:
         began = time.monotonic()
-        if await put(connection, PUTS[0]):
-            took.append((time.monotonic() - began) * 1000)
+        await asyncio.sleep(0.05)
+        if (elapsed_s := time.monotonic() - began) > 0.3:
+            report.line(f"the process that renews the leases stalled for {elapsed_s:.1f} s")
 
-    async with asyncio.TaskGroup() as probes:
-        while not load.done():
-            probes.create_task(probe())
-            await asyncio.sleep(0.05)
-    connection.abort("the round is over")
-    return took
+
+async def sample_lease_margins(leases: list[Lease], margins_s: list[float]) -> None:
+    """Record how close the leases come to being lost. On an idle cluster, two thirds of the TTL always remain."""
+    while True:
+        margins_s.append(min(lease.remaining() for lease in leases))
+        await asyncio.sleep(0.05)
 
 
 async def main() -> int:
@@ -135,7 +138,8 @@ async def main() -> int:
     parser = make_parser(__doc__.partition("\n")[0])
     parser.add_argument("--served", type=int, default=1000, help="--inflight-requests-max of the nodes")
     parser.add_argument("--callers", type=int, default=10_000, help="number of callers in the overload")
-    parser.add_argument("--seconds", type=float, default=12.0, help="length of the overload")
+    parser.add_argument("--seconds", type=float, default=12.0, help="length of an overload round")
+    parser.add_argument("--rounds", type=int, default=1, help="overload rounds of each way")
     parser.add_argument("--ways", nargs="+", choices=["stream", "unary"], default=["stream", "unary"])
     options = parser.parse_args()
     options.node_argument.append(f"--inflight-requests-max={options.served}")
@@ -149,34 +153,45 @@ async def main() -> int:
             await asyncio.gather(
                 *(client.put(PutRequest.FromString(each).key, "") for each in PUTS[first : first + 500])
             )
+        stack.callback(asyncio.create_task(report_stalls(report)).cancel)
         for way in options.ways:
             async with contextlib.AsyncExitStack() as leases:
+                held, margins_s = [], []
                 for number in range(LEASES):
                     lease = await leases.enter_async_context(client.lease(2.0))
                     await client.put(f"leased/{number}", "", lease=lease.id)
+                    held.append(lease)
+                leases.callback(asyncio.create_task(sample_lease_margins(held, margins_s)).cancel)
                 leader, rates = cluster.endpoint(await cluster.wait_leader()), {}
                 for callers in (100, 300, 1000):
-                    rate, _ = await loop.run_in_executor(pool, run_load, leader, way, callers, options.seconds / 5)
+                    rate, *_ = await loop.run_in_executor(pool, run_load, leader, way, callers, options.seconds / 8)
                     report.line(f"{way}, {callers} callers: {rate:.0f} puts/s")
                     rates[callers] = rate
                 term = max(row.term or 0 for row in await cluster.status(timeout_s=10))
-                load = loop.run_in_executor(pool, run_load, leader, way, options.callers, options.seconds)
-                refusal_ms = summary(await time_refusals(leader, load))
-                rate, refusals = await load
+                best_load, rounds = (max(rates, key=rates.__getitem__), options.seconds / 3), []
+                for callers, seconds in [best_load, *[(options.callers, options.seconds), best_load] * options.rounds]:
+                    rounds.append(await loop.run_in_executor(pool, run_load, leader, way, callers, seconds))
+                    report.line(f"{way}, {callers} callers: {rounds[-1].puts_per_s:.0f} puts/s")
                 kept = len(await client.range("leased/", prefix=True))
+                for reason in {lease.why_lost for lease in held} - {""}:
+                    report.line(f"a lease was lost: {reason}")
                 elections = max(row.term or 0 for row in await cluster.status(timeout_s=10)) - term
-                # The machine and the store change over time, so the best load runs once more after the overload.
-                callers = max(rates, key=rates.__getitem__)
-                after, _ = await loop.run_in_executor(pool, run_load, leader, way, callers, options.seconds / 3)
-                report.line(f"{way}, {callers} callers afterwards: {after:.0f} puts/s")
-                best = (rates[callers] + after) / 2
-            figures = {"best": round(best), "puts_per_s": round(rate), "refusals_per_s": round(refusals)}
+            best_rounds, overloads = rounds[::2], rounds[1::2]
+            best = statistics.mean(each.puts_per_s for each in best_rounds)
+            rate = statistics.mean(each.puts_per_s for each in overloads)
+            refusal_ms = summary([ms for each in overloads for ms in each.refusal_ms])
+            figures = {
+                "best": round(best),
+                "puts_per_s": round(rate),
+                "lease_margin_s": round(min(margins_s), 2),
+                "refusals_per_s": round(statistics.mean(each.refusals_per_s for each in overloads)),
+                "warm_up_refusal_ms": summary([ms for each in overloads for ms in each.warm_up_refusal_ms]),
+            }
             report.add(way, {**figures, "refusal_ms": refusal_ms, "leases_kept": kept, "elections": elections})
             report.line(f"{way}, {options.callers} callers: {report.content[way]}")
             report.goal(f"{way}: at least 80 % of the best: {rate / best:.0%}", rate >= 0.8 * best)
             report.goal(f"{way}: every lease is kept, and there is no election", kept == LEASES and not elections)
-            if refusal_ms["count"]:
-                report.goal(f"{way}: 90 % of refusals within 50 ms: {refusal_ms['p90']}", refusal_ms["p90"] <= 50)
+            report.goal(f"{way}: 90 % of refusals within 50 ms: {refusal_ms['p90']}", 0 < refusal_ms["p90"] <= 50)
     return report.finish()
 
 

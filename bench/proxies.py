@@ -18,7 +18,7 @@ from pathlib import Path
 
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.errors import LocalClusterError
-from raftkv.local.faults.proxy import Conditions, Link, Proxy
+from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
 
 NODE_HOST = "127.0.0.2"
 LAUNCHER = Path(__file__).with_name("node_behind_proxy.py")
@@ -30,10 +30,10 @@ class _PeerProxy(Proxy):
     def __init__(self, cluster: AsyncLocalCluster, port: int) -> None:
         super().__init__(f"{NODE_HOST}:{port}", port)
         self._cluster = cluster
-        self.links = {name: Link() for name in cluster.names}
+        self.links = {name: ProxiedLink() for name in cluster.names}
         self.serving: dict[str, list[asyncio.Task[None]]] = {}  # the task of each connection, by the node that dialled
 
-    async def link_of(self, port: int) -> Link:
+    async def link_of(self, port: int) -> ProxiedLink:
         sender = self._owner(port)
         self.serving.setdefault(sender, []).append(asyncio.current_task())
         return self.links.get(sender, self.link)

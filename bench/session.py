@@ -27,13 +27,13 @@ from common import Report, cpu_s, kinds, make_cluster, make_parser, summary
 
 from raftkv import AsyncClient, RaftkvError
 from raftkv.client.calls.pipeline import Pipeline
-from raftkv.client.calls.session import ServerSession, Sessions
+from raftkv.client.calls.session import ClientSessions, ServerSession
 from raftkv.local import AsyncLocalCluster
 
 Put = Callable[[bytes, bytes], Awaitable[int]]
 """Puts a key with a value; returns the revision."""
 FAILURES = (RaftkvError, aetcd.ClientError)
-RATIO_GOAL = 2.5
+RATIO_GOAL = 3.0
 """Exactly-once puts must reach this many times the rate of aetcd on etcd."""
 COST_GOAL = 0.10
 """Sessions may lower the rate by this share."""
@@ -56,14 +56,14 @@ class _NoSession(ServerSession):
         pass
 
 
-class _NoSessions(Sessions):
+class _NoSessions(ClientSessions):
     """Never opens a session in the cluster, and always has room for another call."""
 
     def __init__(self) -> None:
         super().__init__()
         self._none = _NoSession()
 
-    def with_room(self) -> ServerSession:
+    def first_with_capacity(self) -> ServerSession:
         return self._none
 
 

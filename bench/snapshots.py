@@ -27,7 +27,7 @@ from raftkv.rpc.call import Call
 from raftkv.rpc.connection import dial
 from raftkv.rpc.server import Server
 from raftkv.server.peers.links import SNAPSHOT_PATH
-from raftkv.server.snapshots.transfer import OutgoingTransfer, acknowledge, receive, signs_of_life
+from raftkv.server.snapshots.transfer import OutgoingTransfer, acknowledge, receive, sending_keepalives
 from raftkv.server.snapshots.worker_process import WorkerProcess
 from raftkv.server.tasks import in_stoppable_thread
 from raftkv.state.commands import Command, CommandKind, Group
@@ -68,7 +68,7 @@ async def serve(directory: Path) -> None:
     async def snapshot(call: Call) -> None:
         call.accept()
         head = raft_pb2.SnapshotChunk.FromString(await call.read() or b"")
-        async with signs_of_life(call):
+        async with sending_keepalives(call):
             with closing(StateStore.open(directory / "state-1", create=True)) as state, closing(state.view()) as view:
                 incoming = await receive(call, head, directory, view)
             assert incoming is not None, "the sender has closed the connection"
