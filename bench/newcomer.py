@@ -10,6 +10,7 @@ import argparse
 import asyncio
 import contextlib
 import json
+import os
 import random
 import shutil
 import sys
@@ -37,10 +38,11 @@ MB = 1e6
 def disk_bytes(directory: Path) -> int:
     """Disk usage of all files in a directory. A file with several hard links counts once."""
     sizes = {}
-    for path in directory.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            status = path.stat()
-            sizes[status.st_ino] = status.st_blocks * 512
+    for folder, _, names in os.walk(directory):  # unlike `rglob`, it skips a folder that was just deleted
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                status = Path(folder, name).stat()
+                sizes[status.st_ino] = status.st_blocks * 512
     return sum(sizes.values())
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import random
 import threading
 import time
@@ -68,11 +69,12 @@ def test_a_follower_that_has_most_of_the_state_gets_the_rest(
 
 
 def disk_bytes(directory: Path) -> int:
-    """What the files take; while others come and go."""
+    """The space of all files, while the node creates and deletes some."""
     total = 0
-    for path in directory.rglob("*"):
-        with contextlib.suppress(FileNotFoundError):
-            total += path.stat().st_blocks * 512
+    for folder, _, names in os.walk(directory):  # unlike `rglob`, it skips a folder that was just deleted
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                total += Path(folder, name).stat().st_blocks * 512
     return total
 
 

@@ -25,7 +25,7 @@ from raftkv.storage.snapshot_blocks import Pieces, make_recipe, read_list
 from raftkv.storage.snapshot_format import Records
 from raftkv.storage.snapshots import SnapshotFile, SnapshotSpool
 from raftkv.storage.state_store import StateStore
-from tests.unit.storage.stores import flip
+from tests.unit.storage.stores import flip, image
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3)))
 Content = dict[bytes, bytes]
@@ -103,7 +103,7 @@ def test_a_node_killed_while_building_the_state_requests_only_the_lost_part(
         nonlocal written
         written += 1
         if written == 30:
-            shutil.copytree(tmp_path / "receiver", tmp_path / "killed")
+            image(tmp_path / "receiver", tmp_path / "killed")
         write(self, *batch)
 
     monkeypatch.setattr(StateStore, "write", watched)
