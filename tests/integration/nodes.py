@@ -6,6 +6,9 @@ import sys
 from raftkv.local.ports import reserve_free
 from tests.compat.clusters import until
 
+PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")
+"""Flags for tests that need the leader to stay. By default, a leader that stands still for 150 ms may be replaced."""
+
 
 class Nodes:
     """Addresses for the first members, for one that joins, and a spare port. Nothing runs until `start`."""

@@ -21,6 +21,7 @@ import raftkv
 from raftkv._pb import kv_pb2, raft_pb2
 from raftkv.local import LocalCluster
 from raftkv.local.ports import reserve_free
+from tests.integration.nodes import PATIENT
 
 pytestmark = pytest.mark.integration
 
@@ -281,8 +282,8 @@ def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(raftkv_fresh_clus
         cluster.wait_healthy()
 
 
-def test_a_node_that_is_told_to_stop_hands_leadership_over_first(raftkv_fresh_cluster: LocalCluster) -> None:
-    cluster = raftkv_fresh_cluster
+def test_a_node_that_is_told_to_stop_hands_leadership_over_first(raftkv_cluster_factory: Factory) -> None:
+    cluster = raftkv_cluster_factory(nodes=3, arguments=PATIENT)
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         client.put("k", "1")
         leader = cluster.wait_leader()

@@ -20,11 +20,9 @@ from raftkv.local import LocalCluster
 from raftkv.server.http.routes import ROUTES
 from tests.compat.clusters import until
 from tests.compat.gateway import ask, b64, opened, post, result
-from tests.integration.nodes import Nodes
+from tests.integration.nodes import PATIENT, Nodes
 
 pytestmark = pytest.mark.integration
-
-PATIENT = ["--heartbeat-ms=400", "--election-ms=2000"]  # tests that name the leader need it to stay
 
 
 @pytest.fixture(scope="module")

@@ -18,6 +18,7 @@ import pytest
 from raftkv.client import AsyncClient, Compacted, Guard, KeyValue, LockLost
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.layout import Layout
+from tests.integration.nodes import PATIENT
 from tests.integration.test_exactly_once import Talk, revision_of
 from tests.integration.test_restore import BUMP, check_alike, check_goes_on, content, raftkv
 
@@ -43,7 +44,7 @@ class Old:
 async def lose_a_majority(directory: Path) -> Old:
     """Writes, a lock and a session; then all nodes die, and the disks of all but the leader are gone."""
     async with (
-        AsyncLocalCluster(3, directory=directory) as cluster,
+        AsyncLocalCluster(3, directory=directory, arguments=PATIENT) as cluster,
         AsyncClient(cluster.endpoints, timeout=30) as client,
     ):
         old = Old(cluster.layout, await cluster.wait_leader())  # it has every write that was answered

@@ -13,6 +13,7 @@ from bench.proxies import proxied_cluster
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.process import NodeProcess
+from tests.integration.nodes import PATIENT
 
 pytestmark = pytest.mark.integration
 
@@ -77,7 +78,10 @@ async def test_a_leader_with_the_only_slow_disk_makes_room() -> None:
 @pytest.mark.skipif(sys.platform != "linux", reason="who dials is found in /proc")
 async def test_a_firewall_that_refuses_connections_deposes_nobody() -> None:
     """One short reset, and what is refused then looks like a process that is gone. The others still hear the leader."""
-    async with proxied_cluster("raftkv", 3) as (cluster, proxies), AsyncClient(cluster.endpoints, timeout=30) as client:
+    async with (
+        proxied_cluster("raftkv", 3, PATIENT) as (cluster, proxies),
+        AsyncClient(cluster.endpoints, timeout=30) as client,
+    ):
         await client.put("before", "1")
         leader = await cluster.wait_leader()
         misled, other = (name for name in cluster.names if name != leader)

@@ -13,6 +13,7 @@ from raftkv import AsyncClient, Client, InvalidRequest, RaftkvError
 from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError, UpgradeFailed, UpgradeStep
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.integration.callers import Callers
+from tests.integration.nodes import PATIENT
 from tests.integration.released import Release
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -127,7 +128,7 @@ def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release)
 async def test_an_upgrade_takes_followers_first_and_hands_over(first_release: Release) -> None:
     steps: list[UpgradeStep] = []
     async with (
-        AsyncLocalCluster(3, command=first_release.command) as cluster,
+        AsyncLocalCluster(3, command=first_release.command, arguments=PATIENT) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
         Callers(client),
     ):
