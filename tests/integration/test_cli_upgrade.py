@@ -13,6 +13,7 @@ import psutil
 import pytest
 
 from raftkv import AsyncClient
+from tests.compat.clusters import until
 from tests.integration.callers import Callers
 from tests.integration.released import Release
 from tests.integration.terminal import Terminal, wait_gone
@@ -45,8 +46,8 @@ def endpoints_of(terminal: Terminal) -> list[str]:
 
 
 def assert_serves(terminal: Terminal, nodes: int = 3) -> None:
-    rows = terminal.rows()
-    assert sorted(row["role"] for row in rows) == sorted(["leader", *["follower"] * (nodes - 1)])
+    # A single look may meet an election, or a node that is too late for the half second that `status` waits.
+    until(lambda: sorted(row["role"] for row in terminal.rows()) == [*["follower"] * (nodes - 1), "leader"])
     assert terminal.run("put", "still", "there") == "OK\n"
 
 

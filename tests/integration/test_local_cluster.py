@@ -10,6 +10,7 @@ import pytest
 from raftkv import AsyncClient, Client
 from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError
 from raftkv.local.load import Load
+from tests.compat.clusters import until
 
 pytestmark = pytest.mark.integration
 
@@ -17,9 +18,14 @@ pytestmark = pytest.mark.integration
 def test_the_table_shows_one_leader_and_what_was_written(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
     revision = raftkv_client.put("a", "1").revision
     assert revision > 1
-    rows = raftkv_cluster.status(timeout_s=20)
-    assert sorted(row.role for row in rows) == ["follower"] * (len(rows) - 1) + ["leader"]
-    assert len({row.term for row in rows}) == 1
+    rows = []
+
+    def has_one_leader_and_one_term() -> bool:  # a single look may meet an election
+        rows[:] = raftkv_cluster.status(timeout_s=20)
+        roles = sorted(row.role for row in rows)
+        return roles == ["follower"] * (len(rows) - 1) + ["leader"] and len({row.term for row in rows}) == 1
+
+    until(has_one_leader_and_one_term)
     assert len({row.member_id for row in rows}) == len(rows)
     assert all((row.commit or 0) > 0 and (row.rss_bytes or 0) > 10_000_000 for row in rows)
 
