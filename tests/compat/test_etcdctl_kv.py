@@ -213,7 +213,8 @@ def test_get_as_json(etcdctl: Etcdctl, prefix: str) -> None:
     header = answer["header"]
     assert header["cluster_id"] == put["cluster_id"]
     assert header["member_id"]
-    assert header["raft_term"] == put["raft_term"]
+    later_put = etcdctl.json("put", f"{prefix}k", "w")["header"]
+    assert put["raft_term"] <= header["raft_term"] <= later_put["raft_term"]  # all equal, unless there was an election
 
 
 def test_get_as_fields(etcdctl: Etcdctl, prefix: str) -> None:
