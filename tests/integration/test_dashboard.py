@@ -134,12 +134,17 @@ def test_a_renewal_shows_after_the_leader_is_killed(url: str, cluster: LocalClus
         client.lease(9) as lease,
         request(url, "leases") as stream,
     ):
-        until(stream, lambda page: page["leases"])
+
+        def row(page: dict[str, Any]) -> dict[str, Any]:
+            """Empty while the page comes from a follower that has not applied the grant yet."""
+            return next((each for each in page["leases"] if each["id"] == f"{lease.id:x}"), {})
+
+        until(stream, row)
         (killed_name,) = cluster.kill("leader")
         client.put("after", "", lease=lease.id)
-        old_page = until(stream, lambda page: page["leases"][0]["keys"] and page["leases"][0]["ends"])
+        old_page = until(stream, lambda page: row(page).get("keys") and row(page)["ends"])
         cluster.restart(killed_name)
-        until(stream, lambda page: (page["leases"][0]["ends"] or 0) > old_page["leases"][0]["ends"] + 1)
+        until(stream, lambda page: (row(page).get("ends") or 0) > row(old_page)["ends"] + 1)
 
 
 @pytest.mark.system
