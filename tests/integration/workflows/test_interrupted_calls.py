@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -65,11 +66,17 @@ def test_keepalives_and_cleanup_ignore_the_deadline(threaded: Client) -> None:
 
 
 async def test_a_wait_that_outlives_its_block_continues(client: AsyncClient) -> None:
+    saga = Saga(client, "s", [Step(lambda _: asyncio.sleep(0.4), name="w")])
     async with client.watch("k") as watch:
-        with deadline(0.3, interrupt=True):
-            waiting = asyncio.ensure_future(anext(watch))
-            saga_run = asyncio.create_task(Saga(client, "s", [Step(lambda _: asyncio.sleep(0.4), name="w")]).run(1))
-            await asyncio.sleep(0)
+        with pytest.MonkeyPatch.context() as patch:
+            # The clock stands still in the block, so that the deadline passes after it even on a busy machine.
+            now = time.monotonic()
+            for module in ("raftkv.client.deadline_scope", "raftkv.recipes.deadlines"):
+                patch.setattr(f"{module}.time", SimpleNamespace(monotonic=lambda: now))
+            with deadline(0.3, interrupt=True):
+                waiting = asyncio.ensure_future(anext(watch))
+                saga_run = asyncio.create_task(saga.run(1))
+                await asyncio.sleep(0)
         await asyncio.sleep(0.4)
         await client.put("k", "v")
         assert (await waiting).value == b"v"
