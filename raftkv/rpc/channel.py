@@ -77,6 +77,11 @@ class Channel:
         self._state_waiters: list[asyncio.Future[None]] = []
         self._task: asyncio.Task[None] | None = None  # keeps the channel connected
 
+    @property
+    def connection(self) -> Connection | None:
+        """The connection that new calls use, or None if the channel is not connected."""
+        return self._connection
+
     # The interface of `grpc.aio.Channel`.
 
     def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:

@@ -69,7 +69,7 @@ SILENCE_S: Final = 0.075  # probe a node after this much silence, plus one round
 CHECK_EVERY_S: Final = 0.025  # how often to check whether responses have arrived
 ELECTION_S: Final = 0.5  # how long to look for a newly elected leader after a node goes silent
 PROBE_TIMEOUT_S: Final = 0.1  # a node that does not respond to a probe within this time is considered dead
-TIMEOUT_FACTOR_MAX: Final = 32
+TIMEOUT_FACTOR_MAX: Final = 128  # allows 22 s, because a large write on a slow line delays the probe that follows it
 """The maximum multiplier for `SILENCE_S` and `PROBE_TIMEOUT_S`. These timeouts grow when a call gets no response on
 several consecutive streams. The node may be alive and just need more time, for example for a large write over a slow
 network."""

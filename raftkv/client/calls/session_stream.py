@@ -84,7 +84,7 @@ class SessionStream(Protocol):
         ...
 
     async def is_alive(self, timeout_s: float) -> bool:
-        """Probe the node, and return whether it responds within `timeout_s`."""
+        """Probe the node, and return whether it responds or sends other data within `timeout_s`."""
         ...
 
     def cancel(self) -> None:
@@ -151,6 +151,7 @@ class DirectStream:
         if self._call.ended is not None:
             return False
         # The stream's connection may be dead while other connections work, so probe this connection.
+        arrivals_before = self._connection.arrivals
         call = self._connection.open(health.CHECK_PATH, ())
         call.send(health.encode_request(health.LIVENESS))
         call.half_close()
@@ -158,7 +159,7 @@ class DirectStream:
             async with asyncio.timeout(timeout_s):
                 return await call.read() is not None
         except TimeoutError:
-            return False
+            return self._connection.arrivals > arrivals_before  # the response may wait behind a large message
         except CallStatus as status:
             return status.code is not grpc.StatusCode.UNAVAILABLE  # any other status came from the node
         finally:

@@ -251,11 +251,19 @@ class Endpoint:
                 self.connect_error = (error.details() or "").rpartition("last error: ")[2]
 
     async def is_alive(self, timeout_s: float) -> bool:
-        """Return whether the node responds to a health check within `timeout_s`, even with an error."""
+        """Return whether the node responds to a health check within `timeout_s`, even with an error.
+
+        Any other data from the node counts too, because on a slow line the response waits behind a large message.
+        grpc.aio does not report such data.
+        """
+        connection = cast("Channel", self.channel).connection if self.is_direct else None
+        arrivals_before = connection.arrivals if connection else 0
         try:
             await self.health_check(health.LIVENESS, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
-            return error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
+                return connection is not None and connection.arrivals > arrivals_before
+            return error.code() is not grpc.StatusCode.UNAVAILABLE
         return True
 
     def answered(self, epoch: int) -> None:

@@ -1,0 +1,54 @@
+"""A node whose response to a probe is late counts as alive only if it sends other data meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from raftkv.client.calls.session_stream import open_session_stream
+from raftkv.client.connections import health
+from raftkv.client.connections.breaker import BreakerConfig
+from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.methods import SESSION_STREAM
+from raftkv.rpc.limits import Limits
+from raftkv.rpc.server import Server
+
+PROBE_S = 1.0
+
+
+@pytest.mark.parametrize("sends_data", [True, False])
+async def test_other_data_is_a_sign_of_life(sends_data):
+    is_late = False
+
+    async def check(call):
+        if not is_late:
+            call.accept()
+            call.send(b"")
+            return
+        if sends_data:
+            call.accept()  # sends headers, but no response
+        await asyncio.Event().wait()
+
+    handlers = {health.CHECK_PATH: check, SESSION_STREAM.path: lambda _: asyncio.Event().wait()}
+    server = Server(handlers, Limits(keepalive_s=600, batches_writes=True))
+    port = await server.bind("127.0.0.1:0")
+    await server.start()
+    endpoint = Endpoint(
+        f"127.0.0.1:{port}",
+        options=(),
+        interceptors=(),
+        breaker=BreakerConfig(),
+        clock=time.monotonic,
+        on_breaker=lambda *_: None,
+    )
+    stream = await open_session_stream(endpoint)
+    try:
+        assert await asyncio.gather(endpoint.is_alive(30), stream.is_alive(30)) == [True, True]
+        is_late = True
+        assert await asyncio.gather(endpoint.is_alive(PROBE_S), stream.is_alive(PROBE_S)) == [sends_data] * 2
+    finally:
+        stream.close()
+        await endpoint.channel.close()
+        await server.stop(0)
