@@ -1,0 +1,50 @@
+"""The blocking client under the monkey patching of gevent and eventlet, as in gunicorn's and Celery's green workers."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.integration
+
+PATCHES = {
+    "gevent": "from gevent import monkey, spawn; monkey.patch_all()",
+    "eventlet": "from eventlet import monkey_patch, spawn; monkey_patch()",
+}
+# Each greenlet waits inside a call for the other one. A call that blocks the whole process would time out.
+PROGRAM = """
+import sys, threading
+import raftkv
+
+done = threading.Event()
+
+def hold():
+    with client.lock(name, timeout=30) as lock:
+        client.put(name + "-held", "yes")
+        with client.watch(name + "-go", start_revision=start) as watch:
+            print(watch.get(timeout=30).value.decode())
+        client.put(name + "-result", "guarded", guards=[lock.guard()])
+    done.set()
+
+name = sys.argv[2]
+with raftkv.Client(sys.argv[1], timeout=30) as client:
+    start = client.put(name + "-start", "").revision
+    with client.watch(name + "-held", start_revision=start) as watch:
+        spawn(hold)
+        print(watch.get(timeout=30).value.decode())
+    spawn(client.put, name + "-go", "release")
+    with client.lock(name, timeout=30):
+        print(client.get(name + "-result").text)
+    assert done.wait(30)
+"""
+
+
+@pytest.mark.parametrize("library", PATCHES)
+def test_a_call_that_waits_lets_other_greenlets_run(raftkv_cluster, library):
+    program = PATCHES[library] + PROGRAM
+    command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints), library]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stdout.split()) == (0, ["yes", "release", "guarded"]), done.stderr
+    assert "Traceback" not in done.stderr
