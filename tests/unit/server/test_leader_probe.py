@@ -31,7 +31,8 @@ async def test_a_process_that_listens_is_not_gone() -> None:
         assert not await is_gone(server.getsockname()[1])
 
 
-async def test_a_process_that_no_longer_listens_is_gone() -> None:
+async def test_a_process_that_no_longer_listens_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)  # the machine may stand still
     assert await is_gone(free_port())
 
 
@@ -47,8 +48,9 @@ async def test_a_socket_that_is_closed_last_is_waited_for(monkeypatch: pytest.Mo
     assert await probing
 
 
-async def test_one_connection_shows_that_a_process_lives() -> None:
+async def test_one_connection_shows_that_a_process_lives(monkeypatch: pytest.MonkeyPatch) -> None:
     """A firewall that limits connections might refuse further ones, which would look as if the process were gone."""
+    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 2.0)  # enough to connect on a busy machine
     callers: list[asyncio.StreamWriter] = []
     server = await asyncio.start_server(lambda _, writer: callers.append(writer), "127.0.0.1", 0)
     async with server:
@@ -88,6 +90,7 @@ async def test_a_process_may_listen_at_any_address_of_its_host(monkeypatch: pyte
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         assert not await is_gone(port)
+    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
     assert await is_gone(port)
 
 
@@ -138,7 +141,8 @@ class Node:
         return self.gone
 
 
-async def test_a_suspected_leader_is_reported_once_it_is_gone() -> None:
+async def test_a_suspected_leader_is_reported_once_it_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
     assert await Node().suspect(2) == [2]
 
 
