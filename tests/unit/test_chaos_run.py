@@ -23,20 +23,28 @@ SCENARIO = Scenario("test", "", nodes=1, clients=1, duration_s=0.2, steps=(STEP,
 def create_run(driver, timeline, leader):
     run = Run(SCENARIO, ClusterAccess((), AsyncClient, driver), 0, (), lambda _, text: timeline.append(text))
     run._node_names, run._observer.leader = ["n1"], leader
-    run._now = lambda: 0.0  # so that a stalled machine cannot finish the run before its first step
+    run._now = lambda: 0.0  # so that each wait lasts as long as the scenario says
     return run
 
 
 async def test_an_interrupt_during_the_last_heal_lets_it_finish():
-    timeline = []
+    timeline, injected = [], asyncio.Event()
 
     @contextlib.asynccontextmanager
     async def driver(*_):
+        injected.set()
         yield
         task.cancel()
         await asyncio.sleep(0.01)
 
-    task = asyncio.create_task(create_run(driver, timeline, "n1")._play_steps())
+    async def wait_until(due_at):
+        if due_at == SCENARIO.duration_s:  # so that a stalled machine cannot finish the run before its first step
+            await injected.wait()
+        return await Run._wait_until(run, due_at)
+
+    run = create_run(driver, timeline, "n1")
+    run._wait_until = wait_until
+    task = asyncio.create_task(run._play_steps())
     with pytest.raises(asyncio.CancelledError):
         await task
     assert timeline == ["paused n1", "resumed n1"]
