@@ -183,6 +183,7 @@ async def test_a_physical_compaction_waits_for_the_sweep(served: Served) -> None
     assert served.node.machine.compact_revision == 3
     assert served.node.machine.sweeping
     call = asyncio.ensure_future(served.kv.Compact(pb.CompactionRequest(revision=4, physical=True)))
+    await until(lambda: served.node.machine.compact_revision == 4)
     await asyncio.sleep(0.1)
     assert not call.done()
     while served.node.machine.sweep(100):
