@@ -227,11 +227,12 @@ async def test_progress_of_a_resumed_watch(served: Served) -> None:
 async def test_progress_is_notified(tmp_path: Path) -> None:
     node = FakeNode(tmp_path, watch_progress_notify_interval=0.2)
     async with serve(node) as served, watching(served) as stream:
-        await stream.create(key=b"k", progress_notify=True)
         await stream.create(key=b"k")
+        await stream.create(key=b"k", progress_notify=True)
         await put(served, b"other")
-        progress = await stream.next()
-        assert (progress.watch_id, progress.header.revision, len(progress.events)) == (0, 2, 0)
+        while (progress := await stream.next()).header.revision == 1:  # an interval may end before the put
+            assert (progress.watch_id, len(progress.events)) == (1, 0)
+        assert (progress.watch_id, progress.header.revision, len(progress.events)) == (1, 2, 0)
 
 
 async def test_a_client_that_does_not_read_and_the_node_that_stops(tmp_path: Path) -> None:
