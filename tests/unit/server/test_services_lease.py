@@ -294,6 +294,7 @@ async def test_a_stream_opened_during_an_election_waits_for_the_leader(
 ) -> None:
     """clientv3 opens its watch again at a node that already knows of the leader's death, and a refusal would end it."""
     monkeypatch.setattr(streams, "CHECK_INTERVAL_S_MIN", 0.2)
+    monkeypatch.setattr(FakeNode, "leaderless_s", 0.1)  # however long it takes to open the stream
     async with serve(FakeNode(tmp_path, election_ms=50, heartbeat_ms=10)) as served:
         served.node.leader = 0
         call = served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),))
