@@ -148,7 +148,11 @@ async def test_a_client_that_falls_silent_is_dropped(port, monkeypatch, limit, s
     monkeypatch.setattr(*limit, 0.2)
     monkeypatch.setattr(connection, "LINGER_S", 0.01)
     reader, _ = await port.open(sent)
-    assert (await reader.read())[:12] == answer
+    try:
+        received = await reader.read()
+    except ConnectionResetError:  # the time ran out before a stalled server had read what was sent
+        received = b""
+    assert received[:12] == answer
 
 
 async def test_a_client_that_does_not_read_gets_no_further_answers_and_is_dropped(port, monkeypatch):
