@@ -516,8 +516,9 @@ async def test_another_client_carries_on_with_a_lock(
 async def test_an_adoption_can_be_repeated_after_the_cluster_did_not_answer(
     make_client: MakeClient, node: LeasingNode, tools: type[Tools]
 ) -> None:
+    token = (await make_client(node).lock("x").acquire()).hand_over()
     client = make_client(node, timeout=0.3)
-    token = (await client.lock("x").acquire(timeout=10)).hand_over()
+    await client.connect(timeout=30)  # on a busy machine, connecting alone can use up the limit
     node.renewing.clear()
     with pytest.raises(DeadlineExceeded):
         await client.adopt_lock(token).acquire()
