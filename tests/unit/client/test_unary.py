@@ -869,6 +869,7 @@ async def test_a_server_that_cancels_new_calls_gets_no_more(cluster, make_client
 async def test_a_call_that_ran_out_of_time_names_its_limit_and_who_did_not_answer(cluster, make_client, tools):
     node = cluster.nodes[0]
     client = make_client(node)
+    await client.put("connected", "")  # on a busy machine, connecting alone can use up the limit
     node.script = tools.holding(asyncio.Event(), "Range", "Put")
     with pytest.raises(DeadlineExceeded, match=rf"\({node.endpoint}, 1 attempt, time limit 0\.3 s\)"):
         await client.get("k", timeout=0.3)
