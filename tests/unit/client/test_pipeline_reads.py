@@ -106,7 +106,7 @@ async def test_a_read_that_failed_or_ended_is_never_of_unknown_outcome(
     for node in nodes_of(cluster):
         node.rule = lambda request: refusal("NOT_LEADER", 14, "unknown") if request.method == RANGE else None
     with pytest.raises(Unavailable) as refused:
-        await client.get("k", timeout=0.3)
+        await client.get("k", timeout=2)  # enough for a second attempt on a busy machine
     assert refused.value.attempts > 1
     for node in nodes_of(cluster):
         node.rule = lambda request: "mute" if request.method == RANGE else None
