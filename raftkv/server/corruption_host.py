@@ -126,7 +126,7 @@ class NodeCorruptionHost:
             hashes={f"{node:x}": f"{state_hash:x}" for node, state_hash in finding.hashes.items()},
             detail="no majority of voters agrees on the state, so the correct state is unknown; nothing was changed",
             way_out="start the members that are down; if all are up, compare them with `etcdctl endpoint hashkv` and "
-            "restore a backup",
+            "run `raftkv recover` on the correct one, or `raftkv snapshot restore` on a backup",
         )
 
     def on_corrupt_state(self, verdict: StateHashVerdict) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -42,6 +43,9 @@ def test_a_replica_that_differs_is_repaired_while_clients_go_on(
     cluster = raftkv_cluster_factory(nodes=3)
     data = cluster.log("n3").parent / "data"
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
+        values = random.Random(1)
+        for number in range(40):
+            client.put(f"intact/{number}", values.randbytes(100_000))
         client.put("odd", "1")
         client.put("other", "1")
         with raftkv.Client(cluster.endpoint("n3"), timeout=20) as third:
@@ -65,6 +69,9 @@ def test_a_replica_that_differs_is_repaired_while_clients_go_on(
         assert {"log", "differs", "store"} <= {path.name for path in evidence.iterdir()}
         for name in ("n1", "n2"):
             assert "replica_differs" not in events(cluster, name)
+        sent = [each for name in ("n1", "n2") for each in facts(cluster, name) if each["event"] == "snapshot_sent"]
+        assert sent
+        assert all(each["sent_bytes"] < each["bytes"] / 4 for each in sent), "intact blocks come from the evidence"
     with raftkv.Client(cluster.endpoint("n3"), timeout=20) as repaired:
         item = repaired.get("going on")
         assert item is not None
