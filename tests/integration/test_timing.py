@@ -17,8 +17,8 @@ from tests.integration.nodes import PATIENT
 
 pytestmark = pytest.mark.integration
 
-WRITE_S = 0.6
-"""Longer than the election time-out, and twice that with a write that is under way."""
+WRITE_S = 1.0
+"""Far longer than the election timeout."""
 
 
 def events(cluster: AsyncLocalCluster, name: str) -> list[tuple[str, str]]:
