@@ -77,6 +77,12 @@ class WatchedNode(FakeNode):
             self.open -= 1
 
 
+@pytest.fixture(autouse=True)
+def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If the process stalls during a probe, the client opens its streams again. These tests count streams."""
+    monkeypatch.setattr("raftkv.client.connections.monitor.PROBE_TIMEOUT_S", 60.0)
+
+
 @pytest.fixture
 async def node(cluster: FakeCluster) -> AsyncIterator[WatchedNode]:
     node = WatchedNode(cluster, 1)
