@@ -123,7 +123,7 @@ class OutgoingTransfer:
             await self._read_ack()
             offset = end
         self._call.half_close()
-        if not (await self._read_ack(SILENCE_S + size / LEGACY_BUILD_BYTES_PER_S)).done:
+        if not (await self._read_ack(size / LEGACY_BUILD_BYTES_PER_S)).done:
             raise SnapshotFailed("the receiver did not accept the snapshot")
 
     async def _send(self, chunk: raft_pb2.SnapshotChunk) -> None:
@@ -136,8 +136,9 @@ class OutgoingTransfer:
         except TimeoutError:
             raise SnapshotFailed(f"the receiver accepted no data for {SILENCE_S:g} s") from None
 
-    async def _read_ack(self, timeout_s: float = SILENCE_S) -> raft_pb2.SnapshotAck:
-        """Return the next acknowledgement, skipping keepalives."""
+    async def _read_ack(self, extra_s: float = 0.0) -> raft_pb2.SnapshotAck:
+        """Return the next acknowledgement, skipping keepalives. The receiver may be silent for `extra_s` longer."""
+        timeout_s = SILENCE_S + extra_s
         while True:
             try:
                 async with asyncio.timeout(timeout_s):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing
 from pathlib import Path
@@ -248,14 +247,13 @@ async def test_a_receiver_may_take_its_time_to_make_a_state(
     monkeypatch: pytest.MonkeyPatch,
     slow_build: tuple[threading.Event, threading.Event],
 ) -> None:
-    monkeypatch.setattr(transfer, "SILENCE_S", 0.5)
+    monkeypatch.setattr(transfer, "SILENCE_S", 2.0)
     monkeypatch.setattr(transfer, "KEEPALIVE_INTERVAL_S", 0.02)
     begun, go = slow_build
     receiver = await node(content())
     sending = asyncio.create_task(send(spooled(tmp_path / "sender", content()), receiver.address))
     await asyncio.to_thread(begun.wait, 30)
-    until = time.monotonic() + 0.7
-    await asyncio.wait((sending,), timeout=until - time.monotonic())
+    await asyncio.wait((sending,), timeout=2.5)
     assert not sending.done()
     go.set()
     await sending
