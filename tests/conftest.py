@@ -11,7 +11,11 @@ import shutil
 import signal
 from typing import Any
 
+import hypothesis
 import pytest
+
+# Fixed examples and no time limit for each, on every machine. `--hypothesis-profile default` tries new examples.
+hypothesis.settings.load_profile("ci")
 
 SYSTEM_PROGRAMS = (
     "etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "node",
