@@ -44,11 +44,11 @@ class RaftConfig:
     """The maximum random jitter added to the delay from `evidence_rank_ticks`, so that two voters rarely campaign
     simultaneously. If there is evidence of a crash, the first voter in the order gets no jitter."""
 
-    evidence_retry_ticks: int = 3
+    pre_vote_resend_ticks: int = 3
     """The interval at which a pre-candidate resends its pre-vote request. A voter may have withheld its pre-vote
     because it had not yet detected the leader's failure."""
 
-    candidate_ticks: int = 8
+    split_vote_ticks: int = 8
     """The initial timeout of an undecided election, n. The candidate campaigns again after a random time in [n, 2n),
     and n doubles with each attempt, up to `election_ticks`. The timeout starts short because a split vote elects
     nobody, so waiting only prolongs the outage."""

@@ -132,7 +132,7 @@ class Raft:
         self.lost_stores: dict[StoreId, Index] = {}
         self.stores_needing_snapshot: set[StoreId] = set()  # these stores lack the cluster's initial conf state
         # Whether this node's disk was replaced, according to a peer. Such a node must not form a new cluster.
-        self.is_replaced = False
+        self.is_disk_replaced = False
         self.reunion = False  # whether this leader was elected unanimously, with votes from copied stores
 
         # Used in every role but leader.

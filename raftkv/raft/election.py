@@ -10,13 +10,12 @@
 
 *Evidence* is proof that the leader's process is dead, such as a refused connection. Voters with evidence do not wait
 for the election timeout. They campaign one after another, and a voter's position in that order is its *rank*.
-Despite its name, `config.evidence_retry_ticks` is the resend interval for all pre-vote requests.
 
 A vote counts only once it is durable. This also applies to a candidate's vote for itself.
 
 A *store* is a node's data directory, identified by a random id. A store is *on record* if the conf state lists its id.
-Normally, only votes from these stores count. A copy of a store has a new id, and its vote counts only in a unanimous
-election. Such an election is a *reunion* (see the `stores` module).
+Normally, only votes from these stores count. A copy of a store gets a new id. Its vote counts only if all voters vote
+for the same candidate. Such an election is a *reunion* (see the `stores` module).
 
 See: Ongaro 3.4, 3.6.1, 3.10, 6.2, 9.6.
 """
@@ -105,7 +104,7 @@ def promotable(raft: Raft) -> bool:
         and raft.log.install is None  # no received snapshot waits to be installed
         # A node whose disk was replaced must not form a second cluster. `founders` lists the members that are forming
         # a new cluster, and is empty afterwards.
-        and not (raft.is_replaced and raft.conf.founders)
+        and not (raft.is_disk_replaced and raft.conf.founders)
         # This node's store must be on record, or be a copy of the store on record.
         and (raft.on_record or stores.is_recorded_or_copy(raft, raft.node_id, raft.store))
     )
@@ -135,7 +134,7 @@ def campaign(raft: Raft, reason: str) -> None:
         return
     raft.become_pre_candidate()
     raft.event("pre_campaign", detail=reason)
-    raft.candidacy.pre_vote_retry_ticks = raft.config.evidence_retry_ticks
+    raft.candidacy.pre_vote_retry_ticks = raft.config.pre_vote_resend_ticks
     raft.candidacy.record_vote(raft.node_id, raft.store, True)
     if not _decide_pre_vote(raft):
         _request_pre_votes(raft)
@@ -181,7 +180,7 @@ def _start_election(raft: Raft) -> None:
     # A split vote elects nobody, so retry sooner than after a full election timeout. The wait doubles with each
     # attempt, so that voters with slow disks have time to answer.
     doublings = min(raft.candidacy.attempts, 16)  # more would exceed any election timeout
-    base_ticks = min(raft.config.candidate_ticks << doublings, raft.config.election_ticks)
+    base_ticks = min(raft.config.split_vote_ticks << doublings, raft.config.election_ticks)
     raft.election_timeout = raft.random.randrange(base_ticks, 2 * base_ticks)
     raft.candidacy.attempts += 1
     raft.event("campaign", detail=raft.candidacy.reason)
@@ -208,7 +207,7 @@ def _decide_vote(raft: Raft) -> None:
 
 def schedule_retry(raft: Raft) -> None:
     """Campaign again after a short random delay."""
-    raft.candidacy.campaign_delay = raft.random.randint(1, 2 * raft.config.candidate_ticks)
+    raft.candidacy.campaign_delay = raft.random.randint(1, 2 * raft.config.split_vote_ticks)
 
 
 def has_live_leader(raft: Raft) -> bool:
@@ -246,11 +245,11 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
         candidacy = raft.candidacy
         if not stores.is_on_record(raft, sender, raft.sender_store):
-            pass  # the sender would need every vote, so do not delay our campaign
+            pass  # the sender's store is not on record, so it can only win unanimously; do not wait for it
         elif candidacy.campaign_delay >= 0:
             # The sender's log is at least as up to date as ours. Let its election finish first, because our campaign
             # would split the vote.
-            candidacy.campaign_delay = max(candidacy.campaign_delay, raft.config.evidence_retry_ticks)
+            candidacy.campaign_delay = max(candidacy.campaign_delay, raft.config.pre_vote_resend_ticks)
         elif raft.role is Role.PRE_CANDIDATE and _rank(raft, sender) < _rank(raft, raft.node_id):
             # Both nodes could win, so they would split the vote. The node with the lower rank campaigns first.
             raft.become_follower(raft.term, 0, f"{sender} goes first")
@@ -314,9 +313,9 @@ def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
         raft.send(sender, VoteReply(raft.term, True))
     else:
         if raft.candidacy.campaign_delay >= 0:
-            # The other voters may elect the sender, so let its election finish first. Our campaign would depose the
-            # new leader without winning.
-            raft.candidacy.campaign_delay = max(raft.candidacy.campaign_delay, raft.config.evidence_retry_ticks)
+            # The other voters may elect the sender, so let its election finish first. A campaign of ours would raise
+            # the term and depose the winner, and we would still lose.
+            raft.candidacy.campaign_delay = max(raft.candidacy.campaign_delay, raft.config.pre_vote_resend_ticks)
         raft.send(sender, VoteReply(raft.term, False, *_commit_and_term(raft)))
 
 
@@ -368,7 +367,7 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
     rank = _rank(raft, raft.node_id, lost_leader)
     delay = rank * config.evidence_rank_ticks + raft.random.randint(0, config.evidence_random_ticks)
     if rank == 0 and raft.candidacy.evidence:
-        delay = 0  # jitter would only move the first campaign closer to the second
+        delay = 0  # jitter would only shorten the lead of rank 0 over rank 1
     if delay:
         raft.candidacy.campaign_delay = delay
     else:
@@ -429,5 +428,5 @@ def tick(raft: Raft) -> None:
     elif raft.role is Role.PRE_CANDIDATE:
         candidacy.pre_vote_retry_ticks -= 1
         if candidacy.pre_vote_retry_ticks <= 0:
-            candidacy.pre_vote_retry_ticks = raft.config.evidence_retry_ticks
+            candidacy.pre_vote_retry_ticks = raft.config.pre_vote_resend_ticks
             _request_pre_votes(raft)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from raftkv.client import AsyncClient, ConfigError, KeyValue, Overloaded
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
-from raftkv.recipes.names import check_count, check_same_number, prefix_of
+from raftkv.recipes.names import check_count, prefix_of, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.semaphore import Semaphore
 from raftkv.recipes.sync_async_checks import check_client
@@ -87,7 +87,7 @@ class _Share(Semaphore):
     async def agree(self) -> None:
         """Raise ConfigError if other processes of this service use a different share."""
         if not self._is_count_verified:
-            await check_same_number(self._client, self._root + b"share", self._permits, "share")
+            await store_or_check_setting(self._client, self._root + b"share", self._permits, "share")
             self._is_count_verified = True
 
 

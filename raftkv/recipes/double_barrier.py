@@ -21,7 +21,7 @@ from typing import Final, Literal
 from raftkv.client import AsyncClient, ConditionFailed, Delete, Get, Key, Put, RangeResult
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Branches
-from raftkv.recipes.names import check_count, check_same_number, prefix_of
+from raftkv.recipes.names import check_count, prefix_of, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.waiting import is_delete, is_put, wait_for_event
 
@@ -69,7 +69,7 @@ class DoubleBarrier(RecipeLock):
 
     async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
         """Put our key, and wait until all parties have arrived. `acquisition` holds this party's lease and key."""
-        await check_same_number(self._client, self._parties_key, self._parties, "parties")
+        await store_or_check_setting(self._client, self._parties_key, self._parties, "parties")
         count = await self._put_own_key(acquisition)
         if count > self._parties:
             error = ConditionFailed(

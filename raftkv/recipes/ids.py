@@ -27,7 +27,7 @@ from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.forks import register_for_fork
-from raftkv.recipes.names import check_same_number, prefix_of
+from raftkv.recipes.names import prefix_of, store_or_check_setting
 from raftkv.recipes.ownership import Ownership, try_to_own
 from raftkv.recipes.shared_leases import in_background
 from raftkv.recipes.sync_async_checks import check_client
@@ -85,7 +85,7 @@ class Ids:
         return self._worker if ownership is not None and ownership.held else None
 
     async def next(self) -> int:
-        """Return a new id. Contact the cluster only once per `ttl`, or to replace a lost worker number.
+        """Return a new id. This contacts the cluster only once per `ttl`, and after the worker number was lost.
 
         Raises:
             Overloaded: all 1,024 worker numbers are taken.
@@ -141,8 +141,8 @@ class Ids:
         now_ms = self._now_ms()
         if now_ms <= self._last_ms and perf_counter() < self._next_check_at:
             return True  # refill at most once per millisecond, or id timestamps would run ahead of the clock
-        # If the clock has stepped back, use up each millisecond's ids before moving on. The timestamps then advance
-        # slowly, so the clock can catch up.
+        # If the clock has stepped back, keep the last timestamp until all its ids are used.
+        # That lets the clock catch up.
         if now_ms > self._last_ms or not length_hint(self._unused_ids):
             ms = max(now_ms, self._last_ms + 1)
             if ms > self._reserved_ms:
@@ -181,7 +181,7 @@ class Ids:
 
     async def _claim_worker_number(self) -> Ownership:
         # The first process stores its epoch in the cluster, and all others must match it.
-        await check_same_number(self._client, self._prefix + b"epoch", self._epoch_ms, "epoch")
+        await store_or_check_setting(self._client, self._prefix + b"epoch", self._epoch_ms, "epoch")
         owners_prefix = self._prefix + b"owners/"
         while True:
             owner_keys = await self._client.range(owners_prefix, prefix=True, keys_only=True, serializable=False)

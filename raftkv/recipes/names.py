@@ -45,7 +45,7 @@ def id_text(id: object, parameter: str) -> str:
     return str(id)
 
 
-async def check_same_number(client: AsyncClient, key: bytes, number: int, parameter: str) -> None:
+async def store_or_check_setting(client: AsyncClient, key: bytes, number: int, parameter: str) -> None:
     """Check that all processes use the same number. The first process writes its number to `key`.
 
     Args:

@@ -19,7 +19,7 @@ from typing import Final
 from raftkv.client import AsyncClient, Key, KeyValue, Put
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
-from raftkv.recipes.names import check_count, check_same_number, prefix_of
+from raftkv.recipes.names import check_count, prefix_of, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.waiting import is_any  # an event filter that accepts every event
 
@@ -67,7 +67,7 @@ class Semaphore:
     async def agree(self) -> None:
         """Raise ConfigError if other processes use a different number of permits."""
         if not self._is_count_verified:
-            await check_same_number(self._client, self._root + b"permits", self._permits, "permits")
+            await store_or_check_setting(self._client, self._root + b"permits", self._permits, "permits")
             self._is_count_verified = True
 
     async def holders(self) -> tuple[KeyValue, ...]:

@@ -123,7 +123,7 @@ class Finding:
         return len(set(self.hashes.values())) <= 1
 
     @property
-    def differing(self) -> tuple[NodeId, ...]:
+    def diverged_members(self) -> tuple[NodeId, ...]:
         """The members whose hash is not the correct one; empty if no hash is known to be correct."""
         if self.correct is None:
             return ()
@@ -272,7 +272,7 @@ class CorruptionCheck:
         machine = self._host.machine
         if machine is not self._last_reported_machine and is_wrong(machine.hashes, verdict):
             self._last_reported_machine = machine
-            machine.differs = True  # from now on, this node refuses requests
+            machine.is_diverged = True  # from now on, this node refuses requests
             self._host.on_corrupt_state(verdict)
 
     def connected(self) -> None:
@@ -295,9 +295,7 @@ class CorruptionCheck:
         elif self._round.is_complete or now >= self._round_deadline:
             finished_round, self._round = self._round, None
             self._conclude_round(finished_round)
-            # `machine.differing` lists the members with a CORRUPT alarm. `machine.differs` is true if this node's own
-            # state is wrong.
-            has_difference = host.machine.differing or host.machine.differs
+            has_difference = host.machine.diverged_members or host.machine.is_diverged
             self._next_round_at = now + (SHORT_PAUSE_S if has_difference else ROUND_PAUSE_S)
 
     def _begin_round(self, now: float) -> None:
@@ -322,8 +320,8 @@ class CorruptionCheck:
             if not finding.all_equal:
                 host.on_no_majority(finding)
             return
-        alarmed_members = host.machine.differing  # members with a CORRUPT alarm from an earlier round
-        for member in finding.differing:
+        alarmed_members = host.machine.diverged_members  # members with a CORRUPT alarm from an earlier round
+        for member in finding.diverged_members:
             if alarms_supported and member not in alarmed_members:
                 # The action REPLICA_DIFFERS activates the alarm for this member only. The action ACTIVATE, which
                 # operators use, affects the whole cluster.
@@ -336,11 +334,11 @@ class CorruptionCheck:
             elif member not in host.joining():
                 host.alarm(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT))
         verdict = StateHashVerdict(finished_round.request.term, finding.index, finding.correct)
-        for member in finding.differing:
+        for member in finding.diverged_members:
             if member == host.node_id and alarms_supported and member not in alarmed_members:
                 # Stepping down now could lose the alarm that the leader has just proposed for itself. So reject
                 # requests now, and step down in a later round, once the alarm is applied.
-                host.machine.differs = True
+                host.machine.is_diverged = True
             elif member == host.node_id:
                 self.on_verdict(verdict)
             else:

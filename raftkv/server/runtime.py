@@ -899,7 +899,7 @@ class Runtime:
         self._read_probe.update(self.leader, self.machine.applied_index, self.replica.awaited_index)
         self._slow_log.wrote(self._disk.take_slowest())
         # `differs` means that the state is corrupt. `store_check.reason` is why this node's votes are ignored, or "".
-        reason = "replica differs" if self.machine.differs else self.store_check.reason
+        reason = "replica differs" if self.machine.is_diverged else self.store_check.reason
         self.serving_status.update(
             self.leader,
             self._disk.late_since,  # the time at which the current disk write counts as overdue

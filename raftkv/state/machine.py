@@ -15,7 +15,7 @@ applied, only the store can raise, and a failed write is fatal to the node.
 Invariants (see also docs/invariants.md):
 - The applied index and the rolling hash are written atomically with the changes, so replaying the log from the applied
   index gives the same state.
-- 1 <= revision and compact_revision <= revision. Neither number ever decreases.
+- The revision is at least 1, and never below the compact revision. Neither number ever decreases.
 - LEASE_EXPIRE adds one revision per expired lease that has keys. Any other command adds one revision if it changes
   keys, and none otherwise.
 """
@@ -111,7 +111,7 @@ _NODE_COMMANDS = frozenset(
 the client is root.
 """
 _parse_put = PutRequest.FromString
-_SIMPLE_PUT_OVERHEAD_MAX = 5
+_PLAIN_PUT_OVERHEAD_MAX = 5
 """A `PutRequest` with at most this much encoding overhead has only a key and a value.
 
 The tags and length prefixes of the key and value take at least 4 bytes. Any other field adds at least 2 more.
@@ -134,7 +134,7 @@ class StateMachine:
         """Load the state in `store`. An empty store gives the state before the first entry.
 
         Raises:
-            StateDamaged: `m/state` is not in a format that this code can read.
+            StateDamaged: the state's header is not in a format that this code can read.
         """
         self.store = store
         self.applied_index = 0
@@ -148,13 +148,13 @@ class StateMachine:
             ALARM_ID.unpack_from(key, len(ALARM)) for key, _ in store.iterate(ALARM, ALARM_END)
         )
         """The active alarms: (member id, alarm type)."""
-        self.differing: frozenset[int] = frozenset(
+        self.diverged_members: frozenset[int] = frozenset(
             ALARM_ID.unpack_from(key, len(ALARM))[0]
             for key, value in store.iterate(ALARM, ALARM_END)
             if value == _ALARM_DIVERGED
         )
         """The members whose replicas have diverged. Their CORRUPT alarms do not stop other members."""
-        self.differs = False
+        self.is_diverged = False
         """Whether this replica has diverged. The node sets this flag and stops serving requests."""
         self._members: dict[int, bytes] = {}  # member id -> serialized `MemberAttributes` (name and URLs)
         self._listings = ListingCache()  # the live keys under recently listed prefixes
@@ -169,8 +169,8 @@ class StateMachine:
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
         # The next change to sweep, as a packed (revision, position in the revision). None if the sweep is done.
         self._sweep_position: bytes | None = store.get(SWEEP_KEY)
-        encoded_head = store.get(STATE_KEY)
-        if encoded_head is not None:
+        encoded_header = store.get(STATE_KEY)
+        if encoded_header is not None:
             (
                 self.applied_index,
                 self.applied_term,
@@ -178,7 +178,7 @@ class StateMachine:
                 self.compact_revision,
                 self.rolling_hash,
                 self._format,
-            ) = StateHeader.decode(encoded_head)
+            ) = StateHeader.decode(encoded_header)
         for key, value in store.iterate(MEMBER, MEMBER_END):
             self._members[MEMBER_ID.unpack_from(key, len(MEMBER))[0]] = value
         self.size = KeySpaceSize(store, self.applied_index)
@@ -214,7 +214,7 @@ class StateMachine:
             self._entry_index, self._entry_term = index, term
             results.append([self._apply_group(overlay, group) for group in groups])
             if self.quotas.prefixes:
-                # If a quota is new, count a few more of the keys that already exist under its prefix.
+                # The initial usage of a new quota is counted in steps, one step per entry.
                 self.quotas.count_step(overlay, overlay.reader(self.compact_revision))
             self.revision = overlay.revision
             self.rolling_hash = hashing.chain(self.rolling_hash, index, term, hash_input)
@@ -224,7 +224,7 @@ class StateMachine:
             self.applied_term = term
         self._sessions.flush(overlay)
         pending = overlay.pending  # the buffered writes: store key -> value, or None for a deletion
-        pending[STATE_KEY] = self._encode_head()
+        pending[STATE_KEY] = self._encode_header()
         self.size.bytes += overlay.added_bytes
         pending[SIZE_KEY] = self.size.encode(self.applied_index)
         if conf is not None:
@@ -243,7 +243,7 @@ class StateMachine:
         while True:
             if self.alarms:
                 command = next(commands, None)
-            else:  # Fast path for simple puts. It returns the first command that it cannot handle.
+            else:  # Fast path for plain puts. It returns the first command that it cannot handle.
                 command = apply_plain_puts(commands, overlay, self._sessions, results, self.auth, self.quotas)
             if command is None:
                 return results
@@ -264,8 +264,8 @@ class StateMachine:
     def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
         """Apply a command with the rights of its user.
 
-        The session never sees a call with a missing or invalid user. It therefore stores no refusal, and the client can
-        log in and retry the same call.
+        The user is checked before the session. So the session does not store that refusal, and the client can log in
+        and retry the same call.
         """
         rights: Rights | None = ALL_RIGHTS
         if kind == _AS_USER:
@@ -309,7 +309,7 @@ class StateMachine:
     def _put(self, overlay: Overlay, payload: bytes) -> Result:
         request = _parse_put(payload)
         key, value = request.key, request.value
-        if value and len(payload) - len(key) - len(value) <= _SIMPLE_PUT_OVERHEAD_MAX and not self.quotas.prefixes:
+        if value and len(payload) - len(key) - len(value) <= _PLAIN_PUT_OVERHEAD_MAX and not self.quotas.prefixes:
             overlay.put(key, value, 0)
             return PutDone(overlay.revision + 1)
         return txn.apply_put(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
@@ -429,38 +429,38 @@ class StateMachine:
         When deactivating, member 0 and type NONE are wildcards.
         """
         member, alarm_type = request.memberID, request.alarm
-        differing = self.differing
+        diverged = self.diverged_members
         if request.action == AlarmRequest.ACTIVATE and alarm_type in (NOSPACE, CORRUPT):
             alarms = self.alarms | {(member, int(alarm_type))}
             if alarm_type == CORRUPT:
-                differing -= {member}  # an operator's alarm takes precedence
+                diverged -= {member}  # an operator's alarm takes precedence
         elif request.action == REPLICA_DIFFERS and member and alarm_type == CORRUPT:
             if (member, CORRUPT) in self.alarms:
                 return Done(overlay.revision)
             alarms = self.alarms | {(member, int(CORRUPT))}
-            differing |= {member}
+            diverged |= {member}
         elif request.action == AlarmRequest.DEACTIVATE:
             alarms = frozenset(
                 alarm for alarm in self.alarms if member not in (0, alarm[0]) or alarm_type not in (NONE, alarm[1])
             )
-            differing = frozenset(member_id for member_id in differing if (member_id, CORRUPT) in alarms)
+            diverged = frozenset(member_id for member_id in diverged if (member_id, CORRUPT) in alarms)
         else:
             return Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
         for alarm in sorted(alarms ^ self.alarms):
             overlay.pending[ALARM + ALARM_ID.pack(*alarm)] = b"" if alarm in alarms else None
             overlay.hash_input.append(b"alarm" + ALARM_ID.pack(*alarm) + bytes((alarm in alarms,)))
-        for member_id in sorted(differing ^ self.differing):
+        for member_id in sorted(diverged ^ self.diverged_members):
             if (member_id, CORRUPT) in alarms:
-                value = _ALARM_DIVERGED if member_id in differing else _ALARM_ORDINARY
+                value = _ALARM_DIVERGED if member_id in diverged else _ALARM_ORDINARY
                 overlay.pending[ALARM + ALARM_ID.pack(member_id, CORRUPT)] = value
                 overlay.hash_input.append(b"differs" + MEMBER_ID.pack(member_id) + value)
-        self.alarms, self.differing = alarms, differing
+        self.alarms, self.diverged_members = alarms, diverged
         return Done(overlay.revision)
 
     @property
     def corrupt(self) -> bool:
         """Whether a cluster-wide CORRUPT alarm is active, which stops every node."""
-        return any(alarm_type == CORRUPT and member not in self.differing for member, alarm_type in self.alarms)
+        return any(alarm_type == CORRUPT and member not in self.diverged_members for member, alarm_type in self.alarms)
 
     def _alarm_refusal(self, kind: int, payload: bytes) -> RefusalCode | None:
         # The receiving node has already checked the alarms, but an alarm may have been activated since then.
@@ -480,7 +480,7 @@ class StateMachine:
     def _lease_exists(self, lease: int) -> bool:
         return lease in self._leases.records
 
-    def _encode_head(self) -> bytes:
+    def _encode_header(self) -> bytes:
         return StateHeader(
             self.applied_index, self.applied_term, self.revision, self.compact_revision, self.rolling_hash, self._format
         ).encode()
@@ -510,7 +510,7 @@ class StateMachine:
         return Reader(self.store, self.revision, self.compact_revision, swept=swept, listings=self._listings)
 
     def range(self, request: RangeRequest, walk_max: int | None = None) -> RangeResponse:
-        """Serve a range read. `walk_max` limits the number of keys in the range: see `ranges.read_range`."""
+        """Serve a range read. Raise RangeTooLong if the range has more than `walk_max` keys."""
         return read_range(self.reader(), request, walk_max=walk_max)
 
     def read_txn(self, request: TxnRequest) -> TxnResponse:
@@ -600,12 +600,12 @@ class StateMachine:
         members = [(member_id, self._members[member_id]) for member_id in sorted(self._members)]
         yield b"conf " + self.conf
         yield from (b"alarm " + ALARM_ID.pack(*alarm) for alarm in sorted(self.alarms))
-        yield from (b"differs " + MEMBER_ID.pack(member) for member in sorted(self.differing))
+        yield from (b"differs " + MEMBER_ID.pack(member) for member in sorted(self.diverged_members))
         yield from (b"lease " + key + value for key, value in self.store.iterate(LEASES, LEASES_END))
         yield from (b"session " + key + value for key, value in self.store.iterate(SESSIONS, SESSIONS_END))
         yield from (b"auth " + key + value for key, value in self.store.iterate(AUTH, AUTH_END))
         yield from (b"quota " + key + value for key, value in self.store.iterate(QUOTA, QUOTA_END))
-        yield from hashing.dump(self.reader(), self._encode_head(), members)
+        yield from hashing.dump(self.reader(), self._encode_header(), members)
 
 
 def _needs_user(kind: int, payload: bytes) -> bool:

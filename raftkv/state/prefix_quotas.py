@@ -6,7 +6,7 @@ The state machine calls three methods:
     after a command           `update_usage` accounts for the records that the command wrote
     after a log entry         `count_step` counts a batch of keys that predate their quota
 
-The fast path for simple puts calls `charge_put` instead of the first two methods. All changes go to the `Overlay`,
+The fast path for plain puts calls `charge_put` instead of the first two methods. All changes go to the `Overlay`,
 which buffers them in its `pending` dict until they are written to the store.
 
 Each change of a key has a *change id*, which consists of a revision and the change's position in that revision. The

@@ -91,7 +91,7 @@ class Refusal:
 
 
 class Refused(Exception):
-    """A read was refused. Refused commands return a `Refusal` instead."""
+    """Raised for a refused read. A refused command does not raise; it returns a `Refusal`."""
 
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(str(refusal))
@@ -109,8 +109,8 @@ class Done:
 class PutDone:
     """The result of a put without `prev_kv`, whose reply has only a revision.
 
-    Every node creates this cheap result. Only the node that replies to the client builds a PutResponse. Freezing the
-    dataclass would double its construction time.
+    Every node creates this cheap result. Only the node that replies to the client builds a PutResponse. The class is
+    not frozen, because that would double its construction time.
     """
 
     revision: int

@@ -137,7 +137,7 @@ class Leadership(Lock):
         """
         contender = self._leading_contender()
         put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
-        # The comparison holds only while the key that won the election still exists.
+        # Write only if the key that won the election still exists.
         request = kv_pb2.TxnRequest(compare=[contender.guard().compare()], success=[kv_pb2.RequestOp(request_put=put)])
         response = await self._context.call(TXN, request, Purpose.WRITE, timeout)
         if not response.succeeded:

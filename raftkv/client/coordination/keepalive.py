@@ -2,10 +2,10 @@
 
 Each lease is renewed every third of its ttl. If a node does not confirm a renewal within a sixth of the ttl, the client
 immediately opens a stream to another node and resends all unconfirmed renewals. The new stream goes to the leader if
-possible. A follower would have to ask the leader, and a replication backlog could delay the leader's reply.
+possible. Followers forward renewals to the leader, whose reply can wait behind replication traffic.
 
 The client keeps reading the old stream for a while, because that stream may still respond first. A late response
-confirms only the original renewal, not the resent renewal.
+extends the lease from the time at which the original renewal was sent.
 
 If the user lacks permission to renew a lease, the node fails the whole stream without identifying the lease. The client
 marks all leases with an unconfirmed renewal as *suspect*, and starts sending renewals one at a time. At the next
@@ -70,8 +70,8 @@ class _TrackedLease:
     def deadline(self) -> float:
         """The time by which a renewal must be confirmed, or else the lease is lost.
 
-        A lease is *undecided* after a takeover, or after a grant that took longer than the ttl. Such a lease may be
-        alive although `lease.deadline` has passed, so its first renewal gets until `first_deadline`.
+        A lease is *undecided* if this client has adopted it, or if its grant took longer than the ttl. The client does
+        not know whether such a lease has expired, so it waits until `first_deadline` for the first confirmation.
         """
         return self.first_deadline if self.lease.undecided else self.lease.deadline
 
@@ -190,8 +190,8 @@ class LeaseKeepAlive:
         """Renew leases over a stream to `endpoint` until the stream ends or no lease is left.
 
         Args:
-            may_reuse_node: this method resolves the future when the next stream should take over. This stream may still
-                be reading late responses then. The result is False after a gRPC error.
+            may_reuse_node: resolved when the next stream should open, with whether that stream may use the same node.
+                This stream may still be reading late responses then.
         """
         overdue_renewals: _OverdueRenewals = {}
         error: BaseException | None = None

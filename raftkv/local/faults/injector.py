@@ -185,7 +185,7 @@ class Injector:
         for name in self._layout.names:
             channel = self._get_process(name).fault_channel
             channel.settings = self.settings(name)
-            # A node that has never answered might not support fault injection, so wait for it only if it has settings.
+            # Do not wait for a node that has no faults and has never answered. It may not support fault injection.
             if not channel.deliver() and (channel.settings or channel.has_answered) and self._is_running(name):
                 unconfirmed_nodes.append(name)
         return unconfirmed_nodes

@@ -77,12 +77,12 @@ class Probes:
         """Return the types of the active alarms, ignoring CORRUPT alarms that affect only another replica."""
         machine = self._node.machine
         # `differing` holds the members whose state has diverged from the majority's.
-        corrupt_peers = machine.differing - {self._node.node_id}
+        corrupt_peers = machine.diverged_members - {self._node.node_id}
         return sorted({kind for member, kind in machine.alarms if kind != CORRUPT or member not in corrupt_peers})
 
     async def _data_corruption(self) -> str:
         # `differs` is true if this node's own state has diverged, even before an alarm is raised.
-        return "alarm activated: CORRUPT" if CORRUPT in self._alarms() or self._node.machine.differs else ""
+        return "alarm activated: CORRUPT" if CORRUPT in self._alarms() or self._node.machine.is_diverged else ""
 
     async def _serializable_read(self) -> str:
         try:

@@ -107,7 +107,7 @@ class StoreCheck:
             self._renew_store(sender)
         elif greeting.recorded and not raft.store_records:  # this node has no record yet, but the sender has one
             self._conflicting_store_id = greeting.recorded if greeting.recorded != raft.store.id else 0
-            raft.is_replaced = self._conflicting_store_id != 0  # whether this node's disk was replaced
+            raft.is_disk_replaced = self._conflicting_store_id != 0
         self.update()
         return ""
 

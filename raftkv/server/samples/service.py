@@ -83,7 +83,7 @@ class SampleService:
         try:
             while self._node.machine is machine and machine.auth.revision == auth_revision:
                 # `differs` means that this replica has diverged. `corrupt` means a cluster-wide CORRUPT alarm.
-                if machine.differs or (machine.alarms and machine.corrupt):
+                if machine.is_diverged or (machine.alarms and machine.corrupt):
                     raise Corrupt
                 if not sampler.load_step():  # the sample needs more loading
                     yield 0.0

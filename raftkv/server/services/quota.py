@@ -42,10 +42,10 @@ class StorageQuota:
         """Refuse the request if nodes disagree about the data.
 
         Raises:
-            Corrupt: the CORRUPT alarm is active, or this node's state machine has diverged (`machine.differs`).
+            Corrupt: the CORRUPT alarm is active, or this node's state machine has diverged.
         """
         machine = self._node.machine
-        if machine.differs or (machine.alarms and machine.corrupt):
+        if machine.is_diverged or (machine.alarms and machine.corrupt):
             raise Corrupt
 
     async def check_space(self, size: int = 0) -> None:
@@ -87,7 +87,7 @@ class StorageQuota:
         """
         node, inflight = self._node, self._inflight
         machine = node.machine
-        if machine.alarms or machine.differs:
+        if machine.alarms or machine.is_diverged:
             self._check_alarms()
         size = machine.size
         # Until the size of the state has been measured, use the size on disk as an estimate.

@@ -30,7 +30,7 @@ from raftkv.raft.types import (
     Store,
 )
 
-FAST = RaftConfig(heartbeat_ticks=1, election_ticks=10, disk_stall_ticks=10, read_retry_ticks=3, candidate_ticks=3)
+FAST = RaftConfig(heartbeat_ticks=1, election_ticks=10, disk_stall_ticks=10, read_retry_ticks=3, split_vote_ticks=3)
 """Short times keep the tests fast; the proportions are those of the defaults."""
 
 

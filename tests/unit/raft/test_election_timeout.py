@@ -16,7 +16,7 @@ from raftkv.raft.messages import Heartbeat, PreVote
 from raftkv.raft.types import Role
 from tests.unit.raft.harness import FAST, Cluster, Node
 
-SLOW = replace(FAST, heartbeat_ticks=5, election_ticks=60, candidate_ticks=8)
+SLOW = replace(FAST, heartbeat_ticks=5, election_ticks=60, split_vote_ticks=8)
 """Twelve heartbeats in an election timeout leave room for learning."""
 FIRST_PERIOD = FIRST_PERIOD_HEARTBEATS * SLOW.heartbeat_ticks
 SHORTEST = HEARTBEATS_MISSED_MIN * SLOW.heartbeat_ticks

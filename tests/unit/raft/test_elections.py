@@ -243,7 +243,7 @@ def test_split_votes_are_resolved_soon() -> None:
     assert cluster.leader() is None
     assert {cluster[1].role, cluster[2].role} == {Role.CANDIDATE}
     cluster.heal()
-    cluster.tick(2 * FAST.candidate_ticks)
+    cluster.tick(2 * FAST.split_vote_ticks)
     assert cluster.leader() is not None
 
 

@@ -66,7 +66,7 @@ def test_a_late_answer_to_a_pre_vote_goes_by_the_store_of_its_sender() -> None:
         raft.step(1, Heartbeat(term, 0, 0), leader.store)  # the last message comes from another store
         raft.leader_unreachable(1)
     delays = [cluster[voter].raft.candidacy.campaign_delay for voter in (2, 3)]
-    assert min(delays) >= config.evidence_retry_ticks
+    assert min(delays) >= config.pre_vote_resend_ticks
 
 
 def test_a_voter_that_hears_the_leader_reports_doubts_of_others_but_not_all_the_time() -> None:
@@ -131,5 +131,5 @@ def test_a_voter_that_refuses_a_vote_lets_that_election_end_before_its_own() -> 
             node.raft.log.append([Entry(1, term, EntryKind.NORMAL, b"more than the candidate has")])
             node.raft.step(node.id % 4 + 1, shorter)
             assert node.raft.vote == 0
-            assert node.raft.candidacy.campaign_delay >= config.evidence_retry_ticks
+            assert node.raft.candidacy.campaign_delay >= config.pre_vote_resend_ticks
     assert waiting > 0

@@ -27,7 +27,7 @@ from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
 
 EXAMPLES = int(os.environ.get("RAFTKV_TEST_EXAMPLES", "30"))
 CONFIG = replace(
-    FAST, election_ticks=5, candidate_ticks=2, strict_conf_change=False, append_bytes_max=100, cache_bytes_max=300
+    FAST, election_ticks=5, split_vote_ticks=2, strict_conf_change=False, append_bytes_max=100, cache_bytes_max=300
 )
 NODES = st.integers(1, 5)
 

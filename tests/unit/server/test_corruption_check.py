@@ -35,14 +35,14 @@ def judged(hashes, voters=VOTERS, voters_on_record=None):
 @pytest.mark.parametrize("odd", VOTERS)
 def test_the_one_that_differs_is_found_whoever_leads(odd):
     finding = judged({node: 5 if node == odd else 8 for node in VOTERS})
-    assert (finding.correct, finding.differing, finding.all_equal) == (8, (odd,), False)
+    assert (finding.correct, finding.diverged_members, finding.all_equal) == (8, (odd,), False)
 
 
 def test_without_a_majority_of_all_voters_nobody_is_accused():
-    assert judged({1: 5, 2: 8}).differing == ()
-    assert judged({1: 5, 2: 6, 3: 7}).differing == ()
+    assert judged({1: 5, 2: 8}).diverged_members == ()
+    assert judged({1: 5, 2: 6, 3: 7}).diverged_members == ()
     five = judged({1: 8, 2: 8, 3: 5}, voters=(1, 2, 3, 4, 5))
-    assert (five.correct, five.differing, five.all_equal) == (None, (), False)
+    assert (five.correct, five.diverged_members, five.all_equal) == (None, (), False)
 
 
 def test_a_voter_whose_store_does_not_count_has_no_say():
@@ -185,7 +185,7 @@ def test_one_that_differs_is_told_and_marked_and_the_others_go_on(cluster, odd):
     for node in VOTERS:
         cluster[node].apply(CommandKind.PUT, put(b"odd" if node == odd else b"same"))
     assert compare(cluster)
-    assert [cluster[node].machine.differs for node in VOTERS] == [node == odd for node in VOTERS]
+    assert [cluster[node].machine.is_diverged for node in VOTERS] == [node == odd for node in VOTERS]
     assert not compare(cluster)  # a leader steps down when its alarm is on
     assert [what for what, _ in cluster[odd].log] == ["differ"]
     for node in VOTERS:
@@ -209,7 +209,7 @@ def test_two_that_disagree_while_the_third_is_down_change_nothing(cluster):
         cluster[node].apply(CommandKind.PUT, put(b"%d" % node))
     assert not compare(cluster)
     assert ("disagree", 1) in cluster[1].log
-    assert not any(cluster[node].machine.differs for node in VOTERS)
+    assert not any(cluster[node].machine.is_diverged for node in VOTERS)
 
 
 def mark_third(cluster):

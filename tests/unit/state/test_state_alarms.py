@@ -124,7 +124,7 @@ def test_only_an_operators_alarm_corrupt_stops_all_replicas() -> None:
     _, put = run(machine, found, PUT)
     assert isinstance(put, PutDone)
     assert machine.alarms == {(7, CORRUPT)}
-    assert StateMachine(store).differing == {7}
+    assert StateMachine(store).diverged_members == {7}
     _, full = run(machine, alarm(AlarmRequest.ACTIVATE, 9, NOSPACE), PUT)
     assert code(full) is RefusalCode.NO_SPACE
     _, _, refused = run(machine, alarm(AlarmRequest.ACTIVATE, 7, CORRUPT), found, PUT)
@@ -132,4 +132,4 @@ def test_only_an_operators_alarm_corrupt_stops_all_replicas() -> None:
     assert StateMachine(store).corrupt
     run(machine, alarm(AlarmRequest.DEACTIVATE, 0, NONE))
     assert not machine.alarms
-    assert not StateMachine(store).differing
+    assert not StateMachine(store).diverged_members
