@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 
@@ -29,6 +28,7 @@ from raftkv.client import (
     Unavailable,
 )
 from tests.integration.test_coordination_etcd import Etcd
+from tests.ports import own_port
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
@@ -241,8 +241,6 @@ async def test_a_frozen_member_is_left_behind(etcd):
 
 
 async def test_nobody_there_is_unavailable_in_time():
-    with socket.create_server(("127.0.0.1", 0)) as holder:
-        port = holder.getsockname()[1]
-    async with AsyncClient(f"127.0.0.1:{port}") as client:
+    async with AsyncClient(f"127.0.0.1:{own_port()}") as client:
         with pytest.raises(Unavailable):
             await client.put("k", "v", timeout=0.5)

@@ -14,7 +14,7 @@ import pytest
 
 import raftkv
 from raftkv.local import LocalCluster
-from raftkv.local.ports import reserve_free
+from tests.ports import own_port
 
 pytestmark = pytest.mark.integration
 
@@ -27,9 +27,7 @@ class Spare:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        free = reserve_free(2, "127.0.0.1")
-        self.client, self.peer = (f"127.0.0.1:{port}" for port in free.ports)
-        free.release()
+        self.client, self.peer = (f"127.0.0.1:{own_port()}" for _ in range(2))
 
     def command(self, name: str, *arguments: str) -> list[str]:
         listen = ("--listen-client", self.client, "--listen-peer", self.peer)

@@ -15,6 +15,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 import raftkv
 from raftkv.local import LocalCluster
+from tests.ports import own_port
 
 pytestmark = pytest.mark.integration
 
@@ -69,8 +70,7 @@ def test_a_node_lives_and_ends_without_streams(tmp_path: Path, closed: str) -> N
 
 
 def test_a_node_listens_on_several_addresses(tmp_path: Path) -> None:
-    with contextlib.ExitStack() as stack:
-        ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)]
+    ports = [own_port() for _ in range(3)]
     urls = f"http://127.0.0.1:{ports[0]},http://127.0.0.1:{ports[1]}"
     words = [*NODE, "--name", "n1", "--data-dir", str(tmp_path), "--listen-client-urls", urls]
     node = subprocess.Popen([*words, "--listen-peer-urls", f"http://127.0.0.1:{ports[2]}"])

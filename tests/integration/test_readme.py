@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import re
 import subprocess
 import sys
@@ -12,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.local import LocalCluster
-from raftkv.local.errors import PortInUse
-from raftkv.local.ports import reserve_fixed
+from tests.ports import free_row
 
 # A session of a dozen commands, on a busy machine of seconds each.
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -65,22 +63,11 @@ def test_pytest_example(number: int, tmp_path: Path) -> None:
     assert "1 passed" in run([sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"], tmp_path)
 
 
-def free_ports(count: int) -> int:
-    """The first of so many in a row. Anywhere: others who look for them at this moment do not find the same."""
-    while True:
-        first = random.randrange(20000, 30000 - count)
-        try:
-            reserve_fixed([(first + number, "") for number in range(count)]).release()
-        except PortInUse:
-            continue
-        return first
-
-
 def test_commands(tmp_path: Path) -> None:
     """The session with `raftkv cluster kill`, on free ports and in a folder of the test's own."""
     block = next(text for text in CONSOLE if "raftkv cluster kill" in text)
     commands = [line.removeprefix("$ ").split("#")[0].strip() for line in block.splitlines()]
-    base = free_ports(10)
+    base = free_row(10)
     adapted = []
     for command in commands:
         command = re.sub(r"^raftkv cluster (\w+)", rf"raftkv cluster \1 --dir {tmp_path}/cluster", command)

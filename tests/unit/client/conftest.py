@@ -18,6 +18,7 @@ import pytest
 
 from raftkv._pb import cluster_pb2, kv_pb2, maintenance_pb2
 from raftkv.client import AsyncClient, Timeout
+from tests.ports import own_port
 
 Script = Callable[[str, Any, Any], Awaitable[Any]]
 
@@ -56,7 +57,7 @@ class FakeNode:
     async def start(self) -> None:
         self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0), *self.options])
         self._server.add_generic_rpc_handlers(tuple(self._handlers()))
-        self.port = self._server.add_insecure_port(f"127.0.0.1:{self.port}")
+        self.port = self._server.add_insecure_port(f"127.0.0.1:{self.port or own_port()}")
         assert self.port, "the port is taken"
         await self._server.start()
 
@@ -259,7 +260,7 @@ class Proxy:
         return f"127.0.0.1:{self.port}"
 
     async def start(self) -> None:
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+        self._server = await asyncio.start_server(self._accept, "127.0.0.1", own_port())
         self.port = self._server.sockets[0].getsockname()[1]
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -25,12 +25,12 @@ from raftkv.local import (
     PortInUse,
     TopologyMismatch,
     UnknownNode,
-    ports,
 )
 from raftkv.local.errors import ClusterUnreachable
 from raftkv.local.layout import LOCK_FILE, UPGRADE_LOCK_FILE, Layout, nodes_from_port
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import remove_cluster, take_lock
+from tests.ports import free_row
 
 STANDIN = (sys.executable, str(Path(__file__).with_name("standin.py")))
 
@@ -222,9 +222,7 @@ async def test_a_kept_directory_is_taken_up_again_with_the_same_ports(tmp_path: 
 
 
 async def test_a_fixed_port_that_is_taken_is_named_and_nothing_starts(tmp_path: Path) -> None:
-    free = ports.reserve_free(1)  # not an ephemeral port, which any outgoing connection could take
-    (port,) = free.ports
-    free.release()
+    port = free_row(2) + 1
     with socket.create_server(("127.0.0.1", port)):
         cluster = AsyncLocalCluster(2, directory=tmp_path / "c", base_port=port - 1, command=STANDIN)
         with pytest.raises(PortInUse, match=rf"port {port} .*\(n1, peers\)"):

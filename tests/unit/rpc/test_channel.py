@@ -16,6 +16,7 @@ from raftkv.rpc import dialing
 from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
+from tests.ports import own_port
 
 LIMITS = Limits(message_bytes_max=1 << 30)
 
@@ -44,7 +45,7 @@ class Peer:
             "Chat": grpc.stream_stream_rpc_method_handler(self._chat),
         }
         self.server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("T", handlers),))
-        self.port = self.server.add_insecure_port(f"127.0.0.1:{self.port}")
+        self.port = self.server.add_insecure_port(f"127.0.0.1:{self.port or own_port()}")
         await self.server.start()
 
     async def stop(self) -> None:

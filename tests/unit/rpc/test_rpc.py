@@ -16,6 +16,7 @@ from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection, dial
 from raftkv.rpc.limits import BETWEEN_NODES, Limits
 from raftkv.rpc.server import Handler, Server
+from tests.ports import own_port
 
 ECHO = "/test.Echo/Echo"
 
@@ -27,16 +28,10 @@ async def echo(call: Call) -> None:
         await call.drain()
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port: int = server.getsockname()[1]
-        return port
-
-
 @asynccontextmanager
 async def serving(handlers: Mapping[str, Handler], limits: Limits = BETWEEN_NODES) -> AsyncIterator[str]:
     server = Server(handlers, limits)
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{own_port()}"
     await server.bind(address)
     await server.start()
     try:

@@ -15,15 +15,11 @@ import pytest
 from raftkv.server.health import leader_probe
 from raftkv.server.health.leader_probe import LeaderProbe, is_process_gone
 from raftkv.server.peers.incoming import IncomingStreams
+from tests.ports import own_port
 
 
 async def is_gone(port: int) -> bool:
     return await is_process_gone(f"127.0.0.1:{port}", lambda: False)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])
 
 
 async def test_a_process_that_listens_is_not_gone() -> None:
@@ -33,13 +29,13 @@ async def test_a_process_that_listens_is_not_gone() -> None:
 
 async def test_a_process_that_no_longer_listens_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)  # the machine may stand still
-    assert await is_gone(free_port())
+    assert await is_gone(own_port())
 
 
 async def test_a_socket_that_is_closed_last_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that is being killed closes one socket after the other: it accepts, then resets, then refuses."""
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)  # the machine may stand still
-    server = socket.create_server(("127.0.0.1", 0))
+    server = socket.create_server(("127.0.0.1", own_port()))
     probing = asyncio.create_task(is_gone(server.getsockname()[1]))
     async with asyncio.timeout(10):
         while not select.select([server], [], [], 0)[0]:  # noqa: ASYNC110 - there is no event to wait for
@@ -63,7 +59,7 @@ async def test_one_connection_shows_that_a_process_lives(monkeypatch: pytest.Mon
 async def test_a_process_with_an_open_stream_is_not_gone_though_its_port_refuses(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    address, streams = f"127.0.0.1:{free_port()}", {2}
+    address, streams = f"127.0.0.1:{own_port()}", {2}
     assert not await is_process_gone(address, lambda: 2 in streams)
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
     probing = asyncio.create_task(is_process_gone(address, lambda: 2 in streams))
@@ -87,7 +83,7 @@ async def test_a_process_may_listen_at_any_address_of_its_host(monkeypatch: pyte
         return ["127.0.0.2", "127.0.0.1"]
 
     monkeypatch.setattr(leader_probe, "addresses_of", two)
-    with socket.create_server(("127.0.0.1", 0)) as server:
+    with socket.create_server(("127.0.0.1", own_port())) as server:
         port = server.getsockname()[1]
         assert not await is_gone(port)
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)
@@ -115,7 +111,7 @@ class Node:
 
     def __init__(self) -> None:
         self.raft = SimpleNamespace(node_id=1, leader=2, term=3)
-        self.address: str | None = f"127.0.0.1:{free_port()}"
+        self.address: str | None = f"127.0.0.1:{own_port()}"
         self.is_connected = self.is_stopping = False
         self.tasks: list[asyncio.Task[None]] = []
         self.gone: list[int] = []

@@ -11,6 +11,7 @@ import pytest
 from raftkv.server import listeners
 from raftkv.server.config import NodeConfig
 from raftkv.server.listeners import BindError
+from tests.ports import own_port
 
 
 def config(directory: Path) -> NodeConfig:
@@ -19,9 +20,7 @@ def config(directory: Path) -> NodeConfig:
 
 async def test_a_free_port_is_bound(tmp_path: Path) -> None:
     server = listeners.client_server(config(tmp_path))
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = own_port()
     assert await listeners.bind(server, f"127.0.0.1:{port}", "listen_client") == port
     await server.stop(0)
 
@@ -45,9 +44,7 @@ async def test_what_a_host_stands_for_is_listened_on(tmp_path: Path, host: str) 
     if host == "[::]" and not has_ipv6():
         host = "0.0.0.0"
     server = listeners.client_server(config(tmp_path))
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = own_port()
     families = {found[0] for found in socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)}
     if host == "[::]":
         families.add(socket.AF_INET)

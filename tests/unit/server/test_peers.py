@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import socket
 from collections.abc import AsyncIterator, Coroutine
 from typing import Any, cast
 
@@ -23,6 +22,7 @@ from raftkv.server.peers import codec, link_log, links
 from raftkv.server.peers.greeting import Greeting
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import Link, Peers
+from tests.ports import own_port
 
 
 def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
@@ -141,8 +141,7 @@ async def test_a_peer_that_never_reads_has_its_stream_reset(monkeypatch: pytest.
 async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer has two addresses. One does not resolve, and on the other a server starts after a while."""
     monkeypatch.setattr(link_log, "PATIENCE_S", 0.2)
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        address = f"127.0.0.1:{server.getsockname()[1]}"
+    address = f"127.0.0.1:{own_port()}"
 
     async def take(call: Call) -> None:
         call.accept()
