@@ -16,7 +16,8 @@ from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.call import Call
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.server import Server
-from tests.unit.rpc.test_rpc import ECHO, connected, echo, free_port
+from tests.ports import own_port
+from tests.unit.rpc.test_rpc import ECHO, connected, echo
 
 HEALTH = "/test.Health/Check"
 
@@ -25,7 +26,7 @@ HEALTH = "/test.Health/Check"
 async def room_for(connections: int) -> AsyncIterator[tuple[Server, str]]:
     serving = Server({ECHO: echo, HEALTH: echo})
     serving.connections_max, serving.served_when_full = connections, frozenset((HEALTH,))
-    address = f"127.0.0.1:{free_port()}"
+    address = f"127.0.0.1:{own_port()}"
     await serving.bind(address)
     await serving.start()
     try:
