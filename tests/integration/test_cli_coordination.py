@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from raftkv.client import Client
@@ -417,9 +418,9 @@ def test_signals_go_to_the_command(terminal: Terminal, client: Client) -> None:
     terminal.wait_for("started")
     holder.send_signal(signal.SIGTERM)
     assert ended(holder)[:2] == (5, "terminated\n")
-    (terminal.directory / "started").unlink()
-    holder = terminal.start("lock", "passed", "--", "sh", "-c", "touch started; sleep 1000")
-    terminal.wait_for("started")
+    # Without a shell, which can lose a SIGINT that arrives between two of its commands.
+    holder = terminal.start("lock", "passed", "--", "sleep", "1000")
+    until(lambda: [each.name() for each in psutil.Process(holder.pid).children()] == ["sleep"], "the command's start")
     holder.send_signal(signal.SIGINT)
     assert ended(holder) == (130, "", "")
     assert not left_behind(client, before)
