@@ -126,7 +126,7 @@ class Worker:
                 write_task.cancel()
                 await asyncio.gather(write_task, return_exceptions=True)
             write_task.result()
-        if self._rng.random() < 0.3:
+        if not guards or self._rng.random() < 0.3:  # a deliberate mistake must show even in a run with few rounds
             await asyncio.sleep(10 * _PAUSE_S)
             await write()  # simulates a holder that was paused after it had checked its lock
 
