@@ -1,7 +1,8 @@
-"""What the rolling hash, by which replicas are compared, adds to the nodes' processor time for a put.
+"""What the comparison of replicas, and the rolling hash that it reads, add to a node's processor time for a put.
 
-The hash cannot be switched off, and its cost is below the noise of a cluster. So a cluster gives the time of a put and
-the size of an entry, and the hash of such an entry is timed alone. The comparison itself is three messages in 20 s.
+Neither can be switched off, and their cost is below the noise of a cluster. So a cluster gives the time of a put and
+the size of an entry, and the work for such an entry is timed alone. The hash is part of the state's format, and also
+answers etcd's Hash call. The comparison remembers the hash of each entry, and sends three messages in 20 s.
 """
 
 from __future__ import annotations
@@ -26,15 +27,16 @@ SHARE_GOAL = 0.01
 REPEATS = 2000
 
 
-def hash_s(put_count: int, value_bytes: int) -> float:
-    """Return the time that one node needs to hash an entry of `put_count` puts."""
+def entry_costs_s(put_count: int, value_bytes: int) -> dict[str, float]:
+    """Return the time that a node needs to hash an entry of `put_count` puts, and to remember that hash."""
     machine, chain = StateMachine(MemoryStore()), hashing.chain
     puts = [PutRequest(key=b"load/%02d/%06d" % (each, each), value=bytes(value_bytes)) for each in range(put_count)]
     commands = tuple(Command(seq, CommandKind.PUT, put.SerializeToString()) for seq, put in enumerate(puts))
     hash_input: list[bytes] = []
     with mock.patch.object(hashing, "chain", lambda *arguments: hash_input.extend(arguments[-1]) or 0):
         machine.apply_many([(1, 1, [Group(1, 1, commands)])])
-    return timeit.timeit(lambda: machine.hashes.add((1, chain(0, 1, 1, hash_input))), number=REPEATS) / REPEATS
+    parts = {"hash": lambda: chain(0, 1, 1, hash_input), "comparison": lambda: machine.hashes.add((1, 1))}
+    return {name: timeit.timeit(part, number=REPEATS) / REPEATS for name, part in parts.items()}
 
 
 async def progress(cluster: AsyncLocalCluster) -> tuple[float, int]:
@@ -58,13 +60,13 @@ async def main() -> int:
         cpu_after_s, last_index = await progress(cluster)
         report.add("lost", len((await load.verify(client)).lost))
     puts_per_entry = max(1, round(len(load.writes) / (last_index - first_index)))
-    put_us = (cpu_after_s - cpu_before_s) / len(load.writes) * 1e6
-    hash_us = hash_s(puts_per_entry, options.value_bytes) / puts_per_entry * 1e6
-    report.add("raftkv", {"puts_per_entry": puts_per_entry, "put_us": put_us, "hash_us": hash_us})
-    report.line(
-        f"{puts_per_entry} puts in an entry; a node needs {put_us:.0f} µs for a put, {hash_us:.2f} µs to hash it"
-    )
-    report.goal(f"the hash costs at most 1 % of a put: {hash_us / put_us:.2%}", hash_us <= SHARE_GOAL * put_us)
+    put_s = (cpu_after_s - cpu_before_s) / len(load.writes)
+    costs_s = entry_costs_s(puts_per_entry, options.value_bytes)
+    shares = {name: cost_s / puts_per_entry / put_s for name, cost_s in costs_s.items()}
+    report.add("raftkv", {"puts_per_entry": puts_per_entry, "put_s": put_s, "shares": shares})
+    report.line(f"{puts_per_entry} puts in an entry; a node needs {put_s * 1e6:.0f} µs for a put")
+    for name, share in shares.items():
+        report.goal(f"the {name} costs at most 1 % of a put: {share:.3%}", share <= SHARE_GOAL)
     return report.finish()
 
 
