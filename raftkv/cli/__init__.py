@@ -84,7 +84,8 @@ class LazyGroup(SuggestingGroup):
         if cmd_name in _NOT_ON_WINDOWS and find_spec("fcntl") is None:
             text = f"`raftkv {cmd_name}` needs Linux or macOS; on Windows, run it in WSL or Docker"
             raise click.ClickException(text)
-        module, _, attribute = entry[1].partition(":")
+        _, location, _ = entry
+        module, _, attribute = location.partition(":")
         command: click.Command = getattr(import_module(f"raftkv.cli.{module}"), attribute)
         return command
 
@@ -94,7 +95,7 @@ class LazyGroup(SuggestingGroup):
 
         commands = [CompletionItem(name, help=text) for name, (_, _, text) in _COMMANDS.items()]
         return [
-            *(each for each in commands if each.value.startswith(incomplete)),
+            *(item for item in commands if item.value.startswith(incomplete)),
             *click.Command.shell_complete(self, ctx, incomplete),
         ]
 
@@ -166,8 +167,8 @@ def run(arguments: list[str] | None = None) -> int:
 
 def _exit_code(error: Exception) -> int:
     """Return the exit code for an error. Class names are compared, because importing the SDK's errors is slow."""
-    names = {kind.__name__ for kind in type(error).__mro__} if _is_raftkv_error(error) else set()
-    # `perhaps_done` is true if the client was closed during a write that may have been applied.
+    names = {cls.__name__ for cls in type(error).__mro__} if _is_raftkv_error(error) else set()
+    # The SDK's `Closed` error sets `perhaps_done` if the client was closed during a write that may have been applied.
     if "OutcomeUnknown" in names or getattr(error, "perhaps_done", False):
         return EXIT_OUTCOME_UNKNOWN
     return 2 if type(error).__name__ == "ConfigError" else 1
@@ -181,5 +182,5 @@ def _format_error(error: Exception) -> str:
 
 
 def _is_raftkv_error(error: Exception) -> bool:
-    """Return whether the class of the error, or one of its base classes, is raftkv's."""
-    return any(kind.__module__.startswith("raftkv.") for kind in type(error).__mro__)
+    """Return whether the class of the error, or one of its base classes, is defined in raftkv."""
+    return any(cls.__module__.startswith("raftkv.") for cls in type(error).__mro__)

@@ -39,7 +39,7 @@ def print_response(
         field_lines = [
             f'"{name}" : {_format_field(cell)}' for row in rows for name, cell in zip(columns, row, strict=True)
         ]
-        fields.show([*fields.header(response.header), *field_lines])
+        fields.print_lines([*fields.format_header(response.header), *field_lines])
     elif settings.output == "table" and columns:
         # For example, "RangeEnd" becomes "RANGE END".
         titles = [re.sub("(?<=.)(?=[A-Z])", " ", name).upper() for name in columns]
@@ -56,4 +56,8 @@ def _format_field(cell: Cell) -> str:
 def _format_table_cell(cell: Cell, hex_: bool) -> str:
     if isinstance(cell, int):
         return _format_field(cell)
-    return output.cell_text(cell, hex_=hex_) if isinstance(cell, bytes) else output.cell_text(cell.encode(), hex_=False)
+    return (
+        output.printable_text(cell, hex_=hex_)
+        if isinstance(cell, bytes)
+        else output.printable_text(cell.encode(), hex_=False)
+    )

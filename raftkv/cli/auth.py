@@ -1,7 +1,7 @@
 """The commands `auth`, `user` and `role`, with etcdctl's options and output.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-`call` sends one request to the cluster. Its `Purpose` argument determines how the request is routed and retried.
+The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import click
 from raftkv._pb import auth_pb2
 from raftkv.cli import output
 from raftkv.cli.answers import print_response
-from raftkv.cli.calls import call
+from raftkv.cli.calls import call_cluster
 from raftkv.cli.options import Settings, SuggestingGroup, client_command
 from raftkv.cli.passwords import hide_password, hide_password_in_name, read_new_password
 from raftkv.cli.ranges import range_of
@@ -37,7 +37,7 @@ def _validate_name(ctx: click.Context, param: click.Parameter, value: str) -> st
 
 _user_argument = click.argument("user_name", metavar="USER", callback=_validate_name)
 _role_argument = click.argument("role_name", metavar="ROLE", callback=_validate_name)
-# Accepted for compatibility with scripts written for etcdctl.
+# --interactive is accepted for compatibility with scripts written for etcdctl.
 _interactive_option = click.option("--interactive", type=bool, default=True, hidden=True)
 _prefix_option = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 _from_key_option = click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY.")
@@ -57,17 +57,19 @@ def enable(settings: Settings) -> None:
     """Require clients to authenticate. The user root must exist; it is granted the role root."""
     request = auth_pb2.AuthEnableRequest()
     try:
-        response = call(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
+        response = call_cluster(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
     except InvalidRequest as error:
         if error.code == "ROOT_USER_MISSING":
             raise click.ClickException(f"{error.message}; add it with `raftkv user add root`") from None
         if error.code != "ROOT_ROLE_MISSING":
             raise
         # The user "root" lacks the role "root". Create the role if necessary, grant it, and retry.
-        if ROOT not in call(settings, methods.ROLE_LIST, auth_pb2.AuthRoleListRequest()).roles:
-            call(settings, methods.ROLE_ADD, auth_pb2.AuthRoleAddRequest(name=ROOT), Purpose.WRITE)
-        call(settings, methods.USER_GRANT_ROLE, auth_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT), Purpose.WRITE)
-        response = call(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
+        if ROOT not in call_cluster(settings, methods.ROLE_LIST, auth_pb2.AuthRoleListRequest()).roles:
+            call_cluster(settings, methods.ROLE_ADD, auth_pb2.AuthRoleAddRequest(name=ROOT), Purpose.WRITE)
+        call_cluster(
+            settings, methods.USER_GRANT_ROLE, auth_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT), Purpose.WRITE
+        )
+        response = call_cluster(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
     print_response(settings, response, ["Authentication Enabled"])
 
 
@@ -82,7 +84,7 @@ def disable(settings: Settings) -> None:
 @client_command
 def status(settings: Settings) -> None:
     """Show whether authentication is on."""
-    response = call(settings, methods.AUTH_STATUS, auth_pb2.AuthStatusRequest())
+    response = call_cluster(settings, methods.AUTH_STATUS, auth_pb2.AuthStatusRequest())
     enabled, revision = str(response.enabled).lower(), str(response.authRevision)
     lines = [f"Authentication Status: {enabled}", f"AuthRevision: {revision}"]
     print_response(settings, response, lines, ("Enabled", "AuthRevision"), [(response.enabled, response.authRevision)])
@@ -109,9 +111,9 @@ def user_add(
     """Add a user. Prompts for the password on a terminal; otherwise reads it from the first line of stdin."""
     if no_password and new_user_password is not None:
         raise click.UsageError("--no-password and --new-user-password are mutually exclusive; choose one")
-    # USER may have the form NAME:PASSWORD.
+    # USER may have the form NAME:PASSWORD. It is split only if no option has supplied the password.
     name, password = split_user(user_name, "" if no_password else new_user_password)
-    check_text("USER", name)
+    check_text("USER", name)  # raises if the text is empty or is not valid UTF-8
     if password is None:
         password = read_new_password(name, interactive=interactive)
     if not no_password:
@@ -148,7 +150,7 @@ def user_delete(settings: Settings, user_name: str) -> None:
 @client_command
 def user_get(settings: Settings, user_name: str, detail: bool) -> None:
     """Show the roles of a user."""
-    response = call(settings, methods.USER_GET, auth_pb2.AuthUserGetRequest(name=user_name))
+    response = call_cluster(settings, methods.USER_GET, auth_pb2.AuthUserGetRequest(name=user_name))
     lines = [f"User: {user_name}", *([] if detail else [" ".join(("Roles:", *response.roles))])]
     print_response(settings, response, lines, ("Role",), [(name,) for name in response.roles])
     for name in response.roles if detail else ():
@@ -161,7 +163,7 @@ def user_get(settings: Settings, user_name: str, detail: bool) -> None:
 @client_command
 def user_list(settings: Settings) -> None:
     """List all users."""
-    response = call(settings, methods.USER_LIST, auth_pb2.AuthUserListRequest())
+    response = call_cluster(settings, methods.USER_LIST, auth_pb2.AuthUserListRequest())
     print_response(settings, response, response.users, ("User",), [(name,) for name in response.users])
 
 
@@ -227,7 +229,7 @@ def role_get(settings: Settings, role_name: str) -> None:
 @client_command
 def role_list(settings: Settings) -> None:
     """List all roles."""
-    response = call(settings, methods.ROLE_LIST, auth_pb2.AuthRoleListRequest())
+    response = call_cluster(settings, methods.ROLE_LIST, auth_pb2.AuthRoleListRequest())
     print_response(settings, response, response.roles, ("Role",), [(name,) for name in response.roles])
 
 
@@ -247,7 +249,7 @@ def grant_permission(
     permission = auth_pb2.Permission(permType=PERMISSION_TYPES[access], key=start, range_end=end)
     request = auth_pb2.AuthRoleGrantPermissionRequest(name=role_name, perm=permission)
     _write_and_confirm(settings, methods.ROLE_GRANT_PERMISSION, request, f"Role {role_name} updated")
-    # An empty KEY may be an accident, such as an unset shell variable.
+    # An empty KEY may be an accident, such as an unset shell variable. FROM_KEY as the end means "no upper bound".
     if not key and end == FROM_KEY:
         click.echo("Warning: KEY is empty, so this permission is for all keys", err=True)
 
@@ -284,12 +286,12 @@ def _permission_range(key: str, range_end: str | None, prefix: bool, from_key: b
 
 
 def _write_and_confirm(settings: Settings, method: methods.Method[Any, Any], request: Any, confirmation: str) -> None:
-    print_response(settings, call(settings, method, request, Purpose.WRITE), [confirmation])
+    print_response(settings, call_cluster(settings, method, request, Purpose.WRITE), [confirmation])
 
 
 def _show_role(settings: Settings, name: str) -> None:
     try:
-        response = call(settings, methods.ROLE_GET, auth_pb2.AuthRoleGetRequest(role=name))
+        response = call_cluster(settings, methods.ROLE_GET, auth_pb2.AuthRoleGetRequest(role=name))
     except InvalidRequest as error:
         if name != ROOT or error.code != "ROLE_NOT_FOUND":
             raise
@@ -312,12 +314,12 @@ def _role_lines(settings: Settings, name: str, permissions: Sequence[auth_pb2.Pe
         for permission in permissions:
             if permission.permType in (kind, auth_pb2.Permission.READWRITE):
                 is_prefix = permission.key and permission.range_end == prefix_end(permission.key)
-                note = f" (prefix {output.cell_text(permission.key, hex_=settings.hex)})" if is_prefix else ""
+                note = f" (prefix {output.printable_text(permission.key, hex_=settings.hex)})" if is_prefix else ""
                 yield f"\t{_range_text(settings, permission.key, permission.range_end)}{note}"
 
 
 def _range_text(settings: Settings, start: bytes, end: bytes) -> str:
-    start_text, end_text = (output.cell_text(key, hex_=settings.hex) for key in (start, end))
+    start_text, end_text = (output.printable_text(key, hex_=settings.hex) for key in (start, end))
     if not end:
         return start_text
     return f"[{start_text}, <open ended>" if end == FROM_KEY else f"[{start_text}, {end_text})"

@@ -13,10 +13,10 @@ import click
 
 
 @contextlib.contextmanager
-def seekable(file: Path, directory: Path | None = None) -> Iterator[Path]:
+def seekable_backup(file: Path, directory: Path | None = None) -> Iterator[Path]:
     """Yield the path of a seekable backup file: `file` itself, or a temporary copy if `file` is a pipe or stdin.
 
-    In errors from the `with` body, the copy's path is replaced by `file`.
+    If an error from the `with` body mentions the copy's path, the message is rewritten to mention `file` instead.
 
     Args:
         file: the backup, or "-" for stdin.

@@ -27,7 +27,7 @@ WriteFunction = Callable[[bytes], None]
 
 
 @contextlib.contextmanager
-def destination(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
+def backup_writer(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
     """Yield a function that writes backup data to `path`. If the `with` body raises, the partial file is removed.
 
     Raises:
@@ -45,11 +45,11 @@ def destination(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
     with _translate_os_errors(path):
         file = None
         try:
-            # Delay signals until `file` is assigned, so that the `finally` clause can remove FILE.part.
+            # `NewFile` creates FILE.part. Delay signals until `file` is assigned, so that `finally` can remove it.
             with signals_delayed():
                 file = NewFile(path, replace=overwrite)
             yield file.write
-            file.finish()
+            file.finish()  # renames FILE.part to FILE
         finally:
             if file is not None:
                 file.discard()  # does nothing after `finish`
@@ -65,7 +65,7 @@ def _stream_context(path: Path) -> contextlib.AbstractContextManager[int] | None
     if str(path) == "-":
         return contextlib.nullcontext(_stdout_descriptor())
     descriptor = _descriptor_of(path)
-    # A standard stream that was closed at startup now points to /dev/null.
+    # If a standard stream was closed at startup, raftkv has pointed it to /dev/null, where the backup would be lost.
     if descriptor is not None and standard_streams.was_closed(descriptor):
         raise click.UsageError(f"cannot write the backup: {path} is closed")
     if descriptor is not None:

@@ -36,17 +36,17 @@ T = TypeVar("T")
 
 # Direct channels to one endpoint use the SDK's gRPC options, and ignore HTTP proxy settings in the environment.
 CHANNEL_ARGUMENTS = (*CHANNEL_OPTIONS.items(), ("grpc.enable_http_proxy", 0))
+_NO_TOKEN: TokenMetadata = ()  # the gRPC metadata of a call without an auth token
 # (endpoint, credentials) -> the gRPC metadata that carries the auth token
 _token_cache: dict[tuple[str, Credentials], TokenMetadata] = {}
 
 
-def client_of(settings: Settings) -> AsyncClient:
+def create_client(settings: Settings) -> AsyncClient:
     """Create an SDK client for the cluster configured in `settings`."""
-    # `settings.access` contains the TLS settings, the user name and the password.
-    return AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.access)
+    return AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
 
 
-def call(
+def call_cluster(
     settings: Settings, method: Method[RequestT, ResponseT], request: RequestT, purpose: Purpose = Purpose.READ
 ) -> ResponseT:
     """Make one call to the cluster and return the response. SDK errors propagate to the caller.
@@ -56,13 +56,13 @@ def call(
     """
 
     async def make_call() -> ResponseT:
-        async with client_of(settings) as client:
+        async with create_client(settings) as client:
             return await client.call(method, request, purpose)
 
-    return run(make_call())
+    return run_coroutine(make_call())
 
 
-def run(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
     """Run the asynchronous part of a command. Ctrl-C cancels it and raises KeyboardInterrupt."""
     return _runner().run(coroutine)
 
@@ -75,12 +75,12 @@ def _runner() -> asyncio.Runner:
     return runner
 
 
-def endpoints_of(settings: Settings) -> tuple[str, ...]:
+def endpoint_addresses(settings: Settings) -> tuple[str, ...]:
     """Return the configured endpoints as `host:port` strings."""
     return resolve_endpoints(settings.endpoints, tls=settings.tls is not None)
 
 
-def channel(settings: Settings, endpoint: str) -> grpc.Channel:
+def open_channel(settings: Settings, endpoint: str) -> grpc.Channel:
     """Open a synchronous gRPC channel to one endpoint."""
     if settings.tls is None:
         return grpc.insecure_channel(endpoint, options=CHANNEL_ARGUMENTS)
@@ -100,11 +100,11 @@ def call_endpoint(
     if method.path == STATUS.path:
         # Try without a token first. Logging in may need a quorum, and status matters most when quorum is lost.
         with contextlib.suppress(AuthError):
-            return attempt(())
-    return with_token(settings, endpoint, attempt)
+            return attempt(_NO_TOKEN)
+    return call_with_auth_token(settings, endpoint, attempt)
 
 
-def with_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetadata], T]) -> T:
+def call_with_auth_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetadata], T]) -> T:
     """Call `attempt` with the auth token metadata for `endpoint`, and return its result.
 
     This function logs in if no token is cached, or if the node rejects the cached token. If the user gave no
@@ -112,14 +112,14 @@ def with_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetada
     """
     credentials = settings.credentials
     if credentials is None:
-        return attempt(())
+        return attempt(_NO_TOKEN)
     if (endpoint, credentials) in _token_cache:
         with contextlib.suppress(AuthError):
             return attempt(_token_cache[endpoint, credentials])
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
-    metadata: TokenMetadata = ()
+    metadata = _NO_TOKEN
     try:
-        metadata = ((TOKEN_HEADER, _call_with_metadata(settings, endpoint, AUTHENTICATE, request, ()).token),)
+        metadata = ((TOKEN_HEADER, _call_with_metadata(settings, endpoint, AUTHENTICATE, request, _NO_TOKEN).token),)
     except InvalidRequest as error:
         if error.code not in NO_TOKEN_NEEDED:  # no token is needed if authentication is disabled or unsupported
             raise
@@ -130,7 +130,7 @@ def with_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetada
 def _call_with_metadata(
     settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
 ) -> ResponseT:
-    with channel(settings, endpoint) as grpc_channel:
+    with open_channel(settings, endpoint) as grpc_channel:
         stub = grpc_channel.unary_unary(
             method.path, request_serializer=method.serialize, response_deserializer=method.parse
         )
@@ -139,7 +139,7 @@ def _call_with_metadata(
             try:
                 response: ResponseT = stub(request, timeout=deadline - time.monotonic(), metadata=metadata)
             except grpc.RpcError as cause:
-                error = sdk_error(cause, endpoint)
+                error = to_sdk_error(cause, endpoint)
                 if not isinstance(error, Overloaded) or not 0 < error.retry_after_s < deadline - time.monotonic():
                     raise error from cause
                 time.sleep(error.retry_after_s)
@@ -147,22 +147,24 @@ def _call_with_metadata(
                 return response
 
 
-def sdk_error(error: grpc.RpcError, endpoint: str) -> RaftkvError:
+def to_sdk_error(error: grpc.RpcError, endpoint: str) -> RaftkvError:
     """Convert a gRPC error into the corresponding SDK exception."""
-    call: Any = error  # at run time the error is also a grpc.Call, but its static type lacks those methods
+    failed_call: Any = error  # at run time the error is also a grpc.Call, but its static type lacks `code` and so on
     return error_of(
-        fault_from_status(call.code(), call.details() or "", call.trailing_metadata()), endpoint=endpoint, attempts=1
+        fault_from_status(failed_call.code(), failed_call.details() or "", failed_call.trailing_metadata()),
+        endpoint=endpoint,
+        attempts=1,
     )
 
 
-def query_endpoints(endpoints: Sequence[str], ask: Callable[[str], T]) -> list[tuple[str, T | RaftkvError]]:
-    """Call `ask(endpoint)` concurrently for all endpoints. Return (endpoint, result or error) pairs."""
+def query_endpoints(endpoints: Sequence[str], query: Callable[[str], T]) -> list[tuple[str, T | RaftkvError]]:
+    """Call `query(endpoint)` concurrently for all endpoints. Return (endpoint, result or error) pairs."""
 
-    def answer_or_error(endpoint: str) -> T | RaftkvError:
+    def result_or_error(endpoint: str) -> T | RaftkvError:
         try:
-            return ask(endpoint)
+            return query(endpoint)
         except RaftkvError as error:
             return error
 
     with ThreadPoolExecutor(min(32, len(endpoints))) as threads:
-        return list(zip(endpoints, threads.map(answer_or_error, endpoints), strict=True))
+        return list(zip(endpoints, threads.map(result_or_error, endpoints), strict=True))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from raftkv.cli.progress import CLEAR, on_terminal, progress
+from raftkv.cli.progress import CLEAR_LINE, on_terminal, progress
 from raftkv.local.control import fetch_status
 from raftkv.local.status import NodeRow
 
@@ -33,7 +33,7 @@ def show_until_done(directory: Path, names: Sequence[str]) -> None:
     hint_shown = False
     with progress(f"{', '.join(names)} catching up, log entries", format_amount=str) as show_progress:
         while True:
-            rows = fetch_status(directory)
+            rows = fetch_status(directory)  # one status row per node
             if target_index is None:
                 target_index = next(
                     (row.commit for row in rows if row.role == "leader" and row.commit is not None), None
@@ -51,8 +51,7 @@ def show_until_done(directory: Path, names: Sequence[str]) -> None:
                 start_index = min(applied_indexes) if start_index is None else start_index
                 show_progress(min(applied_indexes) - start_index, target_index - start_index)
             if not hint_shown and time.monotonic() - started_at > HINT_AFTER_S:
-                # CLEAR is the escape sequence that erases the progress line.
-                click.echo(f"{CLEAR}Press Ctrl-C to stop waiting; the nodes keep running", err=True, color=True)
+                click.echo(f"{CLEAR_LINE}Press Ctrl-C to stop waiting; the nodes keep running", err=True, color=True)
                 hint_shown = True
             time.sleep(POLL_S)
 

@@ -37,10 +37,10 @@ if TYPE_CHECKING:
     from raftkv.testing.checkers import Verdict
 
 _MISTAKES = ("unguarded-lock", "stale-reads", "blind-retry", "late-watch")  # deliberate client bugs
-_NO_VERDICT = 2  # the exit code for errors, because 1 is reserved for violations
-_COLUMNS = 60  # the width of the charts in the terminal
+_EXIT_NO_VERDICT = 2  # the exit code for errors, because 1 is reserved for violations
+_CHART_WIDTH = 60  # in terminal columns
 _BARS = " ▁▂▃▄▅▆▇█"
-_FILE = click.Path(path_type=Path, dir_okay=False, writable=True)
+_OUTPUT_FILE = click.Path(path_type=Path, dir_okay=False, writable=True)
 
 
 @click.group(cls=ClientGroup)
@@ -53,7 +53,7 @@ def list_scenarios() -> None:
     """Show the scenarios that come with raftkv."""
     rows = [(name, scenarios.load(name).description) for name in scenarios.names()]
     click.echo("\n".join(output.plain_table(("NAME", "WHAT HAPPENS"), rows)))
-    click.echo(f"\nTo write your own, copy a file from {scenarios.FOLDER}")
+    click.echo(f"\nTo write your own, copy a file from {scenarios.BUILT_IN_DIRECTORY}")
 
 
 def _parse_command(ctx: click.Context, param: click.Parameter, text: str | None) -> list[str]:
@@ -67,13 +67,15 @@ def _parse_command(ctx: click.Context, param: click.Parameter, text: str | None)
 
 
 @chaos.command()
-@click.argument("name", shell_complete=lambda _, __, start: [n for n in scenarios.names() if n.startswith(start)])
+@click.argument(
+    "name", shell_complete=lambda _, __, typed: [name for name in scenarios.names() if name.startswith(typed)]
+)
 @click.option("--duration", "duration_s", type=Duration(), help="Override the scenario's duration; at most 1h.")
 @click.option("-n", "--nodes", type=click.IntRange(1, MEMBERS_MAX), help="Override the scenario's node count.")
 @click.option("--clients", type=click.IntRange(1, scenarios.CLIENTS_MAX), help="Override the scenario's client count.")
 @click.option("--seed", type=int, help="Random seed, to repeat the faults of an earlier run.")
-@click.option("--report", "report_file", type=_FILE, help="The HTML report.  [default: chaos-NAME.html]")
-@click.option("--history", "history_file", type=_FILE, help="Save the history, for `raftkv chaos check`.")
+@click.option("--report", "report_file", type=_OUTPUT_FILE, help="The HTML report.  [default: chaos-NAME.html]")
+@click.option("--history", "history_file", type=_OUTPUT_FILE, help="Save the history, for `raftkv chaos check`.")
 @click.option(
     "--mistake",
     "mistakes",
@@ -134,16 +136,18 @@ def run(
                 cluster = _running_cluster(settings, directory.expanduser().absolute())
             else:
                 cluster, logs = await exit_stack.enter_async_context(_new_cluster(scenario.nodes, command))
-            facts = f"{len(cluster.endpoints)} nodes, {scenario.clients} clients, {seconds_text(scenario.duration_s)}"
-            click.echo(f"{facts}, seed {seed}\n", err=is_json)
+            summary = f"{len(cluster.endpoints)} nodes, {scenario.clients} clients, {seconds_text(scenario.duration_s)}"
+            click.echo(f"{summary}, seed {seed}\n", err=is_json)
             report = await Run(scenario, cluster, seed, mistakes, print_event).play()
             output.print_json(report.as_dict()) if is_json else _show(report)
             click.echo(_save(report, report_path, history_file, logs), err=is_json)
             return report
 
     try:
-        scenario = dataclasses.replace(scenarios.load(name), **{key: each for key, each in overrides.items() if each})
-        scenarios.PERIOD.read("--duration", scenario.duration_s)  # raises if the duration is out of range
+        scenario = dataclasses.replace(
+            scenarios.load(name), **{key: value for key, value in overrides.items() if value}
+        )
+        scenarios.SCENARIO_DURATION.read("--duration", scenario.duration_s)  # raises if the duration is out of range
         report_file = report_file or Path(f"chaos-{scenario.name}.html")
         for option, file in (("--report", report_file), ("--history", history_file)):
             if file is not None and not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
@@ -152,7 +156,7 @@ def run(
         return 0 if run_until_signal(play(scenario, report_file)).verdict.ok else 1
     except (ChaosError, LocalClusterError, RaftkvError, OSError) as error:
         print_error(str(error))
-        return _NO_VERDICT
+        return _EXIT_NO_VERDICT
 
 
 @chaos.command("check")
@@ -171,7 +175,7 @@ def check_files(files: Sequence[Path], **options: str | None) -> int:
             raise ValueError(f"{files[0]} has no operations")
     except (OSError, ValueError) as error:
         print_error(str(error))
-        return _NO_VERDICT
+        return _EXIT_NO_VERDICT
     verdict = check(history)
     output.print_json(verdict.as_dict()) if output_from(options["output"]) == "json" else _show_verdict(verdict)
     return 0 if verdict.ok else 1
@@ -190,6 +194,7 @@ async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[tupl
     from raftkv.local.supervisor import NODE_COMMAND, AsyncLocalCluster
 
     async with AsyncLocalCluster(nodes, command=command or NODE_COMMAND) as cluster:
+        # This process is the supervisor, so it executes the driver's requests directly.
         driver = supervisor_driver(lambda operation, **arguments: operate(cluster, {"op": operation, **arguments}))
         logs = {name: cluster.log(name) for name in cluster.names}
         yield ClusterAccess(cluster.endpoints, AsyncClient, driver, is_local=True), logs
@@ -204,24 +209,26 @@ def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
     layout, _ = read_state_file(directory)
     if layout is None:
         raise ClusterNotRunning(directory)
-    # Fail early unless a supervisor is running and supports faults.
+    # Ask the supervisor for its active faults. This fails early if it is not running or does not support faults.
     ask(directory, "faults")
     tls = layout.client_tls()
     endpoints = tuple(map(layout.client, layout.nodes))  # each node's client address
-    settings = dataclasses.replace(settings, endpoints=endpoints, tls_settings=TLSSettings(tls, {}) if tls else None)
+    settings = dataclasses.replace(
+        settings, endpoints=endpoints, tls_settings=TLSSettings(tls, environment={}) if tls else None
+    )
     driver = supervisor_driver(lambda operation, **arguments: asyncio.to_thread(ask, directory, operation, **arguments))
-    return dataclasses.replace(_remote_cluster(settings, ()), driver=driver, is_local=True)
+    return dataclasses.replace(_remote_cluster(settings, hook=()), driver=driver, is_local=True)
 
 
 def _remote_cluster(settings: Settings, hook: Sequence[str]) -> ClusterAccess:
     from raftkv.chaos.drivers import hook_driver
     from raftkv.chaos.run import ClusterAccess
-    from raftkv.cli.calls import client_of, endpoints_of
+    from raftkv.cli.calls import create_client, endpoint_addresses
 
-    endpoints = endpoints_of(settings)
+    endpoints = endpoint_addresses(settings)
 
     def connect(addresses: Sequence[str]) -> AsyncClient:
-        return client_of(dataclasses.replace(settings, endpoints=tuple(addresses)))
+        return create_client(dataclasses.replace(settings, endpoints=tuple(addresses)))
 
     return ClusterAccess(endpoints, connect, hook_driver(hook) if hook else None)
 
@@ -230,19 +237,21 @@ def _remote_cluster(settings: Settings, hook: Sequence[str]) -> ClusterAccess:
 
 
 def _show(report: ChaosReport) -> None:
-    width_s = report.scenario.duration_s / _COLUMNS
+    width_s = report.scenario.duration_s / _CHART_WIDTH
     # An episode lasts from the injection of a fault until it is healed.
     fault_columns = {
-        column for each in report.episodes for column in range(int(each.start / width_s), int(each.end / width_s) + 1)
+        column
+        for episode in report.episodes
+        for column in range(int(episode.start / width_s), int(episode.end / width_s) + 1)
     }
-    faults = "".join("━" if column in fault_columns else " " for column in range(_COLUMNS))
+    faults = "".join("━" if column in fault_columns else " " for column in range(_CHART_WIDTH))
     click.echo(f"\nfaults  {output.style(faults, fg='yellow')}")
     colours = {"writes": "blue", "reads": "cyan", "errors": "red"}
     for group, colour in colours.items():
-        rates = report.rates(group, _COLUMNS)
+        rates = report.rates(group, _CHART_WIDTH)
         bars = "".join(_BARS[math.ceil(rate / (max(rates) or 1) * (len(_BARS) - 1))] for rate in rates)
         click.echo(f"{group:<7} {output.style(bars, fg=colour)}")
-    click.echo(f"        0 s{seconds_text(report.scenario.duration_s):>{_COLUMNS - 3}}\n")
+    click.echo(f"        0 s{seconds_text(report.scenario.duration_s):>{_CHART_WIDTH - 3}}\n")
     for group in colours:
         click.echo(f"{group:<7} {report.summary(group)}")
     if report.calls["errors"]:
@@ -262,7 +271,7 @@ def _show_verdict(verdict: Verdict) -> None:
 
 
 def _save(report: ChaosReport, report_path: Path, history_file: Path | None, logs: dict[str, Path]) -> str:
-    """Save the report, plus the history and logs after a violation. Return a message with the paths."""
+    """Save the report. After a violation, also save the history and the logs. Return a message with the paths."""
     from raftkv.chaos.html_report import render
 
     report_path.write_text(render(report), "utf-8", "backslashreplace")

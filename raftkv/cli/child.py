@@ -31,7 +31,7 @@ NOT_EXECUTABLE = 126
 
 # This script restores the signal handlers that Python changed, requests SIGTERM on raftkv's death, and execs the
 # command. If raftkv is already dead, the script exits with 125.
-# Popen's `preexec_fn` would be unsafe, because gRPC threads are running.
+# Doing this in Popen's `preexec_fn` would be unsafe, because gRPC threads are running.
 _LAUNCHER = """
 import os, signal, sys
 parent, command = int(sys.argv[1]), sys.argv[2:]
@@ -86,7 +86,7 @@ class Child:
         )
         return cls(process, has_own_group)
 
-    def pass_on(self, signal_number: int) -> None:
+    def forward_signal(self, signal_number: int) -> None:
         """Forward a signal to the child, unless the child already received it directly from the terminal."""
         if self._has_own_group or signal_number == signal.SIGTERM:
             self.send(signal_number)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 REFRESH_S = 0.5  # refresh interval of the live status table
 COLUMN_NAMES = ("NODE", "ROLE", "PID", "CLIENTS", "TERM", "COMMIT", "APPLIED", "LAG", "MEMORY")
-NUMBER_COLUMNS = (2, 4, 5, 6, 7, 8)  # indexes of the numeric columns, which are right-aligned
+NUMERIC_COLUMN_INDEXES = (2, 4, 5, 6, 7, 8)  # these columns are right-aligned
 
 _directory_option = click.option(
     "--dir",
@@ -121,11 +121,15 @@ def up(
     topology = layouts.read_topology(config) if config is not None else layouts.Topology()
     topology = topology.with_options(nodes, base_port, tls)
     # Only a new cluster gets the default ports. An existing cluster keeps its saved ports.
-    if topology.base_port is None and layouts.read_state_file(directory)[0] is None:
-        topology = topology.with_options(None, layouts.DEFAULT_BASE_PORT)
+    if topology.base_port is None:
+        saved_layout, _ = layouts.read_state_file(directory)
+        if saved_layout is None:
+            topology = topology.with_options(nodes=None, base_port=layouts.DEFAULT_BASE_PORT)
     layouts.create_directory(directory)
+    # --detach runs this command again as a background process. Only that process has a `ready_fd`.
     if detach and ready_fd is None:
-        _detach(directory, topology, config, code_arguments(python, command) + (["--open"] if open_page else []))
+        extra_options = _python_or_command_arguments(python, command) + (["--open"] if open_page else [])
+        _detach(directory, topology, config, extra_options)
         return
     run_until_signal(_supervise(directory, topology, code_origin(python, command), ready_fd, open_page))
 
@@ -151,7 +155,7 @@ async def _supervise(
     try:
         # Default to the interpreter or command saved by the last `cluster up` or `cluster upgrade`.
         origin = stored_origin(directory) if origin is None else origin
-        # Unless --command is used, the nodes run from a private copy of the raftkv package.
+        # Unless --command is used, `prepare` copies the raftkv package into `directory`, and the nodes run that copy.
         node_code = origin.prepare(directory)
         local_cluster = AsyncLocalCluster(
             topology.nodes,
@@ -174,21 +178,21 @@ async def _supervise(
     remove_data = False
     try:
         async with control, open_dashboard(local_cluster, enabled=open_page) as dashboard_message:
-            node_code.make_current(directory, origin)
+            node_code.make_current(directory, origin)  # saves `origin` for the next start, and deletes older copies
             report_start(error=None, dashboard_message=dashboard_message)
             if ready_fd is None:
                 click.echo(dashboard_message, nl=open_page)
                 await _show_live_table(local_cluster, control.down_requested, time.monotonic() - started_at)
             remove_data = await control.down_requested  # True for `cluster down --remove`
     finally:
-        # `control.successor` is the pid of the new supervisor after an upgrade.
+        # If an upgrade has moved the nodes to a new supervisor, `control.successor` is that supervisor's pid.
         if ready_fd is None and control.successor is None:
             with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
                 click.echo("stopping the nodes …", err=True)
         await local_cluster.close()
         if remove_data:
             remove_cluster(layout)
-        await control.confirm_down()
+        await control.confirm_down()  # responds to any `cluster down` command that is waiting
         with contextlib.suppress(OSError):
             if ready_fd is None and control.successor is not None:
                 down_command = command_text("down", directory)
@@ -272,9 +276,9 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
 
     directory = _resolve_directory(directory)
     if watch and output_format == "simple":
-        screen = Screen()
+        live_text = LiveText()
         while True:
-            screen.show(table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
+            live_text.show(table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
             time.sleep(REFRESH_S)
     rows = fetch_status(directory)
     match output_format:
@@ -424,7 +428,7 @@ def upgrade(
     if report_fd is not None:
         origin = code_origin(python, command)
         return run_until_signal(cluster_upgrade.supervise(directory, origin, gate_timeout, report_fd))
-    options = [*code_arguments(python, command), "--gate-timeout", str(gate_timeout)]
+    options = [*_python_or_command_arguments(python, command), "--gate-timeout", str(gate_timeout)]
     return cluster_upgrade.run(directory, options, output_format)
 
 
@@ -456,7 +460,7 @@ def _absolute_program(program: str) -> str:
     return program if program_path is None else str(Path(program_path).absolute())
 
 
-def code_arguments(python: str | None, command: str | None) -> list[str]:
+def _python_or_command_arguments(python: str | None, command: str | None) -> list[str]:
     """Return --python or --command as arguments for the detached process. Raise UsageError if they are invalid."""
     code_origin(python, command)  # called only for validation
     if python is not None:
@@ -512,7 +516,7 @@ def _add_fault_command(name: str) -> None:
         help_text += "TARGET is FROM:TO, such as n1:n2, leader:all or all:n3."
     elif kind.is_network:
         help_text += "TARGET is n1,n2/n3,n4,n5 (between groups), n1 (between n1 and all others) or n1:n2 (one way)."
-    if kind.unit is not None:
+    if kind.unit is not None:  # this kind of fault takes an amount, and `unit.expected` describes the valid amounts
         help_text += f" AMOUNT is {kind.unit.expected}.  [default: {kind.default}]"
         click.argument("amount", required=False)(command)
     click.argument("target", shell_complete=completers.targets)(command)
@@ -581,7 +585,7 @@ def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
 def table_lines(rows: Sequence[NodeRow]) -> list[str]:
     """Format the node status table as lines of text."""
     names = [output.style(name, bold=True) for name in COLUMN_NAMES]
-    return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMBER_COLUMNS)
+    return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
 
 
 def _cells(row: NodeRow) -> list[str]:
@@ -589,6 +593,7 @@ def _cells(row: NodeRow) -> list[str]:
         return "-" if value is None else str(value)
 
     role = row.role
+    # `row.process` is the state of the node's process: "running", "paused" or "exited".
     if row.process == "exited":
         code = row.exit_code or 0
         role = f"exited ({signal.Signals(-code).name})" if code < 0 else f"exited ({code})"
@@ -608,7 +613,7 @@ def _cells(row: NodeRow) -> list[str]:
     ]
 
 
-class Screen:
+class LiveText:
     """A block of text that is updated repeatedly.
 
     On a terminal, the block is redrawn in place. In a file or pipe, the block is printed again whenever it changes.
@@ -617,20 +622,20 @@ class Screen:
     def __init__(self) -> None:
         self._can_redraw = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
         self._height = 0  # number of lines that the next redraw must overwrite
-        self._last_key: list[str] = []
+        self._last_change_key: list[str] = []
 
-    def show(self, lines: Sequence[str], *, key: Sequence[str] | None = None) -> None:
+    def show(self, lines: Sequence[str], *, change_key: Sequence[str] | None = None) -> None:
         """Display `lines`.
 
-        If stdout is not a terminal, `lines` are printed only if `key` has changed since the previous call. `key`
-        defaults to `lines`. To ignore changes in some columns, pass a `key` that omits those columns.
+        If stdout is not a terminal, `lines` are printed only if `change_key` differs from the previous call's.
+        `change_key` defaults to `lines`. To ignore changes in some columns, pass a key that omits those columns.
         """
         if self._can_redraw:
             move_up = f"\x1b[{self._height}F" if self._height else ""
             click.echo(move_up + "".join(f"{line}\x1b[K\n" for line in lines) + "\x1b[J", nl=False)
             self._height = len(lines)
-        elif list(key or lines) != self._last_key:
-            self._last_key = list(key or lines)
+        elif list(change_key or lines) != self._last_change_key:
+            self._last_change_key = list(change_key or lines)
             click.echo("\n".join(lines))
 
 
@@ -649,10 +654,10 @@ async def _show_live_table(
         command_text(subcommand, local_cluster.directory) for subcommand in ("kill leader", "restart n1")
     )
     click.echo(f"  {kill_command}; {restart_command}\n")
-    screen = Screen()
+    live_text = LiveText()
     while not down_requested.done():
         rows = await local_cluster.status()
         faults = _fault_lines([fault.as_dict() for fault in local_cluster.faults])
         node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
-        screen.show(table_lines(rows) + faults, key=node_states + faults)
+        live_text.show(table_lines(rows) + faults, change_key=node_states + faults)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

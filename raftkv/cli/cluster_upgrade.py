@@ -57,7 +57,7 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
                 cancelled = True
                 click.echo("rolling back; press Ctrl-C again to let it finish in the background …", err=True)
                 with contextlib.suppress(LocalClusterError):
-                    ask(directory, "cancel-upgrade")
+                    ask(directory, "cancel-upgrade")  # a request to the supervisor's control socket
     # Suppress Popen's "still running" warning. After a successful upgrade or an incomplete rollback, the detached
     # process is the parent of running nodes, so it must outlive this command.
     supervisor.returncode = 0
@@ -85,8 +85,8 @@ def _supervisor_environment(directory: Path) -> dict[str, str]:
         with contextlib.suppress(psutil.Error):
             supervisor_environment = psutil.Process(supervisor["pid"]).environ()
             break
-    # Do not copy the lifeline variable. It makes a process die with its parent, and the detached process must outlive
-    # this command.
+    # `lifeline.ENVIRONMENT_VARIABLE` makes a process exit when its parent dies. Do not copy that variable, because the
+    # detached process must outlive this command.
     return {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")} | {
         name: value
         for name, value in supervisor_environment.items()
@@ -153,7 +153,7 @@ async def supervise(directory: Path, origin: CodeOrigin | None, node_timeout_s: 
     try:
         await successor.start()
         origin = origin or CodeOrigin()
-        node_code = origin.prepare(directory)
+        node_code = origin.prepare(directory)  # may copy the raftkv package into `directory` for the nodes to run
         return await _upgrade_and_supervise(successor, origin, node_code, node_timeout_s, report)
     except (LocalClusterError, OSError) as error:
         report("error", detail=str(error))
@@ -197,12 +197,12 @@ async def _upgrade_and_supervise(
                     return 1
                 # Some nodes could not be rolled back. They are children of this process and would exit with it, so keep
                 # supervising them. The old supervisor still runs the other nodes.
-                successor.release_upgrade_lock()
+                successor.release_upgrade_lock()  # lets the user start another upgrade
                 report("error", detail=detail)
             else:
-                await successor.take_over()
+                await successor.take_over()  # ends the old supervisor, which has no nodes left
                 successor.announce(control.path)  # records the new control socket in the cluster's state file
-                # Save the origin for the next `cluster up`, and delete the copy of the old code.
+                # Make the next `cluster up` use the new code, and delete the cluster's copy of the old code.
                 node_code.make_current(layout.directory, origin)
                 report("done", to=node_code.description, pid=os.getpid())
             report.close()

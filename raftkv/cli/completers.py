@@ -37,17 +37,17 @@ def _completer(list_candidates: Callable[[click.Context, str], Iterable[str]]) -
 
 
 @_completer
-def keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
+def complete_keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
     """Return the keys that start with `incomplete`, from the cluster selected on the command line."""
     from raftkv._pb import kv_pb2
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.cli.ranges import range_of
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import RANGE
 
-    start, end = range_of(incomplete, None, prefix=True, from_key=False)
+    start, end = range_of(incomplete, range_end=None, prefix=True, from_key=False)
     request = kv_pb2.RangeRequest(key=start, range_end=end, keys_only=True, serializable=True, limit=KEYS_MAX)
-    response = call(_settings(ctx), RANGE, request, Purpose.STALE_READ)
+    response = call_cluster(_settings(ctx), RANGE, request, Purpose.STALE_READ)
     if response.more:
         return []
     return [os.fsdecode(kv.key) for kv in response.kvs if b"\0" not in kv.key]  # shell arguments cannot contain NUL
@@ -57,12 +57,12 @@ def keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
 def members(ctx: click.Context, incomplete: str) -> Iterable[str]:
     """Return the name of each member, or its hexadecimal id if it has no name."""
     from raftkv._pb import cluster_pb2
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.methods import MEMBER_LIST
 
     return [
         member.name or f"{member.ID:x}"
-        for member in call(_settings(ctx), MEMBER_LIST, cluster_pb2.MemberListRequest()).members
+        for member in call_cluster(_settings(ctx), MEMBER_LIST, cluster_pb2.MemberListRequest()).members
     ]
 
 
@@ -79,14 +79,15 @@ def nodes(ctx: click.Context, incomplete: str) -> Iterable[str]:
 @_completer
 def targets(ctx: click.Context, incomplete: str) -> Iterable[str]:
     """Return the possible targets of a `raftkv cluster` command: the node names, `leader`, `followers` and `all`."""
-    names = nodes(ctx, ctx.command.params[0], "")
+    ignored_param, empty_prefix = ctx.command.params[0], ""
+    names = nodes(ctx, ignored_param, empty_prefix)
     return [*names, "leader", "followers", "all"] if names else []
 
 
 def _settings(ctx: click.Context) -> Settings:
     """Build the client settings from the options typed so far.
 
-    A command normally builds the settings, but click runs no command during completion.
+    The settings are normally built when a command runs, but click runs no command during completion.
     """
     from raftkv.cli import passwords
     from raftkv.cli.options import Settings, connection_from
@@ -104,5 +105,5 @@ def _settings(ctx: click.Context) -> Settings:
         timeout_s=CALL_TIMEOUT_S,
         hex=False,
         tls_settings=tls_settings,
-        credentials=passwords.credentials_from(option_values, may_ask=False),  # never prompt for a password
+        credentials=passwords.credentials_from(option_values, may_prompt=False),  # never prompt for a password
     )

@@ -126,9 +126,10 @@ def words_of(line: str, breaks: str) -> list[Word]:
                 if match is None:  # the line ends with the backslash
                     break
                 position = match.end()
-                byte_value = int(match[1], 16) if match[1] else int(match[2], 8) if match[2] else None
+                hex_digits, octal_digits, letter = match.groups()
+                byte_value = int(hex_digits, 16) if hex_digits else int(octal_digits, 8) if octal_digits else None
                 text += (
-                    os.fsencode(_LETTER_ESCAPES.get(match[3], match[3]))
+                    os.fsencode(_LETTER_ESCAPES.get(letter, letter))
                     if byte_value is None
                     else bytes([byte_value & 255])
                 )
@@ -204,7 +205,8 @@ class _Bash(BashComplete):
 
     def _quote_items(self, items: list[CompletionItem[Any]]) -> Iterator[CompletionItem[Any]]:
         word = self._word
-        option, equals, _ = word.text.partition("=")  # for a word like "--output=js", click completes only "js"
+        # For a word like "--output=js", click returns only "json", so the option's name must be put back in front.
+        option, equals, _ = word.text.partition("=")
         for item in items:
             if item.type != "plain":
                 yield item

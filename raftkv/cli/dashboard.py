@@ -69,15 +69,15 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     from raftkv.local.errors import ClusterNotRunning
     from raftkv.local.layout import default_directory, read_state_file
 
-    endpoints, access = settings.endpoints, settings.access  # `access` has the client's TLS and login arguments
+    endpoints, client_arguments = settings.endpoints, settings.tls_and_login_arguments
     if directory is not None:
         layout, supervisor = read_state_file(directory)  # `supervisor` is None if the cluster was stopped
         if layout is None or not supervisor:
             raise ClusterNotRunning(directory)
-        endpoints, access["tls"] = tuple(map(layout.client, layout.nodes)), layout.client_tls()
+        endpoints, client_arguments["tls"] = tuple(map(layout.client, layout.nodes)), layout.client_tls()
 
     def connect(addresses: Sequence[str]) -> AsyncClient:
-        return AsyncClient(addresses, timeout=settings.timeout_s, **access)
+        return AsyncClient(addresses, timeout=settings.timeout_s, **client_arguments)
 
     async def show() -> None:
         async with connect(endpoints) as client:
@@ -103,17 +103,18 @@ async def open_dashboard(
 ) -> AsyncIterator[str]:
     """Serve and open the page of a local cluster, with a light test load. Yield a line that shows the URL.
 
-    If `enabled` is false, do nothing and yield "". The fault buttons work only while `allows_faults()` is true and
-    the cluster accepts commands on its control socket (see `ControlServer`).
+    If `enabled` is false, do nothing and yield "". The page has buttons that inject faults. They work only while
+    `allows_faults()` is true. They also need the cluster's control socket, so the caller must run a `ControlServer`.
     """
     if not enabled:
         yield ""
         return
     from raftkv.client import AsyncClient
     from raftkv.dashboard.live import LiveCluster
-    from raftkv.dashboard.load import RATES  # the write rates that the page offers; the first is 0
+    from raftkv.dashboard.load import RATES  # the rates of test writes that the page offers
 
-    live = LiveCluster(partial(AsyncClient, tls=cluster.tls), cluster.endpoints, cluster.directory, RATES[1])
+    lowest_nonzero_rate = RATES[1]
+    live = LiveCluster(partial(AsyncClient, tls=cluster.tls), cluster.endpoints, cluster.directory, lowest_nonzero_rate)
     live.faults.is_allowed = allows_faults
     async with _serve_live(live, DEFAULT_LISTEN_ADDRESS) as page:
         _open_browser(page)
@@ -157,5 +158,5 @@ def listen_on(address: str) -> socket.socket:
 def _open_browser(page: Page) -> None:
     # Without a desktop, `webbrowser` would start a text browser, which takes over the terminal.
     if sys.platform != "linux" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
-        # `ticket_url` works only once, so it is safe to expose in the browser's process arguments.
+        # Other users can read the browser's arguments. That is safe, because `ticket_url` grants access only once.
         threading.Thread(target=webbrowser.open, args=(page.ticket_url,), daemon=True).start()  # `open` may block

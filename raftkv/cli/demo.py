@@ -69,7 +69,9 @@ async def _demo(nodes: int, kill_count: int, base_port: int, stay: bool, open_pa
     from raftkv.local.control import ControlServer
     from raftkv.local.supervisor import AsyncLocalCluster
 
-    _print_title(f"raftkv {__version__}: {nodes} nodes on this machine, and a leader that dies {_times(kill_count)}")
+    _print_title(
+        f"raftkv {__version__}: {nodes} nodes on this machine, and a leader that dies {_times_text(kill_count)}"
+    )
     started_at = time.monotonic()
     cluster = AsyncLocalCluster(nodes, base_port=base_port)
     # Faults injected from the dashboard could break the demo, so they are allowed only after the last leader kill.
@@ -88,7 +90,7 @@ async def _demo(nodes: int, kill_count: int, base_port: int, stay: bool, open_pa
                 _print_line(f"  {line}")
             _show_commands_to_try(cluster)
             if open_page:
-                await stack.enter_async_context(ControlServer(cluster))
+                await stack.enter_async_context(ControlServer(cluster))  # executes the dashboard's fault requests
                 # Entering `page` starts the dashboard and returns a message with the URL.
                 page = open_dashboard(cluster, enabled=True, allows_faults=kills_done.is_set)
                 _print_title(f"\n{await stack.enter_async_context(page)}")
@@ -123,6 +125,7 @@ async def _kill_leaders(
             f"{(len(load.reads) - reads_before) / elapsed_s:.0f} reads"
         )
         _print_title(f"\nLoad: {rates} per second, sent continuously through the SDK")
+        # `node_logs` reads the events that the nodes have logged since its last `mark()` call.
         node_logs = LogMarks({name: cluster.log(name) for name in cluster.names})
         gaps = [
             await _kill_once(cluster, load, node_logs, f"{number} of {kill_count}")
@@ -148,7 +151,8 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: LogMarks
     await cluster.wait_leader(other_than=leader)
     await asyncio.sleep(STEADY_LOAD_S / 2)
     _, last_ack_at = load.writes[-1]
-    # Find the longest gap since the kill. If writes have not resumed, search the 5 seconds after the kill.
+    # Find the longest gap between the kill and the last acknowledgement. If no write has been acknowledged since the
+    # kill, use the 5 seconds after the kill instead.
     gap = load.gap(
         killed_at_monotonic, last_ack_at if last_ack_at >= killed_at_monotonic else killed_at_monotonic + 5.0
     )
@@ -181,6 +185,7 @@ def _show_timeline(
         (0.0, f"{killed_node} is killed"),
         ((gap.after - killed_at_monotonic) * 1000, "writes are acknowledged again"),
     ]
+    # A follower logs SUSPECTED when it believes that its leader has failed.
     suspicion = first_event(events, SUSPECTED, other_than=killed_node)
     if suspicion is not None:
         reason = suspicion.fields.get("reason") or suspicion.fields.get("detail") or ""
@@ -229,7 +234,7 @@ def _show_commands_to_try(cluster: AsyncLocalCluster) -> None:
     _print_line("  python3 -c 'import raftkv; print(raftkv.Client().get(\"greeting\").text)'")
 
 
-def _times(count: int) -> str:
+def _times_text(count: int) -> str:
     return {1: "once", 2: "twice", 3: "three times"}.get(count, f"{count} times")
 
 

@@ -24,7 +24,7 @@ def start_supervisor(
     Args:
         directory: the cluster's directory. The supervisor's output goes to a log file there.
         command: "up" or "upgrade".
-        options: the command's options, other than --dir and --supervise.
+        options: the command's options. This function adds --dir, and --supervise with the descriptor of the pipe.
         environment: the supervisor's complete environment. None inherits the current environment.
 
     Returns:
@@ -32,7 +32,6 @@ def start_supervisor(
     """
     read_end, write_end = os.pipe()
     try:
-        # `opener` makes the log accessible only to its owner.
         with open(directory / SUPERVISOR_LOG_FILE, "ab", opener=opener) as log:
             process = subprocess.Popen(
                 [

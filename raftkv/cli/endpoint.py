@@ -44,7 +44,9 @@ def status(settings: Settings, all_members: bool) -> int:
         )
         return exit_code
     if settings.output == "fields":
-        fields.show(line for endpoint, response in responses for line in fields.status(endpoint, response))
+        fields.print_lines(
+            line for endpoint, response in responses for line in fields.format_status(endpoint, response)
+        )
         return exit_code
     rows = [
         (
@@ -111,7 +113,7 @@ def health(settings: Settings, all_members: bool) -> int:
         ]
         output.print_table(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
     elif settings.output == "fields":
-        fields.show(line for entry in entries for line in fields.health(entry))
+        fields.print_lines(line for entry in entries for line in fields.format_health(entry))
     else:
         for entry in entries:
             if entry["health"]:
@@ -146,7 +148,9 @@ def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     elif settings.output == "table":
         output.print_table(("ENDPOINT", "HASH"), [(endpoint, str(response.hash)) for endpoint, response in responses])
     elif settings.output == "fields":
-        fields.show(line for endpoint, response in responses for line in fields.hash_kv(endpoint, response))
+        fields.print_lines(
+            line for endpoint, response in responses for line in fields.format_hash_kv(endpoint, response)
+        )
     else:
         for endpoint, response in responses:
             click.echo(f"{endpoint}, {response.hash}")
@@ -166,15 +170,15 @@ endpoint.add_command(hashkv, "hashkv")
 def _target_endpoints(settings: Settings, all_members: bool) -> list[str]:
     """Return one endpoint per cluster member if `all_members` is set, otherwise the configured endpoints."""
     from raftkv._pb import cluster_pb2
-    from raftkv.cli.calls import call, endpoints_of
+    from raftkv.cli.calls import call_cluster, endpoint_addresses
     from raftkv.client.connections.addresses import parse_endpoint
     from raftkv.client.methods import MEMBER_LIST
 
     if not all_members:
-        return list(endpoints_of(settings))
-    members = call(settings, MEMBER_LIST, cluster_pb2.MemberListRequest()).members
-    # Drop the advertised scheme, so that this client's own TLS settings apply. During a migration to TLS, a member
-    # accepts both http and https.
+        return list(endpoint_addresses(settings))
+    members = call_cluster(settings, MEMBER_LIST, cluster_pb2.MemberListRequest()).members
+    # Drop http:// or https:// from each member's URL, so that this client's own TLS settings decide whether to use TLS.
+    # The scheme may differ from those settings during a migration to TLS, when a member accepts both schemes.
     return [parse_endpoint(url.rpartition("://")[2]) for member in members for url in member.clientURLs[:1]]
 
 

@@ -8,8 +8,8 @@ On a node's first start, an unknown variable is an error in two cases:
 - Its name resembles a setting that the user has not set. An example is RAFTKV_INITAL_CLUSTER.
 - Its value looks like a member list that includes this node, but neither --initial-cluster nor --join is set.
 
-A node with existing data only warns, because it already knows its cluster. The check therefore cannot prevent a restart
-after an upgrade.
+If a node already has data, it knows its cluster, so these cases cause only a warning. An unknown variable therefore
+never keeps a node from restarting after an upgrade.
 """
 
 from __future__ import annotations
@@ -23,16 +23,19 @@ from dataclasses import dataclass
 from raftkv.user_text import split_list, unquoted
 
 PREFIX = "RAFTKV_"
-# The variables that are not node settings. Each is listed by its *bare name*, which omits the RAFTKV_ prefix.
+# The two lists below hold the variables that are not node settings. Each is listed by its *bare name*, which omits the
+# RAFTKV_ prefix.
 _CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "USER", "PASSWORD")
 # A local cluster sets LIFELINE so that its nodes exit with their parent process.
-# `raftkv lock` sets LOCK_KEY, FENCE and GUARD for its child command.
+# `raftkv lock` sets LOCK_KEY, FENCE (the fencing token) and GUARD (key and token combined) for its child command.
 _COMMAND_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", "LOCK_KEY", "FENCE", "GUARD")
 # These variables hold lock keys or passwords, in which quotes may be part of the value.
 _VERBATIM_VARIABLES = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD"))
 # Kubernetes services and Docker links generate variables such as RAFTKV_SERVICE_HOST. This matches their bare names.
-_SERVICE_NAME = re.compile(r"(\w+_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?|ENV_\w+)")
-_SERVICE_URL = re.compile(r"(tcp|udp|sctp)://.*")  # the value of RAFTKV_PORT if Kubernetes or Docker sets it
+_GENERATED_NAME = re.compile(
+    r"(\w+_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?|ENV_\w+)"
+)
+_GENERATED_URL = re.compile(r"(tcp|udp|sctp)://.*")  # the value of RAFTKV_PORT if Kubernetes or Docker sets it
 _MIN_SIMILARITY = 0.8  # minimum difflib ratio (0 to 1) for a "did you mean" suggestion
 _ETCD_PREFIX = "ETCD_"
 
@@ -78,11 +81,11 @@ def find_suspects(
         if not normalized_name.startswith(PREFIX.rstrip("_")):
             continue
         bare_name = normalized_name.removeprefix(PREFIX.rstrip("_")).removeprefix("_")
-        is_service = _SERVICE_NAME.fullmatch(bare_name) or (
-            bare_name.endswith("PORT") and _SERVICE_URL.fullmatch(value)
+        is_generated = _GENERATED_NAME.fullmatch(bare_name) or (
+            bare_name.endswith("PORT") and _GENERATED_URL.fullmatch(value)
         )
         if variable == PREFIX + bare_name and (
-            bare_name in setting_by_bare_name or bare_name in _COMMAND_VARIABLES or is_service
+            bare_name in setting_by_bare_name or bare_name in _COMMAND_VARIABLES or is_generated
         ):
             if not value and forms_own_cluster and bare_name in ("INITIAL_CLUSTER", "JOIN"):
                 suspects.append(
@@ -114,7 +117,7 @@ def misspelling_warnings(given: Collection[str], environment: Mapping[str, str])
         if (
             bare_name != variable
             and bare_name not in _COMMAND_VARIABLES
-            and (suggestion := _closest_name(bare_name, unset_names, 0.85))
+            and (suggestion := _closest_name(bare_name, unset_names, cutoff=0.85))
         ):
             warnings.append(f"{variable} is not a raftkv variable; did you mean {PREFIX}{suggestion}?")
     return warnings
@@ -129,7 +132,7 @@ def etcd_hint(setting: str, environment: Mapping[str, str]) -> str:
 def _closest_name(bare_name: str, candidates: Collection[str], cutoff: float = _MIN_SIMILARITY) -> str | None:
     """Return the candidate most similar to `bare_name`, ignoring underscores, or None if there is no close match."""
     names = {name.replace("_", ""): name for name in candidates}
-    matches = difflib.get_close_matches(bare_name.replace("_", ""), names, 1, cutoff)
+    matches = difflib.get_close_matches(bare_name.replace("_", ""), names, n=1, cutoff=cutoff)
     return names[matches[0]] if matches else None
 
 

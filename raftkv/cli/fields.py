@@ -1,6 +1,6 @@
 """Implements etcdctl's `fields` output format, which prints one `"Name" : value` line per response field.
 
-The formatting functions yield lines, and `show` prints the lines.
+The `format_*` functions yield lines, and `print_lines` prints them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def _escaped(character: str) -> str:
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
-def show(lines: Iterable[str]) -> None:
+def print_lines(lines: Iterable[str]) -> None:
     """Print the lines with a single write."""
     click.echo("".join(line + "\n" for line in lines).encode(), nl=False)
 
@@ -46,7 +46,7 @@ def _line(name: str, value: object) -> str:
     return f'"{name}" : {str(value).lower() if isinstance(value, bool) else value}'
 
 
-def header(response_header: common_pb2.ResponseHeader) -> Iterator[str]:
+def format_header(response_header: common_pb2.ResponseHeader) -> Iterator[str]:
     """Format a response header."""
     yield _line("ClusterID", response_header.cluster_id)
     yield _line("MemberID", response_header.member_id)
@@ -57,7 +57,7 @@ def header(response_header: common_pb2.ResponseHeader) -> Iterator[str]:
 # ---- keys and values ----
 
 
-def key_value(kv: common_pb2.KeyValue, prefix: str = "") -> Iterator[str]:
+def format_key_value(kv: common_pb2.KeyValue, prefix: str = "") -> Iterator[str]:
     """Format a key-value pair, prepending `prefix` to each field name."""
     yield _line(f"{prefix}Key", quoted(kv.key))
     yield _line(f"{prefix}CreateRevision", kv.create_revision)
@@ -67,79 +67,79 @@ def key_value(kv: common_pb2.KeyValue, prefix: str = "") -> Iterator[str]:
     yield _line(f"{prefix}Lease", kv.lease)
 
 
-def put(response: kv_pb2.PutResponse) -> Iterator[str]:
+def format_put(response: kv_pb2.PutResponse) -> Iterator[str]:
     """Format the response to `put`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     if response.HasField("prev_kv"):
-        yield from key_value(response.prev_kv, "Prev")
+        yield from format_key_value(response.prev_kv, "Prev")
 
 
-def get(response: kv_pb2.RangeResponse) -> Iterator[str]:
+def format_get(response: kv_pb2.RangeResponse) -> Iterator[str]:
     """Format the response to `get`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     for kv in response.kvs:
-        yield from key_value(kv)
+        yield from format_key_value(kv)
     yield _line("More", response.more)
     yield _line("Count", response.count)
 
 
-def deleted(response: kv_pb2.DeleteRangeResponse) -> Iterator[str]:
+def format_delete(response: kv_pb2.DeleteRangeResponse) -> Iterator[str]:
     """Format the response to `del`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     yield _line("Deleted", response.deleted)
     for kv in response.prev_kvs:
-        yield from key_value(kv, "Prev")
+        yield from format_key_value(kv, "Prev")
 
 
-def txn(response: kv_pb2.TxnResponse) -> Iterator[str]:
+def format_txn(response: kv_pb2.TxnResponse) -> Iterator[str]:
     """Format the response to `txn`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     yield _line("Succeeded", response.succeeded)
     for op_response in response.responses:
         match op_response.WhichOneof("response"):
             case "response_put":
-                yield from put(op_response.response_put)
+                yield from format_put(op_response.response_put)
             case "response_range":
-                yield from get(op_response.response_range)
+                yield from format_get(op_response.response_range)
             case "response_delete_range":
-                yield from deleted(op_response.response_delete_range)
+                yield from format_delete(op_response.response_delete_range)
             case "response_txn":
-                yield from txn(op_response.response_txn)
+                yield from format_txn(op_response.response_txn)
 
 
-def watch(response_header: common_pb2.ResponseHeader, events: Iterable[common_pb2.Event]) -> Iterator[str]:
+def format_watch(response_header: common_pb2.ResponseHeader, events: Iterable[common_pb2.Event]) -> Iterator[str]:
     """Format one `watch` response and its events."""
-    yield from header(response_header)
+    yield from format_header(response_header)
     for event in events:
         yield _line("Type", "DELETE" if event.type else "PUT")
         if event.HasField("prev_kv"):
-            yield from key_value(event.prev_kv, "Prev")
-        yield from key_value(event.kv)
+            yield from format_key_value(event.prev_kv, "Prev")
+        yield from format_key_value(event.kv)
 
 
 # ---- leases ----
 
 
-def lease(
+def format_lease(
     response: lease_pb2.LeaseGrantResponse | lease_pb2.LeaseKeepAliveResponse | lease_pb2.LeaseTimeToLiveResponse,
 ) -> Iterator[str]:
     """Format the fields common to the `lease grant`, `lease keep-alive` and `lease timetolive` responses."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     yield _line("ID", response.ID)
     yield _line("TTL", response.TTL)
 
 
-def time_to_live(response: lease_pb2.LeaseTimeToLiveResponse) -> Iterator[str]:
+def format_time_to_live(response: lease_pb2.LeaseTimeToLiveResponse) -> Iterator[str]:
     """Format the response to `lease timetolive`."""
-    yield from lease(response)
+    yield from format_lease(response)
     yield _line("GrantedTTL", response.grantedTTL)
     for key in response.keys:
         yield _line("Key", quoted(key))
 
 
-def leases(response: lease_pb2.LeaseLeasesResponse) -> Iterator[str]:
+def format_leases(response: lease_pb2.LeaseLeasesResponse) -> Iterator[str]:
     """Format the response to `lease list`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     for lease_status in response.leases:
         yield _line("ID", lease_status.ID)
 
@@ -147,9 +147,9 @@ def leases(response: lease_pb2.LeaseLeasesResponse) -> Iterator[str]:
 # ---- the cluster ----
 
 
-def members(response: cluster_pb2.MemberListResponse) -> Iterator[str]:
+def format_members(response: cluster_pb2.MemberListResponse) -> Iterator[str]:
     """Format the response to `member list`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     for member in response.members:
         yield _line("ID", member.ID)
         yield _line("Name", quoted(member.name))
@@ -161,9 +161,9 @@ def members(response: cluster_pb2.MemberListResponse) -> Iterator[str]:
         yield ""
 
 
-def status(endpoint: str, response: maintenance_pb2.StatusResponse) -> Iterator[str]:
+def format_status(endpoint: str, response: maintenance_pb2.StatusResponse) -> Iterator[str]:
     """Format one endpoint's response to `status`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     yield _line("Version", quoted(response.version))
     yield _line("DBSize", response.dbSize)
     yield _line("Leader", response.leader)
@@ -176,15 +176,15 @@ def status(endpoint: str, response: maintenance_pb2.StatusResponse) -> Iterator[
     yield ""
 
 
-def hash_kv(endpoint: str, response: maintenance_pb2.HashKVResponse) -> Iterator[str]:
+def format_hash_kv(endpoint: str, response: maintenance_pb2.HashKVResponse) -> Iterator[str]:
     """Format one endpoint's response to `hash`."""
-    yield from header(response.header)
+    yield from format_header(response.header)
     yield _line("Endpoint", quoted(endpoint))
     yield _line("Hash", response.hash)
     yield ""
 
 
-def health(entry: Mapping[str, Any]) -> Iterator[str]:
+def format_health(entry: Mapping[str, Any]) -> Iterator[str]:
     """Format one endpoint's health result. `entry` is the dict that `health -o json` prints."""
     yield _line("Endpoint", quoted(entry["endpoint"]))
     yield _line("Health", entry["health"])
@@ -193,16 +193,18 @@ def health(entry: Mapping[str, Any]) -> Iterator[str]:
     yield ""
 
 
-def alarms(response_header: common_pb2.ResponseHeader, member_alarms: Iterable[tuple[int, str]]) -> Iterator[str]:
+def format_alarms(
+    response_header: common_pb2.ResponseHeader, member_alarms: Iterable[tuple[int, str]]
+) -> Iterator[str]:
     """Format the response to `alarm list` or `alarm disarm`, given (member id, alarm name) pairs."""
-    yield from header(response_header)
+    yield from format_header(response_header)
     for member_id, name in member_alarms:
         yield _line("MemberID", member_id)
         yield _line("AlarmType", name)
         yield ""
 
 
-def backup(hash_: int, revision: int, keys: int, size: int) -> Iterator[str]:
+def format_backup(hash_: int, revision: int, keys: int, size: int) -> Iterator[str]:
     """Format the result of `snapshot status`. `keys` is the number of keys, and `size` is in bytes."""
     yield _line("Hash", hash_)
     yield _line("Revision", revision)

@@ -1,7 +1,7 @@
 """Implements `--guard KEY:TOKEN`, which allows a write only while the lock KEY is held with fencing token TOKEN.
 
-Each guard is sent as a comparison in a transaction, so that it works with etcd too. etcd would ignore raftkv's own
-`guards` request field and apply the write unconditionally.
+Each guard is sent as a comparison in a transaction, so that it works with etcd too. raftkv's requests also have a
+`guards` field for this purpose, but etcd would ignore that field and apply the write unconditionally.
 """
 
 from __future__ import annotations
@@ -59,14 +59,14 @@ def commit_guarded(settings: Settings, request: kv_pb2.TxnRequest, guards: Seque
     Raises:
         click.ClickException: a lock is no longer held. Nothing was written.
     """
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import TXN
     from raftkv.client.txn import unwrap_guarded, wrap_in_guards
 
     # Nest `request` in a transaction that checks the guards.
-    response = call(settings, TXN, wrap_in_guards(request, guards), Purpose.WRITE)
+    response = call_cluster(settings, TXN, wrap_in_guards(request, guards), Purpose.WRITE)
     if not response.succeeded:
         keys = ", ".join(guard.key.decode("utf-8", "backslashreplace") for guard in guards)
         raise click.ClickException(f"lock lost: {keys} is no longer held with this token; nothing was written")
-    return unwrap_guarded(request, response)
+    return unwrap_guarded(request, response)  # the response to the nested `request`

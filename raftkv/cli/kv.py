@@ -2,7 +2,7 @@
 
 `@client_command` adds the shared options, such as --output and --hex, and passes their values as `settings`.
 
-`call` sends one request to the cluster. Its `Purpose` argument determines how the request is routed and retried.
+The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
 
 A `Guard` (--guard) names a lock. A guarded write succeeds only while the lock is held.
 """
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv.cli import fields  # etcdctl's `fields` output format
-from raftkv.cli.completers import keys  # shell completion of key names
+from raftkv.cli.completers import complete_keys
 from raftkv.cli.guards import guard_option
 from raftkv.cli.options import ClientCommand, LeaseId, Settings, client_command
 from raftkv.cli.ranges import argument_bytes, range_of
@@ -48,7 +48,7 @@ def put_request(key: str, value: bytes, options: dict[str, Any]) -> kv_pb2.PutRe
 
 
 @click.command(cls=ClientCommand)
-@click.argument("key", shell_complete=keys)
+@click.argument("key", shell_complete=complete_keys)
 @click.argument("value", required=False)
 @click.option("--lease", type=LeaseId(), default=0, metavar="ID", help="Attach the key to this lease (hexadecimal).")
 @click.option("--prev-kv", is_flag=True, help="Show the previous key and value.")
@@ -63,7 +63,7 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     an empty value, pass '' as VALUE, or pass "-" with an empty stdin. If VALUE starts with "-", put "--" before it.
     """
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import PUT
 
@@ -71,14 +71,14 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     if options["guards"]:
         response = _guarded_put(settings, request, options["guards"])
     else:
-        response = call(settings, PUT, request, Purpose.WRITE)
+        response = call_cluster(settings, PUT, request, Purpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(output.as_json(response))
         case "table":
             output.print_table(("KEY", "REVISION"), [(key, str(response.header.revision))])
         case "fields":
-            fields.show(fields.put(response))
+            fields.print_lines(fields.format_put(response))
         case _:
             output.print_put(response, hex_=settings.hex)
 
@@ -140,8 +140,8 @@ def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> k
 
 
 @click.command(cls=ClientCommand)
-@click.argument("key", shell_complete=keys)
-@click.argument("range_end", required=False, shell_complete=keys)
+@click.argument("key", shell_complete=complete_keys)
+@click.argument("range_end", required=False, shell_complete=complete_keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
 @click.option("--limit", type=click.IntRange(min=0), default=0, help="Read at most this many keys; 0 means no limit.")
@@ -166,7 +166,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     With --raw, the exit code is 1 if the key does not exist.
     """
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import RANGE
 
@@ -175,7 +175,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     if options["print_value_only"] and settings.output != "simple":
         raise click.UsageError("--print-value-only requires the output format 'simple'")
     request = range_request(key, range_end, options)
-    response = call(settings, RANGE, request, Purpose.STALE_READ if request.serializable else Purpose.READ)
+    response = call_cluster(settings, RANGE, request, Purpose.STALE_READ if request.serializable else Purpose.READ)
     if options["raw"]:
         if not response.kvs:
             raise click.ClickException(f"there is no key {key!r}")
@@ -189,7 +189,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
         case "table":
             output.print_kv_table(response.kvs, hex_=settings.hex)
         case "fields":
-            fields.show(fields.get(response))
+            fields.print_lines(fields.format_get(response))
         case _ if request.count_only:
             click.echo(str(response.count))
         case _:
@@ -221,8 +221,8 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
 
 
 @click.command("del", cls=ClientCommand)
-@click.argument("key", shell_complete=keys)
-@click.argument("range_end", required=False, shell_complete=keys)
+@click.argument("key", shell_complete=complete_keys)
+@click.argument("range_end", required=False, shell_complete=complete_keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
 @click.option("--prev-kv", is_flag=True, help="Show what was deleted.")
@@ -231,7 +231,7 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
 def delete(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
     """Delete a key, or the range from KEY up to RANGE_END. Prints how many keys were deleted."""
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import DELETE_RANGE
 
@@ -241,7 +241,7 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     if options["guards"]:
         response = _guarded_delete(settings, request, options["guards"])
     else:
-        response = call(settings, DELETE_RANGE, request, Purpose.WRITE)
+        response = call_cluster(settings, DELETE_RANGE, request, Purpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(output.as_json(response))
@@ -250,7 +250,7 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
         case "table":
             output.print_table(("DELETED", "REVISION"), [(str(response.deleted), str(response.header.revision))])
         case "fields":
-            fields.show(fields.deleted(response))
+            fields.print_lines(fields.format_delete(response))
         case _:
             output.print_deleted(response, hex_=settings.hex)
 
@@ -281,12 +281,12 @@ def compact(settings: Settings, revision: int, physical: bool) -> None:
     """Discard the history before REVISION. The latest value of every key is kept."""
     from raftkv._pb import kv_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import COMPACT
 
     request = kv_pb2.CompactionRequest(revision=revision, physical=physical)
-    response = call(settings, COMPACT, request, Purpose.WRITE)
+    response = call_cluster(settings, COMPACT, request, Purpose.WRITE)
     if settings.output == "json":
         output.print_json(output.as_json(response))
     else:

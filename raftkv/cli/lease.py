@@ -1,7 +1,7 @@
 """The commands `lease grant`, `revoke`, `keep-alive`, `timetolive` and `list`, with etcdctl's options and output.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-`call` sends one request to the cluster. `Purpose` selects the routing and retry rules.
+The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
 """
 
 from __future__ import annotations
@@ -50,22 +50,22 @@ def grant(settings: Settings, ttl: float) -> None:
     """Grant a lease of TTL seconds (or 500ms, 2m, 1h). A TTL below the cluster's minimum is increased to it."""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import LEASE_GRANT
 
     # Send the TTL in both units: etcd reads only `TTL` (whole seconds), while raftkv prefers `ttl_ms`.
     request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl), ttl_ms=math.ceil(ttl * 1000))
-    response = call(settings, LEASE_GRANT, request, Purpose.WRITE)
+    response = call_cluster(settings, LEASE_GRANT, request, Purpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(
-                {**output.header_of(response), "ID": response.ID, "TTL": response.TTL, "Error": response.error}
+                {**output.header_as_json(response), "ID": response.ID, "TTL": response.TTL, "Error": response.error}
             )
         case "table":
             output.print_table(("LEASE", "TTL"), [(f"{response.ID:016x}", str(response.TTL))])
         case "fields":
-            fields.show(fields.lease(response))
+            fields.print_lines(fields.format_lease(response))
         case _:
             click.echo(f"lease {response.ID:016x} granted with TTL({response.TTL}s)")
 
@@ -77,18 +77,18 @@ def revoke(settings: Settings, lease_id: int) -> None:
     """Revoke a lease and delete its keys."""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import LEASE_REVOKE
 
-    response = call(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), Purpose.WRITE)
+    response = call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), Purpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(output.as_json(response))
         case "table":
             output.print_table(("REVOKED", "REVISION"), [(f"{lease_id:016x}", str(response.header.revision))])
         case "fields":
-            fields.show(fields.header(response.header))
+            fields.print_lines(fields.format_header(response.header))
         case _:
             click.echo(f"lease {lease_id:016x} revoked")
 
@@ -115,11 +115,11 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
             return 1
         match settings.output:
             case "json":
-                output.print_json({**output.header_of(response), "ID": response.ID, "TTL": response.TTL})
+                output.print_json({**output.header_as_json(response), "ID": response.ID, "TTL": response.TTL})
             case "table":
                 output.print_table(("LEASE", "TTL"), [(f"{response.ID:016x}", str(response.TTL))])
             case "fields":
-                fields.show(fields.lease(response))
+                fields.print_lines(fields.format_lease(response))
             case _:
                 click.echo(f"lease {response.ID:016x} keepalived with TTL({response.TTL})")
         if once:
@@ -135,22 +135,22 @@ def timetolive(settings: Settings, lease_id: int, keys: bool) -> None:
     """Show the remaining time to live of a lease. (Alias: lease ttl.)"""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.methods import LEASE_TIME_TO_LIVE
 
-    response = call(settings, LEASE_TIME_TO_LIVE, lease_pb2.LeaseTimeToLiveRequest(ID=lease_id, keys=keys))
+    response = call_cluster(settings, LEASE_TIME_TO_LIVE, lease_pb2.LeaseTimeToLiveRequest(ID=lease_id, keys=keys))
     match settings.output:
         case "json":
             output.print_json(_time_to_live_json(response))
         case "table":
-            keys_text = " ".join(output.cell_text(key, hex_=settings.hex) for key in response.keys)
+            keys_text = " ".join(output.printable_text(key, hex_=settings.hex) for key in response.keys)
             row = (f"{response.ID:016x}", str(response.grantedTTL), str(response.TTL))
             output.print_table(
                 ("LEASE", "GRANTED", "REMAINING", "KEYS")[: 4 if keys else 3],
                 [(*row, keys_text) if keys else row],
             )
         case "fields":
-            fields.show(fields.time_to_live(response))
+            fields.print_lines(fields.format_time_to_live(response))
         case _:
             click.echo(_time_to_live_text(response, keys=keys, hex_=settings.hex))
 
@@ -160,7 +160,7 @@ def _time_to_live_json(response: lease_pb2.LeaseTimeToLiveResponse) -> dict[str,
     from raftkv.cli import output
 
     return {
-        **output.header_of(response),
+        **output.header_as_json(response),
         "id": response.ID,
         "ttl": response.TTL,
         "granted-ttl": response.grantedTTL,
@@ -185,18 +185,18 @@ def list_(settings: Settings) -> None:
     """Show the ids of all leases."""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.methods import LEASE_LEASES
 
-    response = call(settings, LEASE_LEASES, lease_pb2.LeaseLeasesRequest())
+    response = call_cluster(settings, LEASE_LEASES, lease_pb2.LeaseLeasesRequest())
     match settings.output:
         case "json":
             leases = [{"id": lease_status.ID} for lease_status in response.leases]
-            output.print_json({**output.header_of(response), "leases": leases})
+            output.print_json({**output.header_as_json(response), "leases": leases})
         case "table":
             output.print_table(("LEASE",), [(f"{lease_status.ID:016x}",) for lease_status in response.leases])
         case "fields":
-            fields.show(fields.leases(response))
+            fields.print_lines(fields.format_leases(response))
         case _:
             click.echo(f"found {len(response.leases)} leases")
             for lease_status in response.leases:

@@ -18,7 +18,7 @@ from functools import partial
 import grpc
 
 from raftkv._pb import lease_pb2
-from raftkv.cli.calls import channel, endpoints_of, sdk_error, with_token
+from raftkv.cli.calls import call_with_auth_token, endpoint_addresses, open_channel, to_sdk_error
 from raftkv.cli.options import Settings
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.coordination.keepalive import PAUSE_S, RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION
@@ -42,8 +42,8 @@ def renewals(settings: Settings, lease_id: int) -> Iterator[lease_pb2.LeaseKeepA
     Raises:
         RaftkvError: the first renewal timed out, or the cluster rejected the request.
     """
-    endpoints = list(endpoints_of(settings))
-    renewal_timeout_s: float | None = settings.timeout_s
+    endpoints = list(endpoint_addresses(settings))
+    renewal_timeout_s: float | None = settings.timeout_s  # for one renewal, which may need calls to several nodes
     call_timeout_s = max(CALL_TIMEOUT_MIN_S, settings.timeout_s / 4)  # leaves time to try other nodes
     while True:
         started_at = time.monotonic()
@@ -66,11 +66,11 @@ def _renew(
         call_started_at = time.monotonic()
         remaining_s = math.inf if deadline is None else deadline - call_started_at
         try:
-            # `with_token` may log in first. A login can hang too, so it gets the same timeout.
+            # `call_with_auth_token` may log in first. A login can hang too, so it gets the same timeout.
             timeout_s = max(0.001, min(call_timeout_s, remaining_s))
             attempt = partial(_renew_at, settings, endpoints[0], lease_id, timeout_s)
-            return with_token(replace(settings, timeout_s=timeout_s), endpoints[0], attempt)
-        except (InvalidRequest, ConditionFailed):
+            return call_with_auth_token(replace(settings, timeout_s=timeout_s), endpoints[0], attempt)
+        except (InvalidRequest, ConditionFailed):  # the cluster rejected the request, so a retry cannot help
             raise
         except RaftkvError as error:
             endpoints.append(endpoints.pop(0))
@@ -95,7 +95,7 @@ def _renew_at(
         # Keep the request stream open, or the node might close the call before responding.
         call_finished.wait(timeout_s)
 
-    with channel(settings, endpoint) as grpc_channel:
+    with open_channel(settings, endpoint) as grpc_channel:
         stub = grpc_channel.stream_stream(
             LEASE_KEEP_ALIVE.path,
             request_serializer=LEASE_KEEP_ALIVE.serialize,
@@ -107,7 +107,7 @@ def _renew_at(
                 stub(requests(), timeout=timeout_s, metadata=(("hasleader", "true"), *metadata))
             )
         except grpc.RpcError as error:
-            raise sdk_error(error, endpoint) from error
+            raise to_sdk_error(error, endpoint) from error
         except StopIteration:
             raise Unavailable("the node closed the stream", endpoint=endpoint, attempts=1) from None
         finally:

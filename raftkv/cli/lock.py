@@ -85,12 +85,12 @@ def lock(
     the lock was lost or could not be acquired for another reason, and 126 or 127 if COMMAND cannot be run.
     """
     if not command:
-        from raftkv.cli.lock_runner import hold
+        from raftkv.cli.lock_runner import hold_until_signal
 
-        return hold(settings, name, ttl_s=ttl, wait_s=wait_s)
+        return hold_until_signal(settings, name, ttl_s=ttl, wait_s=wait_s)
     from raftkv.cli.child import check_command
 
-    exit_code = check_command(command[0])
+    exit_code = check_command(command[0])  # 0 if the program is executable
     if exit_code:
         return exit_code
 
@@ -120,4 +120,4 @@ def elect(settings: Settings, name: bytes, value: str | None, listen: bool, **op
     if value is None:
         lock_runner.listen(settings, name)
         return 0
-    return lock_runner.lead(settings, name, argument_bytes(value), ttl_s=options["ttl"])
+    return lock_runner.lead_until_signal(settings, name, argument_bytes(value), ttl_s=options["ttl"])

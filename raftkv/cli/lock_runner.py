@@ -22,7 +22,7 @@ import click
 
 from raftkv._pb import kv_pb2
 from raftkv.cli import fields, output
-from raftkv.cli.calls import client_of, run
+from raftkv.cli.calls import create_client, run_coroutine
 from raftkv.cli.child import Child
 from raftkv.cli.errors import print_error
 from raftkv.cli.options import Settings  # the options that all client commands share
@@ -41,30 +41,29 @@ from raftkv.client.coordination.contender import oldest_key
 from raftkv.client.methods import RANGE
 
 # Exit codes of `lock` with a child command, following timeout(1).
-TIMED_OUT = 124
-FAILED = 125
+EXIT_TIMED_OUT = 124
+EXIT_FAILED = 125
 RELEASE_TIMEOUT_S = 5.0  # if the release times out, the lock remains held until its lease expires
 
 
 # ---- lock ----
 
 
-def hold(settings: Settings, name: bytes, *, ttl_s: float, wait_s: float | None) -> int:
+def hold_until_signal(settings: Settings, name: bytes, *, ttl_s: float, wait_s: float | None) -> int:
     """Run `lock NAME`: acquire the lock, print its key, and hold it until a signal arrives."""
-    return run(_hold(settings, lambda client: client.lock(name, ttl_s, timeout=wait_s)))
+    return run_coroutine(_hold(settings, lambda client: client.lock(name, ttl_s, timeout=wait_s)))
 
 
-def lead(settings: Settings, name: bytes, value: bytes, *, ttl_s: float) -> int:
+def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: float) -> int:
     """Run `elect NAME VALUE`: become the leader, print the key, and lead until a signal arrives."""
-    return run(_hold(settings, lambda client: client.election(name, ttl_s).campaign(value)))
+    return run_coroutine(_hold(settings, lambda client: client.election(name, ttl_s).campaign(value)))
 
 
 async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) -> int:
     """Acquire the lock or leadership, print its key, and hold it until a signal arrives. Return the exit code."""
-    # Inside `signals.caught()`, the future `signals.received` resolves on SIGINT, SIGTERM or SIGHUP.
-    signals = Signals()
-    with signals.caught():
-        async with client_of(settings) as client:
+    signals = Signals()  # its future `received` resolves on SIGINT, SIGTERM or SIGHUP
+    with signals.handlers_installed():
+        async with create_client(settings) as client:
             lock = make_lock(client)
             try:
                 await _acquire(lock, signals)
@@ -92,7 +91,7 @@ async def _acquire(lock: Lock, signals: Signals) -> None:
     acquire_task.cancel()
     with contextlib.suppress(asyncio.CancelledError, RaftkvError):
         await acquire_task
-        await lock.release()
+        await lock.release()  # reached only if the lock was acquired before the cancellation took effect
     raise Interrupted(signals.received.result())
 
 
@@ -118,7 +117,7 @@ def _print_holder(response: kv_pb2.RangeResponse, settings: Settings) -> None:
         case "table":
             output.print_kv_table(response.kvs, hex_=settings.hex)
         case "fields":
-            fields.show(fields.get(response))
+            fields.print_lines(fields.format_get(response))
         case _:
             output.print_range(response, hex_=settings.hex)
 
@@ -138,8 +137,8 @@ def run_while_held(
 
     async def acquire_and_run() -> int:
         signals = Signals()
-        with signals.caught():
-            async with client_of(settings) as client:
+        with signals.handlers_installed():
+            async with create_client(settings) as client:
                 try:
                     lock = client.lock(name, ttl_s, timeout=wait_s)
                     # These variables let the child connect to the same cluster.
@@ -149,12 +148,12 @@ def run_while_held(
                     return interrupted.code
                 except LockTimeout as error:
                     print_error(error.message)
-                    return TIMED_OUT
+                    return EXIT_TIMED_OUT
                 except (RaftkvError, OSError) as error:
                     print_error(str(error))
-                    return FAILED
+                    return EXIT_FAILED
 
-    return run(acquire_and_run())
+    return run_coroutine(acquire_and_run())
 
 
 async def _run_while_held(
@@ -163,7 +162,7 @@ async def _run_while_held(
     """Acquire the lock, run `command` as a child, and release the lock. Return the child's exit code."""
     await _acquire(lock, signals)
     try:
-        child = await Child.start(command, {**environment, **environment_of(lock)})
+        child = await Child.start(command, {**environment, **_lock_variables(lock)})
         exit_code = await _wait_for_child(child, lock, grace_s, signals)
     finally:
         # `_release` raises LockLost even if the loss is detected only after the child has exited.
@@ -176,9 +175,9 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
     lock_lost = asyncio.ensure_future(lock.lost.wait())
     child_exited = asyncio.ensure_future(child.wait())
     try:
-        signals.pass_on = child.pass_on  # from now on, forward signals to the child
+        signals.on_signal = child.forward_signal  # from now on, forward signals to the child
         if signals.received.done():  # a signal arrived while the child was being started
-            child.pass_on(signals.received.result())
+            child.forward_signal(signals.received.result())
         await _wait_for_first(child_exited, lock_lost)
         if not child_exited.done():
             click.echo("Error: the lock was lost; sending SIGTERM to the command", err=True)
@@ -189,7 +188,7 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
         child.kill()
 
 
-def environment_of(lock: Lock) -> dict[str, str]:
+def _lock_variables(lock: Lock) -> dict[str, str]:
     """Return the environment variables that give the child command the lock's key and fencing token."""
     key, fencing_token = os.fsdecode(lock.key), str(lock.fence)
     return {
@@ -206,12 +205,12 @@ def environment_of(lock: Lock) -> dict[str, str]:
 
 def listen(settings: Settings, name: bytes) -> None:
     """Run `elect NAME --listen`: print the current leader and every leader change until interrupted."""
-    run(_listen(settings, name + b"/"))
+    run_coroutine(_listen(settings, name + b"/"))
 
 
 async def _listen(settings: Settings, prefix: bytes) -> None:
     last_leader: tuple[bytes, int] | None = None  # (key, mod revision) of the most recently printed leader
-    async with client_of(settings) as client:
+    async with create_client(settings) as client:
 
         async def show_leader(timeout_s: float | None) -> int:
             """Print the leader if it has changed. Return the revision of the read."""

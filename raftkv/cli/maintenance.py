@@ -42,19 +42,21 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     """Print the active alarms. With `disarm`, clear them and print the cleared alarms."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import ALARM
 
     request = maintenance_pb2.AlarmRequest()
     if disarm:
         request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
-    response = call(settings, ALARM, request, Purpose.WRITE if disarm else Purpose.READ)
+    response = call_cluster(settings, ALARM, request, Purpose.WRITE if disarm else Purpose.READ)
     if settings.output == "json":
         output.print_json(output.as_json(response))
         return
     if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
-        fields.show(fields.alarms(response.header, ((entry.memberID, _alarm_name(entry)) for entry in response.alarms)))
+        fields.print_lines(
+            fields.format_alarms(response.header, ((entry.memberID, _alarm_name(entry)) for entry in response.alarms))
+        )
         return
     for entry in response.alarms:
         click.echo(f"memberID:{entry.memberID} alarm:{_alarm_name(entry)} ")
@@ -71,7 +73,7 @@ def _alarm_name(alarm: maintenance_pb2.AlarmMember) -> str:
 def defrag(settings: Settings) -> int:
     """Release each endpoint's unused disk space to the file system."""
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.calls import call_endpoint, endpoints_of, query_endpoints
+    from raftkv.cli.calls import call_endpoint, endpoint_addresses, query_endpoints
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import DEFRAGMENT
 
@@ -79,7 +81,7 @@ def defrag(settings: Settings) -> int:
         return call_endpoint(settings, endpoint, DEFRAGMENT, maintenance_pb2.DefragmentRequest())
 
     failed = False
-    for endpoint, result in query_endpoints(endpoints_of(settings), defragment):
+    for endpoint, result in query_endpoints(endpoint_addresses(settings), defragment):
         if isinstance(result, RaftkvError):
             failed = True
             click.echo(f"Error: {endpoint}: {result.message}", err=True)
@@ -114,11 +116,11 @@ def snapshot_save(settings: Settings, file: Path, overwrite: bool) -> None:
     If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
     FILE`. A streamed backup is complete only if the exit code is 0.
     """
-    from raftkv.cli.backup_output import destination, is_stream
+    from raftkv.cli.backup_output import backup_writer, is_stream
     from raftkv.cli.signals import exit_on_signals
 
-    # Turn SIGTERM and SIGHUP into exceptions, so that `destination` can remove the partial file.
-    with exit_on_signals(), destination(file, overwrite=overwrite) as write:
+    # Turn SIGTERM and SIGHUP into exceptions, so that `backup_writer` can remove the partial file.
+    with exit_on_signals(), backup_writer(file, overwrite=overwrite) as write:
         _receive_snapshot(settings, write)
     if not is_stream(file):
         click.echo(f"Snapshot saved at {file}")
@@ -134,9 +136,9 @@ def _receive_snapshot(settings: Settings, write: Callable[[bytes], None]) -> Non
     from raftkv.cli.progress import progress
     from raftkv.client import Client, SnapshotDamaged
 
-    # With the blocking `Client`, `write` runs in the main thread and can be interrupted by a signal.
+    # Use the blocking `Client`, so that `write` runs in the main thread, where a signal can interrupt it.
     with (
-        Client(settings.endpoints[:1], **settings.access) as client,
+        Client(settings.endpoints[:1], **settings.tls_and_login_arguments) as client,
         progress("saving", shown=settings.output != "json") as show_progress,
     ):
         (endpoint,) = client.endpoints

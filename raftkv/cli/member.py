@@ -1,4 +1,8 @@
-"""The commands `member …` and `move-leader`."""
+"""The commands `member …` and `move-leader`.
+
+`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
+The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +36,8 @@ def member_list(settings: Settings) -> None:
     if settings.output == "json":
         output.print_json(output.as_json(response))
         return
-    if settings.output == "fields":
-        fields.show(fields.members(response))
+    if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
+        fields.print_lines(fields.format_members(response))
         return
     rows = [
         (
@@ -46,8 +50,8 @@ def member_list(settings: Settings) -> None:
         )
         for member_info in response.members
     ]
-    # A member's "standing" is the reason why it cannot vote yet, such as "joining". etcdctl has no such column, so
-    # omit the column if it is empty.
+    # A member's "standing" is the reason why it cannot vote yet, such as "joining" for a learner that is still
+    # catching up. etcdctl has no such column, so omit the column if no member has a standing.
     standings = [member_info.standing or ("joining" if member_info.joining else "") for member_info in response.members]
     if settings.output != "table":
         for row, standing in zip(rows, standings, strict=True):
@@ -167,12 +171,14 @@ def move_leader(settings: Settings, target: str) -> None:
     """Transfer leadership to TARGET: a member's name, or its id in hexadecimal."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import MOVE_LEADER
 
     target_id = _resolve_member_id(settings, target, "TARGET")
-    response = call(settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), Purpose.LEADER)
+    response = call_cluster(
+        settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), Purpose.LEADER
+    )
     if settings.output == "json":
         output.print_json(output.as_json(response))
     else:
@@ -207,10 +213,10 @@ def _parse_peer_urls(peer: str) -> list[str]:
 def _call_and_print_json(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
     """Send a write request and return the response. Also print the response if the output format is `json`."""
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
 
-    response = call(settings, method, request, Purpose.WRITE)
+    response = call_cluster(settings, method, request, Purpose.WRITE)
     if settings.output == "json":
         output.print_json(output.as_json(response))  # type: ignore[arg-type]  # always a protobuf message
     return response
@@ -218,7 +224,7 @@ def _call_and_print_json(settings: Settings, method: Method[RequestT, ResponseT]
 
 def _fetch_members(settings: Settings) -> cluster_pb2.MemberListResponse:
     from raftkv._pb import cluster_pb2
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.methods import MEMBER_LIST
 
-    return call(settings, MEMBER_LIST, cluster_pb2.MemberListRequest())
+    return call_cluster(settings, MEMBER_LIST, cluster_pb2.MemberListRequest())

@@ -89,7 +89,7 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
     for key, value in content.items():
         name = key.replace("-", "_")
         if name not in fields_by_name:
-            suggestion = closest(name, fields_by_name)
+            suggestion = closest(name, fields_by_name)  # a "did you mean" hint, or ""
             raise click.UsageError(f"{path}: unknown key {key!r}{suggestion}", ctx)
         if name == "initial_cluster" and isinstance(value, dict):
             value = ",".join(f"{member}={address}" for member, address in value.items())
@@ -121,7 +121,7 @@ def _check_environment(ctx: click.Context, settings: NodeConfig) -> list[str]:
     """Return warnings about *suspects*: environment variables that look like settings but have no effect.
 
     Raises:
-        click.UsageError: this is the node's first start, and the variable for a missing setting seems misnamed.
+        click.UsageError: the node has no data yet, and a suspect was probably meant to supply a missing setting.
     """
     explicit_settings = [
         name for name in _SETTINGS if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT)
@@ -139,16 +139,17 @@ class _NodeCommand(click.Command):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         # Accept etcd's `--flag=true` syntax for boolean flags.
-        switches = {f"{param.opts[0]}=true" for param in self.params if getattr(param, "is_flag", False)}
-        args = [arg.removesuffix("=true") if arg in switches else arg for arg in args]
+        flags_set_to_true = {f"{param.opts[0]}=true" for param in self.params if getattr(param, "is_flag", False)}
+        args = [arg.removesuffix("=true") if arg in flags_set_to_true else arg for arg in args]
         try:
             return super().parse_args(ctx, args)
         except click.MissingParameter as error:
             missing_setting = (error.param and error.param.name) or ""
             # The user may have set the ETCD_* variable instead of the RAFTKV_* variable.
             hints = [environment.etcd_hint(missing_setting, os.environ)]
-            # Treat all settings as given, so that only unknown variable names are reported.
-            hints += [suspect.text for suspect in environment.find_suspects(_SETTINGS, _SETTINGS, "", os.environ)]
+            # Report only variables with unknown names. Passing every setting as `given` disables the other checks.
+            suspects = environment.find_suspects(_SETTINGS, given=_SETTINGS, node="", environment=os.environ)
+            hints += [suspect.text for suspect in suspects]
             text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))
             raise click.UsageError(text, ctx) from error
 

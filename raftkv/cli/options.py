@@ -81,7 +81,7 @@ class SuggestingGroup(ClientGroup):
         name = args[0] if args else ""
         command_names = [*self.list_commands(ctx), *self.aliases]
         if name and not name.startswith("-") and name not in command_names:
-            close_matches = difflib.get_close_matches(name, command_names, 1)
+            close_matches = difflib.get_close_matches(name, command_names, n=1)
             ctx.fail(f"no such command {name!r}." + (f" Did you mean {close_matches[0]!r}?" if close_matches else ""))
         return super().resolve_command(ctx, args)
 
@@ -153,7 +153,7 @@ class Settings:
     credentials: Credentials | None = None
 
     @property
-    def access(self) -> dict[str, Any]:
+    def tls_and_login_arguments(self) -> dict[str, Any]:
         """The `tls`, `user` and `password` keyword arguments for an SDK client."""
         return {"tls": self.tls, **({} if self.credentials is None else dataclasses.asdict(self.credentials))}
 
@@ -257,8 +257,8 @@ def _shared_option(name: str, command_value: Any) -> Any:
     context = click.get_current_context()
     # `client_options` has stored the options that precede the command name.
     group_options = context.find_object(dict) or {}
-    # In `raftkv -o json get`, click may fill `command_value` from RAFTKV_OUTPUT, but `-o json` must win.
-    # Without any flag, `group_options` supplies the value from the environment.
+    # Use `command_value` only if it came from a flag. In `raftkv -o json get`, click may fill `command_value` from
+    # RAFTKV_OUTPUT, but `-o json` must win. If no flag is given at all, `group_options` has the environment's value.
     is_flag_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
     return (command_value if is_flag_given else None) or group_options.get(name)
 
@@ -304,8 +304,8 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
     @functools.wraps(function)
     def with_settings(*args: Any, **kwargs: Any) -> R:
         options: dict[str, Any] = {name: _shared_option(name, kwargs.pop(name)) for name in _SHARED_PARAMETERS}
-        # If an option has no value, the user may have misspelled its environment variable.
-        # Variable names omit `tls_` and `_s`. For example, RAFTKV_CACERT corresponds to `tls_cacert`.
+        # If an option has no value, the user may have misspelled its environment variable. A variable's name lacks the
+        # parameter's `tls_` prefix or `_s` suffix. For example, the variable for `tls_cacert` is RAFTKV_CACERT.
         options_with_values = [name.removeprefix("tls_").removesuffix("_s") for name, value in options.items() if value]
         for warning in environment.misspelling_warnings(options_with_values, os.environ):
             click.echo(f"Warning: {warning}", err=True)

@@ -190,7 +190,7 @@ def print_txn(response: kv_pb2.TxnResponse, *, hex_: bool) -> None:
                 print_txn(op_response.response_txn, hex_=hex_)
 
 
-def cell_text(value: bytes, *, hex_: bool) -> str:
+def printable_text(value: bytes, *, hex_: bool) -> str:
     """Format bytes as a single-line table cell, escaping unprintable characters."""
     text = display_bytes(value, hex_=hex_).decode("utf-8", "backslashreplace")
     return text if text.isprintable() else repr(text)[1:-1]
@@ -202,8 +202,8 @@ def print_kv_table(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool) -> None:
         ("KEY", "VALUE", "CREATED", "MODIFIED", "VERSION", "LEASE"),
         [
             (
-                cell_text(kv.key, hex_=hex_),
-                cell_text(kv.value, hex_=hex_),
+                printable_text(kv.key, hex_=hex_),
+                printable_text(kv.value, hex_=hex_),
                 str(kv.create_revision),
                 str(kv.mod_revision),
                 str(kv.version),
@@ -214,6 +214,6 @@ def print_kv_table(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool) -> None:
     )
 
 
-def header_of(response: Any) -> Mapping[str, Any]:
+def header_as_json(response: Any) -> Mapping[str, Any]:
     """Return the response header as a JSON-compatible dict."""
     return as_json(response.header)

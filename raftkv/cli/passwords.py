@@ -23,7 +23,7 @@ STDIN_BYTES_MAX = 4096  # far more than any password
 def hide_password(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     """Remove this process's arguments from process lists if a password is given. This is a click callback.
 
-    The `raftkv` script has hidden its arguments already. The callback covers programs that embed the CLI.
+    The `raftkv` script hides its arguments at startup, so this callback matters only to programs that embed the CLI.
     """
     if value and not ctx.resilient_parsing:
         process_title.set_title(ctx.command_path)
@@ -53,12 +53,12 @@ OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] = (
 )
 
 
-def credentials_from(options: Mapping[str, str | None], *, may_ask: bool = True) -> Credentials | None:
+def credentials_from(options: Mapping[str, str | None], *, may_prompt: bool = True) -> Credentials | None:
     """Return credentials from flags, the environment or a prompt, in that order. Return None if no user is set.
 
     Args:
         options: the values of --user and --password, keyed by the names in `PARAMETERS`.
-        may_ask: whether to prompt for a missing password.
+        may_prompt: whether to prompt for a missing password.
     Raises:
         click.UsageError: the user or the password is missing.
     """
@@ -70,7 +70,7 @@ def credentials_from(options: Mapping[str, str | None], *, may_ask: bool = True)
             raise click.UsageError("--password needs --user")
         return None
     if password is None:
-        if not (may_ask and _can_prompt()):
+        if not (may_prompt and _can_prompt()):
             raise click.UsageError("no password was given, and prompting needs a terminal; set RAFTKV_PASSWORD")
         password = click.prompt("Password", hide_input=True, err=True)
     return Credentials(user, password)
@@ -94,7 +94,7 @@ def read_new_password(name: str, *, interactive: bool) -> str:
 
 
 def _can_prompt() -> bool:
-    """Return whether there is a terminal. Without a terminal, a prompt would consume a line of the data on stdin."""
+    """Return whether there is a terminal. Without one, a prompt would take a line of the command's input from stdin."""
     if sys.stdin is not None and sys.stdin.isatty():
         return True
     try:

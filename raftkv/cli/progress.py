@@ -17,7 +17,7 @@ import click
 from raftkv.cli.output import bytes_text
 
 REDRAW_INTERVAL_S = 0.1
-CLEAR = "\r\x1b[K"  # moves the cursor to the start of the line, and clears the line
+CLEAR_LINE = "\r\x1b[K"  # moves the cursor to the start of the line, and clears the line
 
 ShowProgress = Callable[[int, int | None], None]
 """A progress callback, called as `callback(done, total)`. `total` is None if it is unknown."""
@@ -49,13 +49,13 @@ def progress(
         if time.monotonic() < drawn_at + REDRAW_INTERVAL_S:
             return
         drawn_at = time.monotonic()
-        click.echo(f"{CLEAR}{task} … {progress_text(done, total, format_amount)}", err=True, nl=False, color=True)
+        click.echo(f"{CLEAR_LINE}{task} … {progress_text(done, total, format_amount)}", err=True, nl=False, color=True)
 
     draw(0, None)
     try:
         yield draw
     finally:
-        click.echo(CLEAR, err=True, nl=False, color=True)
+        click.echo(CLEAR_LINE, err=True, nl=False, color=True)
 
 
 def progress_text(done: int, total: int | None, format_amount: Callable[[int], str] = bytes_text) -> str:

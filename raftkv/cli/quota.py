@@ -1,7 +1,7 @@
 """The commands `quota set`, `list` and `delete`.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-`call` sends one request to the cluster. Its `Purpose` argument determines how the request is routed and retried.
+The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import click
 from raftkv._pb import quota_pb2
 from raftkv.cli import output
 from raftkv.cli.answers import print_response
-from raftkv.cli.calls import call
+from raftkv.cli.calls import call_cluster
 from raftkv.cli.options import INT64_MAX, Settings, SuggestingGroup, client_command
 from raftkv.cli.ranges import argument_bytes
 from raftkv.cli.user_input import not_empty
@@ -61,7 +61,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
     if max_keys is None and max_bytes is None:
         raise click.UsageError("give --keys, --bytes or both; `raftkv quota delete` removes a quota")
     request = quota_pb2.QuotaSetRequest(prefix=argument_bytes(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0)
-    response = call(settings, QUOTA_SET, request, Purpose.WRITE)
+    response = call_cluster(settings, QUOTA_SET, request, Purpose.WRITE)
     _show_quotas(settings, response, [response.quota])
 
 
@@ -69,7 +69,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
 @client_command
 def quota_list(settings: Settings) -> None:
     """Show the quotas and their current usage."""
-    response = call(settings, QUOTA_LIST, quota_pb2.QuotaListRequest())
+    response = call_cluster(settings, QUOTA_LIST, quota_pb2.QuotaListRequest())
     _show_quotas(settings, response, response.quotas)
 
 
@@ -79,8 +79,8 @@ def quota_list(settings: Settings) -> None:
 def quota_delete(settings: Settings, prefix: str) -> None:
     """Remove the quota of PREFIX. Its keys are kept."""
     request = quota_pb2.QuotaDeleteRequest(prefix=argument_bytes(prefix))
-    response = call(settings, QUOTA_DELETE, request, Purpose.WRITE)
-    prefix_text = output.cell_text(request.prefix, hex_=settings.hex)
+    response = call_cluster(settings, QUOTA_DELETE, request, Purpose.WRITE)
+    prefix_text = output.printable_text(request.prefix, hex_=settings.hex)
     if not response.deleted:
         raise click.ClickException(f"{prefix_text} has no quota; `raftkv quota list` shows the prefixes that have one")
     print_response(settings, response, [f"Quota of {prefix_text} deleted"])
@@ -91,7 +91,7 @@ def _show_quotas(settings: Settings, response: Any, quotas: Sequence[quota_pb2.P
     for entry in quotas:
         keys = f"{entry.used_keys} of {entry.max_keys}" if entry.max_keys else str(entry.used_keys)
         size = _size_text(entry.used_bytes) + (f" of {_size_text(entry.max_bytes)}" if entry.max_bytes else "")
-        lines.append(f"{output.cell_text(entry.prefix, hex_=settings.hex)}: {keys} keys, {size}")
+        lines.append(f"{output.printable_text(entry.prefix, hex_=settings.hex)}: {keys} keys, {size}")
     rows = [(entry.prefix, entry.used_keys, entry.max_keys, entry.used_bytes, entry.max_bytes) for entry in quotas]
     print_response(settings, response, lines, ("Prefix", "UsedKeys", "MaxKeys", "UsedBytes", "MaxBytes"), rows)
 

@@ -1,6 +1,6 @@
 """Formats the report printed by `raftkv recover`, which builds a new cluster from a surviving node's data.
 
-The report describes the recovered data, which writes may be missing, and the operator's next steps.
+The report has three parts: the recovered data, the writes that may be missing, and the operator's next steps.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def _describe_survivor(survivor: Found) -> Iterator[str]:
             f"not used         {other.path} of node {other.name}, whose log is no newer: "
             f"index {other.last_index}, term {other.last_term}"
         )
-    yield from (f"note             {note}" for note in survivor.notes)
+    yield from (f"note             {note}" for note in survivor.notes)  # problems repaired without data loss
 
 
 def _describe_possible_loss(survivor: Found) -> Iterator[str]:
@@ -82,6 +82,7 @@ def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
     survivor = recovered.found
     yield f"leases     {survivor.leases}, kept with their keys; each gets its full TTL again when the cluster starts"
     yield "locks      still held, with the same fencing tokens; new tokens are greater than all earlier ones"
+    # A session is the server-side state that lets a client retry a write without applying it twice.
     yield (
         f"sessions   {survivor.sessions}, closed; their in-flight writes are not retried and fail with OutcomeUnknown"
     )

@@ -21,7 +21,8 @@ from raftkv.private_files import umask
 if TYPE_CHECKING:
     from raftkv.server.recovery.restore import RestoreConfig
 
-_BUMP_REVISION_DEFAULT = 1_000_000_000  # the same value that etcd's documentation uses
+# The default amount by which a restore raises the revision. etcd's documentation uses the same value.
+_BUMP_REVISION_DEFAULT = 1_000_000_000
 
 _data_dir_option = click.option(
     "--data-dir",
@@ -50,12 +51,12 @@ def status(file: Path, output: str | None) -> None:
     """
     with explain_missing_package("reading a snapshot"):
         from raftkv.server.recovery.restore import inspect
-    from raftkv.cli.backup_input import seekable
+    from raftkv.cli.backup_input import seekable_backup
     from raftkv.cli.output import bytes_text, print_json, print_table
     from raftkv.cli.progress import progress
 
-    # `seekable` copies the backup to a temporary file if it comes from a pipe.
-    with seekable(file) as backup, progress("reading", shown=output_from(output) != "json") as show_progress:
+    # `seekable_backup` copies the backup to a temporary file if it comes from a pipe.
+    with seekable_backup(file) as backup, progress("reading", shown=output_from(output) != "json") as show_progress:
         info = inspect(backup, show_progress)
     row = (f"{info.hash:x}", str(info.revision), str(info.keys), bytes_text(info.size))
     match output_from(output):
@@ -64,7 +65,7 @@ def status(file: Path, output: str | None) -> None:
         case "table":
             print_table(("HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"), [row])
         case "fields":
-            fields.show(fields.backup(info.hash, info.revision, info.keys, info.size))
+            fields.print_lines(fields.format_backup(info.hash, info.revision, info.keys, info.size))
         case _:
             click.echo(", ".join(row))
 
@@ -102,7 +103,7 @@ def restore(
     """
     with explain_missing_package("restoring a snapshot"):
         from raftkv.server.recovery.restore import restore as restore_node
-    from raftkv.cli.backup_input import seekable
+    from raftkv.cli.backup_input import seekable_backup
     from raftkv.cli.progress import progress
     from raftkv.cli.signals import exit_on_signals
 
@@ -110,7 +111,7 @@ def restore(
     with (
         exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
         umask(),  # only the owner may access the new files
-        seekable(file, data_dir.absolute().parent) as backup,  # a piped backup is copied next to `data_dir`
+        seekable_backup(file, data_dir.absolute().parent) as backup,  # a piped backup is copied next to `data_dir`
         progress("restoring") as show_progress,
     ):
         restored = restore_node(backup, config, show_progress)

@@ -79,7 +79,7 @@ def _not_ignored(*signums: signal.Signals) -> list[signal.Signals]:
 
 
 class Interrupted(Exception):
-    """Raised when a signal interrupts a command. `code` is the exit code to use."""
+    """Raised when a signal interrupts a command. `code` is 128 + the signal number."""
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
@@ -91,12 +91,12 @@ class Signals:
 
     def __init__(self) -> None:
         self.received: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        """The number of the first signal that arrives while the callback `pass_on` is None."""
-        self.pass_on: Callable[[int], None] | None = None
-        """This callback receives each signal's number. For example, it can forward the signal to a child process."""
+        """Resolves to the number of the first signal. Signals that go to the callback `on_signal` do not count."""
+        self.on_signal: Callable[[int], None] | None = None
+        """If set, this callback receives each signal's number, for example to forward the signal to a child process."""
 
     @contextlib.contextmanager
-    def caught(self) -> Iterator[None]:
+    def handlers_installed(self) -> Iterator[None]:
         """Install this object's signal handlers for the duration of the `with` body."""
         loop = asyncio.get_running_loop()
         handled_signals = _not_ignored(*SIGNALS)
@@ -109,7 +109,7 @@ class Signals:
                 loop.remove_signal_handler(signum)
 
     def _handle(self, signum: int) -> None:
-        if self.pass_on is not None:
-            self.pass_on(signum)
+        if self.on_signal is not None:
+            self.on_signal(signum)
         elif not self.received.done():
             self.received.set_result(signum)

@@ -11,7 +11,7 @@ from raftkv.sim.playground.lessons import LESSONS
 from raftkv.sim.playground.play import play
 
 
-# A lesson is a predefined simulation.
+# A lesson is a predefined simulation. The page calls `play` to run one.
 @click.command(epilog="\b\nLessons:\n" + "\n".join(f"  {name:14}{lesson.title}" for name, lesson in LESSONS.items()))
 @click.argument("lesson", type=click.Choice(list(LESSONS)), default="raft", metavar="[LESSON]")
 @click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="Random seed.")

@@ -4,8 +4,8 @@ TLS is off by default. It is enabled by any of the following:
 
 - One of the three flags. An http:// endpoint is then an error.
 - An https:// endpoint. Without --cacert, gRPC's default root certificates are used.
-- An equivalent environment variable, such as RAFTKV_CACERT or ETCDCTL_CACERT. These variables are ignored if all
-  endpoints start with http://.
+- A variable that corresponds to one of the flags, such as RAFTKV_CACERT or ETCDCTL_CACERT. These variables are
+  ignored if all endpoints start with http://.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The `trace` command, which shows a latency breakdown of a single request.
 
-`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`. A request's `Purpose`
+determines how the SDK routes and retries it.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ import click
 from raftkv._pb import kv_pb2
 from raftkv._pb.common_pb2 import TraceStep
 from raftkv.cli import output
-from raftkv.cli.calls import client_of, run
-from raftkv.cli.completers import keys
+from raftkv.cli.calls import create_client, run_coroutine
+from raftkv.cli.completers import complete_keys
 from raftkv.cli.options import ClientCommand, Settings, SuggestingGroup, client_command
 from raftkv.cli.ranges import argument_bytes
 from raftkv.client.calls.tracing import arrival_us, traceparent
@@ -33,26 +34,26 @@ def trace() -> None:
 
 
 @trace.command(cls=ClientCommand)
-@click.argument("key", shell_complete=keys)
+@click.argument("key", shell_complete=complete_keys)
 @click.argument("value")
 @client_command
 def put(settings: Settings, key: str, value: str) -> None:
     """Write a key, and show the steps of the write."""
     request = kv_pb2.PutRequest(key=argument_bytes(key), value=argument_bytes(value))
-    run(_trace_request(settings, PUT, request, Purpose.WRITE))
+    run_coroutine(_trace_request(settings, PUT, request, Purpose.WRITE))
 
 
 @trace.command(cls=ClientCommand)
-@click.argument("key", shell_complete=keys)
+@click.argument("key", shell_complete=complete_keys)
 @client_command
 def get(settings: Settings, key: str) -> None:
     """Read a key linearizably, and show the steps of the read."""
-    run(_trace_request(settings, RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), Purpose.READ))
+    run_coroutine(_trace_request(settings, RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), Purpose.READ))
 
 
 async def _trace_request(settings: Settings, method: Method[Any, Any], request: Any, purpose: Purpose) -> None:
     trace_id = secrets.token_hex(16)
-    async with client_of(settings) as client:
+    async with create_client(settings) as client:
         # Warm up with two empty transactions, so that the client's one-time setup is not measured. The first
         # transaction discovers the leader, and the second connects to it.
         for _ in range(2):
@@ -63,7 +64,8 @@ async def _trace_request(settings: Settings, method: Method[Any, Any], request: 
         header = (await client.call(method, request, purpose)).header
         latency_us = round((time.perf_counter() - started_at) * 1e6)
         traceparent.reset(token)
-    # The server measures from the request's arrival, but the chart starts with the client's call.
+    # The server measures its steps from the request's arrival, but the chart starts with the client's call. So shift
+    # the steps by the estimated time that the request took to reach the server.
     for step in header.steps:
         step.start_us += arrival_us(header.steps, latency_us)
     steps = [TraceStep(name=method.name, node="client", duration_us=latency_us), *header.steps]

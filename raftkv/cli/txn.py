@@ -65,7 +65,7 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
     Targets: value, version (ver), create (c), mod (m), lease. Commands: put, get, del with their options.
     """
     from raftkv.cli import output
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.connections.routing import Purpose
     from raftkv.client.methods import TXN
 
@@ -78,11 +78,11 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
         response = commit_guarded(settings, request, guards)
     else:
         read_only = all(op.HasField("request_range") for op in (*request.success, *request.failure))
-        response = call(settings, TXN, request, Purpose.READ if read_only else Purpose.WRITE)
+        response = call_cluster(settings, TXN, request, Purpose.READ if read_only else Purpose.WRITE)
     if settings.output == "json":
         output.print_json(output.as_json(response))
     elif settings.output == "fields":
-        fields.show(fields.txn(response))
+        fields.print_lines(fields.format_txn(response))
     else:
         output.print_txn(response, hex_=settings.hex)
 
@@ -141,27 +141,28 @@ def comparison(line: str) -> kv_pb2.Compare:
     match = _COMPARISON.fullmatch(line)
     if match is None:
         raise click.UsageError(f'malformed comparison: {line}; expected TARGET("KEY") OPERATOR "VALUE"')
-    target = _SHORT_TARGETS.get(match[1], match[1])
-    if match[3] not in _OPERATORS:
-        raise click.UsageError(f"malformed comparison: {line}; unknown operator {match[3]!r} (choose from = != > <)")
-    compare = kv_pb2.Compare(key=unquoted(match[2]), result=kv_pb2.Compare.CompareResult.Value(_OPERATORS[match[3]]))
-    value = unquoted(match[4])
+    target_name, quoted_key, operator, quoted_value = match.groups()
+    target = _SHORT_TARGETS.get(target_name, target_name)
+    if operator not in _OPERATORS:
+        raise click.UsageError(f"malformed comparison: {line}; unknown operator {operator!r} (choose from = != > <)")
+    compare = kv_pb2.Compare(key=unquoted(quoted_key), result=kv_pb2.Compare.CompareResult.Value(_OPERATORS[operator]))
+    value = unquoted(quoted_value)
     match target:
         case "value":
             compare.target = kv_pb2.Compare.VALUE
             compare.value = value
         case "version":
             compare.target = kv_pb2.Compare.VERSION
-            compare.version = _parse_int64(value, line, 10)
+            compare.version = _parse_int64(value, line, base=10)
         case "create":
             compare.target = kv_pb2.Compare.CREATE
-            compare.create_revision = _parse_int64(value, line, 10)
+            compare.create_revision = _parse_int64(value, line, base=10)
         case "mod":
             compare.target = kv_pb2.Compare.MOD
-            compare.mod_revision = _parse_int64(value, line, 10)
+            compare.mod_revision = _parse_int64(value, line, base=10)
         case "lease":
             compare.target = kv_pb2.Compare.LEASE
-            compare.lease = _parse_int64(value, line, 16)
+            compare.lease = _parse_int64(value, line, base=16)
         case _:
             raise click.UsageError(
                 f"malformed comparison: {line}; unknown target {target!r} "

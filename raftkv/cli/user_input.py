@@ -27,7 +27,8 @@ def not_empty(ctx: click.Context, param: click.Parameter, value: str) -> str:
 def confirm_delete_all(settings: Settings) -> None:
     """Ask for confirmation before deleting all keys in the cluster.
 
-    The prompt appears only on a terminal, so that scripts written for etcdctl keep working.
+    `settings` says how to reach the cluster. The prompt appears only on a terminal, so that scripts written for
+    etcdctl keep working.
 
     Raises:
         click.ClickException: the user declined.
@@ -35,9 +36,10 @@ def confirm_delete_all(settings: Settings) -> None:
     if not (sys.stdin is not None and sys.stdin.isatty() and sys.stderr.isatty()):
         return
     from raftkv._pb import kv_pb2
-    from raftkv.cli.calls import call
+    from raftkv.cli.calls import call_cluster
     from raftkv.client.methods import RANGE
 
-    count = call(settings, RANGE, kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)).count
+    # In etcd's API, the range from b"\0" to b"\0" covers all keys.
+    count = call_cluster(settings, RANGE, kv_pb2.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)).count
     if count and not click.confirm(f"KEY is empty: delete all {count} keys of the cluster?", err=True):
         raise click.ClickException("nothing was deleted")

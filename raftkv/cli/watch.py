@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from raftkv.cli.completers import keys  # completes key names from the cluster
+from raftkv.cli.completers import complete_keys
 from raftkv.cli.options import ClientCommand, Settings, client_command
 from raftkv.cli.ranges import range_of
 
@@ -53,8 +53,8 @@ class WatchCommand(ClientCommand):
 
 
 @click.command(cls=WatchCommand)
-@click.argument("key", shell_complete=keys)
-@click.argument("range_end", required=False, shell_complete=keys)
+@click.argument("key", shell_complete=complete_keys)
+@click.argument("range_end", required=False, shell_complete=complete_keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
 @click.option(

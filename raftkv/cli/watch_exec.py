@@ -15,7 +15,7 @@ from typing import Any
 import click
 
 from raftkv._pb import common_pb2, watch_pb2
-from raftkv.cli.calls import endpoints_of, run  # `run` is like `asyncio.run`
+from raftkv.cli.calls import endpoint_addresses, run_coroutine
 from raftkv.cli.child import Child
 from raftkv.cli.fields import quoted
 from raftkv.cli.options import Settings
@@ -35,7 +35,7 @@ def run_for_each_event(
         click.ClickException: the command failed.
         RaftkvError: the watch failed.
     """
-    return run(_run_for_each_event(settings, request, command, show_progress))
+    return run_coroutine(_run_for_each_event(settings, request, command, show_progress))
 
 
 async def _run_for_each_event(
@@ -43,12 +43,12 @@ async def _run_for_each_event(
 ) -> int:
     # While a child runs, signals go to the child. Otherwise a signal resolves the future `signals.received`.
     signals = Signals()
-    environment = settings.environment(endpoints_of(settings))  # the child uses the same cluster
+    environment = settings.environment(endpoint_addresses(settings))  # the child uses the same cluster
 
     async def run_command(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> None:
-        await _run_for_event(event, command, {**environment, **environment_of(event, header)}, signals)
+        await _run_for_event(event, command, {**environment, **_event_variables(event, header)}, signals)
 
-    with signals.caught():
+    with signals.handlers_installed():
         # `show_events` calls `run_command` after printing each event.
         watch_task = asyncio.ensure_future(show_events(settings, request, show_progress, run_command))
         futures: list[asyncio.Future[Any]] = [watch_task, signals.received]
@@ -65,7 +65,7 @@ async def _run_for_each_event(
     raise AssertionError("unreachable: a watch ends with an error or a signal")
 
 
-def environment_of(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> dict[str, str]:
+def _event_variables(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> dict[str, str]:
     """Return the etcdctl-compatible environment variables that describe the event to the child."""
     # `quoted` adds double quotes and escapes unprintable characters, like Go's %q.
     return {
@@ -86,15 +86,15 @@ async def _run_for_event(
     def forward_signal(signum: int) -> None:
         received_signals.append(signum)
         if child is not None:
-            child.pass_on(signum)
+            child.forward_signal(signum)
 
     event_text = f"{EVENT_TYPES[event.type]} of {quoted(event.kv.key)} in revision {event.kv.mod_revision}"
-    signals.pass_on = forward_signal
+    signals.on_signal = forward_signal
     try:
         # Signals that arrive while the command is being started are forwarded afterwards.
         child = await Child.start(command, environment, inherit_stdin=False)
         for signum in received_signals:
-            child.pass_on(signum)
+            child.forward_signal(signum)
         exit_code = await child.wait()
     except OSError as error:  # for example, the event's value exceeds the OS limit on environment size
         size = sum(len(os.fsencode(value)) for value in environment.values())
@@ -102,7 +102,7 @@ async def _run_for_event(
             f"{command[0]} cannot be run for {event_text}, with {size} bytes in its environment: {error.strerror}"
         ) from None
     finally:
-        signals.pass_on = None
+        signals.on_signal = None
         if child is not None:
             child.kill()
     if received_signals:

@@ -14,7 +14,7 @@ import click
 
 from raftkv._pb import common_pb2, watch_pb2
 from raftkv.cli import fields, output  # `fields` is etcdctl's output format of `"Name" : value` lines
-from raftkv.cli.calls import client_of, run
+from raftkv.cli.calls import create_client, run_coroutine
 from raftkv.cli.options import Settings  # the values of the shared options, such as --output and --hex
 from raftkv.client import Compacted, RaftkvError, WatchBatch
 from raftkv.client.coordination.watch import WATCH_ID, Watch, WatchStream
@@ -52,19 +52,19 @@ OnEvent = Callable[[common_pb2.Event, common_pb2.ResponseHeader], Awaitable[None
 
 def run_watch(settings: Settings, request: watch_pb2.WatchCreateRequest, *, show_progress: bool) -> None:
     """Print events until interrupted. SDK errors propagate to the caller."""
-    run(show_events(settings, request, show_progress))
+    run_coroutine(show_events(settings, request, show_progress))
 
 
 async def show_events(
     settings: Settings, request: watch_pb2.WatchCreateRequest, show_progress: bool, on_event: OnEvent | None = None
 ) -> None:
     """Print events until interrupted, calling `on_event` after each event. SDK errors propagate to the caller."""
-    # Always request progress notifications, even if they are not printed. Otherwise an idle watch might resume from a
-    # compacted revision after a reconnect.
+    # Always request progress notifications, even if they are not printed. They advance the revision from which the
+    # watch resumes after a reconnect. Without them, an idle watch might try to resume from a compacted revision.
     request.progress_notify = True
     request.watch_id = WATCH_ID  # a constant id suffices, because each SDK stream carries only one watch
-    async with client_of(settings) as client:
-        context = client._context
+    async with create_client(settings) as client:
+        context = client._context  # the SDK's internals: its connection pool and its key prefix (`namespace`)
         stream = _MessageStream(context.pool, context.namespace, request)
         try:
             async with Watch(context.pool, stream, settings.timeout_s, show_progress) as watch:
@@ -78,7 +78,7 @@ async def show_events(
             if settings.output == "json":
                 output.print_json(_response_json([], stream.header, compact_revision=error.compact_revision))
             elif settings.output == "fields":
-                fields.show(fields.watch(stream.header, []))
+                fields.print_lines(fields.format_watch(stream.header, events=[]))
             raise _with_hint(error) from error
 
 
@@ -100,7 +100,7 @@ def show(
     elif settings.output == "fields":
         if not events:
             click.echo(f"progress notify: {revision}")
-        fields.show(fields.watch(header, events))
+        fields.print_lines(fields.format_watch(header, events))
     elif not events:
         click.echo(f"progress notify: {revision}")
     elif settings.output == "table":
@@ -137,8 +137,8 @@ def _table_row(event: common_pb2.Event, hex_: bool) -> tuple[str, ...]:
     return (
         # `expired` marks a deletion caused by the expiry of the key's lease.
         "EXPIRE" if event.expired else EVENT_TYPES[event.type],
-        output.cell_text(event.kv.key, hex_=hex_),
-        output.cell_text(event.kv.value, hex_=hex_),
+        output.printable_text(event.kv.key, hex_=hex_),
+        output.printable_text(event.kv.value, hex_=hex_),
         str(event.kv.mod_revision),
-        output.cell_text(event.prev_kv.value, hex_=hex_) if event.HasField("prev_kv") else "",
+        output.printable_text(event.prev_kv.value, hex_=hex_) if event.HasField("prev_kv") else "",
     )
