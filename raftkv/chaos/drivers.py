@@ -28,29 +28,33 @@ context manager."""
 _HOOK_TIMEOUT_S = 120.0
 
 
-def supervisor_driver(ask: Callable[..., Awaitable[Any]]) -> Driver:
-    """Return a driver for a local cluster. `ask(operation, **arguments)` sends a request to its supervisor."""
+def supervisor_driver(send_request: Callable[..., Awaitable[Any]]) -> Driver:
+    """Return a driver for a local cluster. `send_request(operation, **arguments)` calls the cluster's supervisor."""
     lock = asyncio.Lock()  # two restarts of one node must not overlap
 
     @contextlib.asynccontextmanager
     async def inject(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
-        if kind in PROCESS_FAULTS:
+        if kind in PROCESS_FAULTS:  # such as "kill" or "pause"
             async with lock:
-                affected_nodes = await ask(kind, target=target)
+                affected_nodes = await send_request(kind, target=target)
             try:
                 yield
             finally:
-                if affected_nodes:  # a node that had already crashed stays down, so that the run reports it
+                # A node that had crashed before the fault is not in `affected_nodes`. It stays down, so that the chaos
+                # run reports the crash.
+                if affected_nodes:
                     async with lock:
                         # Undo the fault, but do not wait for the nodes to become ready.
-                        await ask(PROCESS_FAULTS[kind].undo_operation, target=",".join(affected_nodes), wait=False)
+                        await send_request(
+                            PROCESS_FAULTS[kind].undo_operation, target=",".join(affected_nodes), wait=False
+                        )
         else:
-            fault = await ask("inject", kind=kind, target=target, amount=amount)
+            fault = await send_request("inject", kind=kind, target=target, amount=amount)
             try:
                 yield
             finally:
                 try:
-                    await ask("heal", id=fault["id"])
+                    await send_request("heal", id=fault["id"])
                 except LocalClusterError as error:
                     # The user may have healed the fault already, for example from the dashboard.
                     if not str(error).startswith("there is no fault"):
@@ -64,7 +68,8 @@ def hook_driver(command: Sequence[str]) -> Driver:
 
     async def run_hook(*arguments: str) -> None:
         words = [*command, *arguments]
-        # A node that the hook starts would keep a pipe open, so the output goes to a file.
+        # Capture the output in a file rather than a pipe. If the hook starts a node, that node would inherit the pipe
+        # and keep it open after the hook has exited.
         # The hook runs in a new process session so that Ctrl-C does not interrupt it.
         with tempfile.TemporaryFile() as output:
             process = await asyncio.create_subprocess_exec(
@@ -106,7 +111,7 @@ def proxy_driver(proxies: Sequence[Proxy]) -> Driver:
 
     def update_proxies() -> None:
         for proxy in proxies:
-            proxy.link.set(conditions_of(active_faults))
+            proxy.link.set(conditions_of(active_faults))  # the combined delay, loss and so on of all active faults
 
     @contextlib.asynccontextmanager
     async def inject(kind: str, target: str, amount: str | None) -> AsyncIterator[None]:
@@ -124,12 +129,13 @@ def proxy_driver(proxies: Sequence[Proxy]) -> Driver:
 async def make_node_fault(names: Sequence[str], kind: str, target: str, amount: str | None) -> Fault:
     """Return a fault for a `target` such as "n1,n2" or "all". `names` lists every node in the cluster."""
 
-    async def resolve(words: str) -> list[str]:
-        return list(names) if words == "all" else words.split(",")
+    async def resolve_node_names(group: str) -> list[str]:
+        return list(names) if group == "all" else group.split(",")
 
-    return await make_fault(kind, target, amount, resolve)
+    return await make_fault(kind, target, amount, resolve_node_names)
 
 
 async def make_client_fault(kind: str, amount: str | None) -> Fault:
     """Return a network fault between clients and nodes."""
-    return await make_node_fault((), kind, "clients/nodes", amount)
+    # The target "a/b" means the traffic between groups a and b. Here the two groups are only labels, not node names.
+    return await make_node_fault(names=(), kind=kind, target="clients/nodes", amount=amount)

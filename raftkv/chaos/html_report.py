@@ -18,13 +18,14 @@ from raftkv.testing.checkers import CheckResult
 from raftkv.testing.checkers.result import SHOWN_MAX
 
 _COLUMNS = 150  # the number of time intervals in a throughput chart
-_MARKS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}  # a check's outcome (`CheckResult.word`) -> its symbol
+_SYMBOLS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}  # a check's outcome (`CheckResult.word`) -> its symbol
 
 
 def render(report: ChaosReport) -> str:
     """Return the HTML of the report."""
     scenario, verdict = report.scenario, report.verdict
-    return Template(Path(__file__).with_name("report.html").read_text("utf-8")).substitute(
+    template = Template(Path(__file__).with_name("report.html").read_text("utf-8"))
+    return template.substitute(
         name=escape(scenario.name),
         description=escape(scenario.description),
         facts=f"{len(report.roles)} nodes · {scenario.clients} clients · {seconds_text(scenario.duration_s)} · "
@@ -32,10 +33,10 @@ def render(report: ChaosReport) -> str:
         state="holds" if verdict.ok else "VIOLATED",
         verdict=escape(verdict.headline),
         checks="".join(map(_check_item, verdict.results)),
-        proofs="".join(
-            f"<pre><b>{result.name}:</b> {escape(str(each))}</pre>"
+        proofs="".join(  # the first few violations of each check, with the operations involved
+            f"<pre><b>{result.name}:</b> {escape(str(violation))}</pre>"
             for result in verdict.results
-            for each in result.violations[:SHOWN_MAX]
+            for violation in result.violations[:SHOWN_MAX]
         ),
         lanes="".join(f'<div class="name">{escape(name)}</div>{lane}' for name, lane in _Lanes(report).render()),
         throughput=_rows((group, report.summary(group)) for group in ("writes", "reads", "errors")),
@@ -47,7 +48,7 @@ def render(report: ChaosReport) -> str:
 
 
 def _check_item(result: CheckResult) -> str:
-    mark = f'<span class="{result.word}">{_MARKS[result.word]} {result.word.lower()}</span>'
+    mark = f'<span class="{result.word}">{_SYMBOLS[result.word]} {result.word.lower()}</span>'
     return f"<li>{mark}<b>{result.name}</b><small>{result.summary}</small></li>"
 
 
@@ -65,34 +66,39 @@ class _Lanes:
     def render(self) -> Iterator[tuple[str, str]]:
         """Yield the label and the HTML of each lane. An *episode* is one fault from its start to its end."""
         report = self._report
-        faults: dict[tuple[str, int], list[Episode]] = {}  # by kind and row; overlapping faults need several rows
-        for each in sorted(report.episodes, key=lambda episode: episode.start):
+        # The key is (kind of fault, row number). Overlapping faults of one kind go into separate rows.
+        episodes_by_row: dict[tuple[str, int], list[Episode]] = {}
+        for episode in sorted(report.episodes, key=lambda episode: episode.start):
             row = 0
-            while (row_episodes := faults.setdefault((each.kind, row), [])) and row_episodes[-1].end > each.start:
+            while (earlier := episodes_by_row.setdefault((episode.kind, row), [])) and earlier[-1].end > episode.start:
                 row += 1
-            row_episodes.append(each)
-        for (kind, _), episodes in sorted(faults.items()):
-            yield kind, _lane(self._bar(each.start, each.end, "fault", each.target, each.text) for each in episodes)
+            episodes_by_row[episode.kind, row].append(episode)
+        for (kind, _), episodes in sorted(episodes_by_row.items()):
+            bars = [self._bar(fault.start, fault.end, "fault", fault.target, fault.text) for fault in episodes]
+            yield kind, _lane(bars)
+        # Each node has one bar per Raft role that it had. A role lasts until the next role is observed.
         for node, roles in sorted(report.roles.items()):
             bars = []
-            for role, end in zip(roles, [*(each.time for each in roles[1:]), math.inf], strict=False):
+            for role, end in zip(roles, [*(next_role.time for next_role in roles[1:]), math.inf], strict=False):
                 label = f"term {role.term}" if role.term else ""
                 bars.append(self._bar(role.time, end, role.name.replace(" ", "-"), label, f"{role.name} {label}"))
             yield node, _lane(bars)
         yield (
             "gaps",
-            _lane(self._bar(gap.before, gap.after, "gap", "", f"{gap.length_ms:,.0f} ms") for gap in report.gaps),
+            _lane(self._bar(gap.before, gap.after, "gap", title=f"{gap.length_ms:,.0f} ms") for gap in report.gaps),
         )
-        violating_operations = [each.operations for result in report.verdict.results for each in result.violations]
+        violating_operations = [
+            violation.operations for result in report.verdict.results for violation in result.violations
+        ]
         if times := {round(operations[-1].end, 1) for operations in violating_operations if operations}:
-            yield "violations", _lane(self._bar(time, time + 0.1, "violation", "", "violation") for time in times)
+            yield "violations", _lane(self._bar(time, time + 0.1, "violation", title="violation") for time in times)
         for group in ("writes", "reads", "errors"):
             yield group, self._chart(group)
-        tick_s = next(each for each in (1, 2, 5, 10, 30, 60, 300, 600) if self._duration_s <= 8 * each)
-        seconds = range(0, math.ceil(self._duration_s), tick_s)
-        yield "", _lane(self._bar(each, each + tick_s, "tick", f"{each} s", "") for each in seconds)
+        axis_step_s = next(step_s for step_s in (1, 2, 5, 10, 30, 60, 300, 600) if self._duration_s <= 8 * step_s)
+        seconds = range(0, math.ceil(self._duration_s), axis_step_s)
+        yield "", _lane(self._bar(second, second + axis_step_s, "tick", label=f"{second} s") for second in seconds)
 
-    def _bar(self, start: float, end: float, style: str, label: str, title: str) -> str:
+    def _bar(self, start: float, end: float, style: str, label: str = "", title: str = "") -> str:
         """Return the HTML of a bar that spans a time interval. `style` is its CSS class, and `title` is its tooltip."""
         if start >= self._duration_s:
             return ""

@@ -34,18 +34,18 @@ class Observer:
         self._clock = clock
         self._on_leader = on_leader
 
-    def has_served(self, node: str, since: float) -> bool:
+    def has_served_since(self, node: str, since: float) -> bool:
         """Return whether the node has been seen as leader or follower at or after `since`."""
         return self._served_at.get(node, -1.0) >= since
 
-    async def follow(self, node: str, client: AsyncClient) -> None:
+    async def poll_role(self, node: str, client: AsyncClient) -> None:
         """Poll one node until cancelled. That node must be the client's only endpoint."""
         roles = self.roles[node] = []
         while True:
             requested_at = self._clock()
             status = (await client.cluster.status(timeout=_TIMEOUT_S))[0].status
             if status is None:
-                role = ObservedRole(requested_at, "silent", 0)
+                role = ObservedRole(requested_at, "silent", term=0)
             else:
                 name = "leader" if status.is_leader else "follower" if status.leader else "no leader"
                 role = ObservedRole(self._clock(), name, status.raft_term if status.is_leader else 0)

@@ -15,7 +15,7 @@ from raftkv.local.load import Gap, percentile
 from raftkv.testing.checkers import History, Operation, Verdict
 
 _GAPS_SHOWN = 5
-_START_TOLERANCE_S = 0.1  # a fault may take effect this long before its recorded start
+_START_TOLERANCE_S = 0.1  # a fault may take effect up to this long before its recorded start time
 _REFUSALS = ("ConditionFailed", "LockLost")  # expected after a failed compare-and-swap or a lost lock
 
 
@@ -44,20 +44,23 @@ class ChaosReport:
 
     @cached_property
     def calls(self) -> dict[str, list[Operation]]:
-        """The calls on keys, grouped into `writes`, `reads`, `refused` and `errors`."""
+        """The get, put and delete calls, grouped by outcome.
+
+        The groups "writes" and "reads" succeeded, "refused" failed with one of `_REFUSALS`, and "errors" is the rest.
+        """
         calls: dict[str, list[Operation]] = {"writes": [], "reads": [], "refused": [], "errors": []}
-        for each in self.history:
-            if each.kind in ("get", "put", "delete"):
-                if each.outcome == "ok":
-                    calls["reads" if each.kind == "get" else "writes"].append(each)
+        for call in self.history:
+            if call.kind in ("get", "put", "delete"):
+                if call.outcome == "ok":
+                    calls["reads" if call.kind == "get" else "writes"].append(call)
                 else:
-                    calls["refused" if each.error in _REFUSALS else "errors"].append(each)
+                    calls["refused" if call.error in _REFUSALS else "errors"].append(call)
         return calls
 
     def rates(self, group: str, columns: int) -> list[float]:
         """Split the run into `columns` equal intervals, and return the group's calls per second in each."""
         width_s = self.scenario.duration_s / columns
-        counts = Counter(int(each.end / width_s) for each in self.calls[group])
+        counts = Counter(int(call.end / width_s) for call in self.calls[group])
         return [counts[column] / width_s for column in range(columns)]
 
     def summary(self, group: str) -> str:
@@ -66,10 +69,11 @@ class ChaosReport:
         if not calls:
             return "none"
         if group == "errors":
-            counts = Counter(each.error or "cancelled" for each in calls)
+            counts = Counter(call.error or "cancelled" for call in calls)
             return ", ".join(f"{count:,} {name}" for name, count in counts.most_common())
-        median, p99 = (seconds_text(percentile([each.end - each.start for each in calls], p)) for p in (0.5, 0.99))
-        return f"{self.rates(group, 1)[0]:,.0f} per second; half within {median}, 99 % within {p99}"
+        latencies_s = [call.end - call.start for call in calls]
+        median, p99 = (seconds_text(percentile(latencies_s, fraction)) for fraction in (0.5, 0.99))
+        return f"{self.rates(group, columns=1)[0]:,.0f} per second; half within {median}, 99 % within {p99}"
 
     @cached_property
     def gaps(self) -> list[Gap]:
@@ -78,16 +82,18 @@ class ChaosReport:
         `Gap.before` is an interval's start time, and `Gap.after` is its end time.
         """
         duration_s = self.scenario.duration_s
-        ack_times = sorted(each.end for each in self.calls["writes"] if each.end < duration_s)
+        ack_times = sorted(call.end for call in self.calls["writes"] if call.end < duration_s)
         gaps = (Gap(*pair) for pair in pairwise([0.0, *ack_times, duration_s]))
         return sorted(gaps, key=lambda gap: -gap.length_ms)[:_GAPS_SHOWN]
 
     def faults_during(self, gap: Gap) -> str:
         """Describe the faults that were active during a gap."""
         active_episodes = [
-            each for each in self.episodes if each.start - _START_TOLERANCE_S <= gap.after and gap.before <= each.end
+            episode
+            for episode in self.episodes
+            if episode.start - _START_TOLERANCE_S <= gap.after and gap.before <= episode.end
         ]
-        return "; ".join(dict.fromkeys(each.text for each in active_episodes)) or "no fault"
+        return "; ".join(dict.fromkeys(episode.text for episode in active_episodes)) or "no fault"
 
     def as_dict(self) -> dict[str, Any]:
         """Return the results as JSON-serializable values."""
@@ -96,7 +102,7 @@ class ChaosReport:
             "seed": self.seed,
             "duration_s": self.scenario.duration_s,
             "calls": {group: len(calls) for group, calls in self.calls.items()},
-            "faults": [dataclasses.asdict(each) for each in self.episodes],
+            "faults": [dataclasses.asdict(episode) for episode in self.episodes],
             "gaps": [{"start": gap.before, "end": gap.after} for gap in self.gaps],
             **self.verdict.as_dict(),
         }

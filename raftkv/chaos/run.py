@@ -1,9 +1,11 @@
 """Runs one chaos scenario against a cluster.
 
-Clients work while the scenario's steps inject and heal faults. After the last fault, the cluster must recover. Finally,
-the checkers examine the history of the clients' operations.
+Clients send requests while the scenario's steps inject and heal faults. After the last fault, the cluster must recover.
+Finally, the checkers examine the history of the clients' operations.
 
-A fault has a kind (`step.do`), a target and, for some kinds, an *amount*, such as the length of a delay.
+A step describes one fault, which may repeat. A fault has a kind and a target. Some kinds also take an *amount*, such as
+the length of a delay.
+
 `PROCESS_FAULTS` describes the kinds that halt a process, such as "kill" and "pause". `KINDS` describes the other kinds.
 """
 
@@ -33,7 +35,7 @@ from raftkv.testing.checkers import CheckResult, History, Verdict, Violation, ch
 
 RECOVERY_S = 30.0
 """How long the cluster may take to recover after the last fault."""
-_WATCHERS = 3  # how many of the clients also run a watch
+_WATCHER_COUNT = 3  # how many of the clients also run a watch
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,7 +66,7 @@ class Run:
         self._scenario = scenario
         self._cluster = cluster
         self._seed = seed
-        self._mistakes = mistakes  # deliberate client bugs; see `Worker`
+        self._mistakes = mistakes  # the names of deliberate client bugs, which the checkers should detect
         self._on_event = on_event
         self._started_at = time.monotonic()
         self._history = History(clock=self._now)
@@ -96,13 +98,12 @@ class Run:
             self._exit_stack.push_async_callback(self._cancel_tasks)
             self._started_at = time.monotonic()
             for name, client in nodes.items():
-                self._spawn(self._observer.follow(name, client))
-            watches = {each.name: self._spawn(each.watch(revision + 1)) for each in workers[:_WATCHERS]}
-            worker_tasks = [self._spawn(each.work(self._stop)) for each in workers]
+                self._spawn(self._observer.poll_role(name, client))
+            watches = {worker.name: self._spawn(worker.watch(revision + 1)) for worker in workers[:_WATCHER_COUNT]}
+            worker_tasks = [self._spawn(worker.work(self._stop)) for worker in workers]
             await self._play_steps()
-            recovery = await self._recover(
-                Worker("last", control_client, self._history, self._seed), worker_tasks, watches
-            )
+            final_worker = Worker("last", control_client, self._history, self._seed)
+            recovery = await self._check_recovery(final_worker, worker_tasks, watches)
         verdict = Verdict((*check(self._history).results, recovery))
         return ChaosReport(
             self._scenario, self._seed, self._history, self._timeline, self._episodes, self._observer.roles, verdict
@@ -112,7 +113,7 @@ class Run:
 
     async def _connect(self, endpoints: Sequence[str]) -> AsyncClient:
         client = self._cluster.connect(endpoints)
-        # Verify each TLS certificate against the node's host, not the proxy's host.
+        # If the client connects through a proxy, verify the TLS certificate against the host of the node behind it.
         client._context.pool.server_names = {
             proxy.address: endpoint.rpartition(":")[0].strip("[]")
             for proxy, endpoint in zip(self._proxies, self._cluster.endpoints, strict=False)  # there may be no proxies
@@ -124,13 +125,16 @@ class Run:
     async def _find_nodes(self, control_client: AsyncClient) -> dict[str, AsyncClient]:
         """Return a client for each endpoint, by the name of the endpoint's node."""
         members = {
-            each.id: each.name or f"{each.id:x}" for each in await control_client.cluster.members(timeout=RECOVERY_S)
+            member.id: member.name or f"{member.id:x}"
+            for member in await control_client.cluster.members(timeout=RECOVERY_S)
         }
         nodes = {}
-        for each in await control_client.cluster.status():
-            if each.status is None or each.status.member_id not in members:
-                raise ChaosError(f"{each.endpoint} must be available when a run begins: {each.error or 'not a member'}")
-            nodes[members[each.status.member_id]] = await self._connect([each.endpoint])
+        for report in await control_client.cluster.status():
+            if report.status is None or report.status.member_id not in members:
+                raise ChaosError(
+                    f"{report.endpoint} must be available when a run begins: {report.error or 'not a member'}"
+                )
+            nodes[members[report.status.member_id]] = await self._connect([report.endpoint])
         if self._cluster.driver and (missing_names := sorted(set(members.values()) - set(nodes))):
             raise ChaosError(f"no endpoint for {missing_names[0]}; a run with faults must reach every member")
         self._node_names = sorted(nodes)
@@ -143,7 +147,7 @@ class Run:
                     f"{self._scenario.name} injects `{step.do}` faults into nodes; pass a --hook program to do that, "
                     "or run bad-connections or calm, which need no hook"
                 )
-            await self._draw_fault(step, 0, random.Random(0))
+            await self._draw_fault(step, repetition=0, rng=random.Random(0))  # raises if the step is invalid
 
     async def _insert_proxies(self) -> None:
         """Inject a no-op network fault, so that a local cluster inserts proxies between its nodes now.
@@ -152,7 +156,7 @@ class Run:
         """
         kinds = [KINDS[step.do] for step in self._scenario.steps if step.do in KINDS and step.target != CLIENTS]
         if self._cluster.is_local and self._cluster.driver and any(kind.is_network for kind in kinds):
-            async with self._cluster.driver("drop", "all", "0"):
+            async with self._cluster.driver("drop", "all", "0"):  # drop traffic with probability 0
                 pass
 
     async def _connect_workers(self) -> list[Worker]:
@@ -162,8 +166,8 @@ class Run:
             endpoints = [proxy.address for proxy in self._proxies]
         workers = []
         for number in range(self._scenario.clients):
-            # Pin half of the clients to one node each. Unpinned clients avoid a partitioned node, so they would miss
-            # its wrong responses.
+            # Give every second client only one endpoint. A client with all endpoints moves away from a partitioned
+            # node, and so would never see a wrong response from that node.
             client = await self._connect([endpoints[number // 2 % len(endpoints)]] if number % 2 else endpoints)
             workers.append(Worker(f"c{number + 1}", client, self._history, self._seed, self._mistakes))
         return workers
@@ -222,14 +226,15 @@ class Run:
         ended_at = self._log_event(
             f"{process_fault.end_text} {target}" if process_fault else f"healed {step.do} {target}"
         )
-        # On "stop", a leader transfers leadership before it exits. The transfer counts as part of the fault.
+        # A leader that gets a "stop" fault transfers leadership before it exits. The transfer counts as part of the
+        # fault, so this episode starts when the stop was requested.
         self._episodes.append(
             Episode(requested_at if step.do == "stop" else started_at, ended_at, step.do, target, text)
         )
         if process_fault is None or process_fault.undo_operation != "restart":
             return
-        # A rolling restart continues only after the restarted nodes serve again.
-        while not all(self._observer.has_served(name, ended_at) for name in target.split(",")):
+        # Delay this step's next repetition until the restarted nodes serve again, as a rolling restart requires.
+        while not all(self._observer.has_served_since(name, ended_at) for name in target.split(",")):
             if not await self._wait_until(self._now() + POLL_S):
                 break
 
@@ -245,25 +250,28 @@ class Run:
 
     # ---- recovery and cleanup ----
 
-    async def _recover(
+    async def _check_recovery(
         self, final_worker: Worker, worker_tasks: Sequence[asyncio.Task[None]], watches: dict[str, asyncio.Task[None]]
     ) -> CheckResult:
-        """Check that everything works again. The other checkers would accept a cluster that never responds."""
+        """Check that the clients, the nodes and the watches all work again after the last fault.
+
+        The history checkers find only wrong responses, so they would accept a cluster that never responds.
+        """
         healed_at, problems = self._now(), []
         try:
             async with asyncio.timeout(RECOVERY_S):
                 timeout_message = "a client call has not returned"
                 await asyncio.gather(*worker_tasks)
-                newest_revision = max(each.revision for each in self._history)
+                newest_revision = max(operation.revision for operation in self._history)
                 while True:
                     try:
                         timeout_message = "the cluster is not serving reads and writes"
-                        revision = await final_worker.finish()  # reads all keys, then makes one last write
+                        revision = await final_worker.finish()
                         break
                     except RaftkvError:
                         await asyncio.sleep(POLL_S)
                 while silent_nodes := [
-                    name for name in self._node_names if not self._observer.has_served(name, healed_at)
+                    name for name in self._node_names if not self._observer.has_served_since(name, healed_at)
                 ]:
                     timeout_message = f"{silent_nodes[0]} is neither leader nor follower"
                     await asyncio.sleep(POLL_S)

@@ -1,8 +1,8 @@
 """Reads a scenario: a TOML file that schedules faults. docs/chaos.md has the format.
 
 `PROCESS_FAULTS` describes the faults that affect a node's process, and `KINDS` describes all others. Some faults take
-an *amount*, such as the length of a delay. `TIME`, `OFFSET` and `PROBABILITY` are *units*: each parses and validates
-one type of value.
+an *amount*, such as the length of a delay. A *unit* parses and validates one type of value. The units used here are
+`TIME`, `OFFSET` (a shift of the wall clock) and `PROBABILITY`.
 """
 
 from __future__ import annotations
@@ -20,19 +20,20 @@ from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.kinds import KINDS, OFFSET, PROBABILITY, TIME, read_amount
 from raftkv.user_text import read_toml
 
-FOLDER = Path(__file__).with_name("scenarios")
+BUILT_IN_DIRECTORY = Path(__file__).with_name("scenarios")
 CLIENTS = "clients"
 """A fault with this target affects the connections between the clients and the cluster."""
 CLIENTS_MAX = 200
-PERIOD = dataclasses.replace(TIME, least=0.01, most=3600, expected="a time from 10ms to 1h")
+SCENARIO_DURATION = dataclasses.replace(TIME, least=0.01, most=3600, expected="a time from 10ms to 1h")
 """Parses and validates the durations in a scenario."""
+_START_TIME = dataclasses.replace(SCENARIO_DURATION, least=0, expected="a time up to 1h")
 
 
 class ProcessFault(NamedTuple):
     """A fault that affects a node's process. The two texts appear in reports, as in "killed n1"."""
 
     start_text: str
-    undo_operation: str  # this cluster operation heals the fault
+    undo_operation: str  # the operation of the local cluster that heals the fault
     end_text: str
 
 
@@ -46,14 +47,17 @@ PROCESS_FAULTS = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ScenarioStep:
-    """One `[[fault]]` table. Each repetition draws random values from the ranges `amount` and `lasts_s`."""
+    """One `[[fault]]` table of the file: a fault that may be injected repeatedly.
 
-    do: str  # the kind of fault
+    `amount` and `lasts_s` are (minimum, maximum) ranges. Each repetition draws a random value from both.
+    """
+
+    do: str  # the kind of fault, such as "kill"; its key in the file is "do"
     target: str  # nodes ("n1,n2"), the traffic between groups ("n1,n2/n3"), or the traffic in one direction ("n1:n2")
     amount: tuple[float, float] | None
-    is_offset: bool  # whether `amount` is a clock offset rather than a clock rate
+    is_offset: bool  # for a clock fault: whether `amount` shifts the clock rather than changing its speed
     first_s: float  # when the fault is first injected
-    every_s: float | None  # None if the fault is not repeated
+    every_s: float | None  # the interval between repetitions, or None if the fault is not repeated
     lasts_s: tuple[float, float]
     probability: float  # the chance that each repetition actually happens
 
@@ -75,10 +79,11 @@ class ScenarioStep:
             "follower": followers[:1],
             "followers": followers,
             "random": [rng.choice(names)],
-            "next": [names[repetition % len(names)]],
+            "next": [names[repetition % len(names)]],  # a different node in each repetition
             "minority": [leader, *followers][:minority_size],
-            "other-minority": followers[-minority_size:],
-        } | {name: [name] for name in names}
+            "other-minority": followers[-minority_size:],  # a minority without the leader
+        }
+        nodes_by_word |= {name: [name] for name in names}
 
         def replace(match: re.Match[str]) -> str:
             if not (nodes := nodes_by_word.get(match[0].strip())):
@@ -103,12 +108,12 @@ class Scenario:
 
 def names() -> list[str]:
     """Return the names of the built-in scenarios."""
-    return sorted(path.stem for path in FOLDER.glob("*.toml"))
+    return sorted(path.stem for path in BUILT_IN_DIRECTORY.glob("*.toml"))
 
 
 def load(name: str) -> Scenario:
     """Return the built-in scenario `name`, or read the file `name`. Raises ChaosError if the scenario is invalid."""
-    path = FOLDER / f"{name}.toml" if name in names() else Path(name)
+    path = BUILT_IN_DIRECTORY / f"{name}.toml" if name in names() else Path(name)
     if not path.exists():
         raise ChaosError(f"{name!r} is neither a file nor a built-in scenario; choose from {', '.join(names())}")
     location = str(path)
@@ -116,10 +121,10 @@ def load(name: str) -> Scenario:
         content = read_toml(path)
         _check_keys(content, ("description", "nodes", "clients", "duration", "fault"))
         nodes, clients = (
-            _parse_count(content, "nodes", 5, MEMBERS_MAX),
-            _parse_count(content, "clients", 10, CLIENTS_MAX),
+            _parse_count(content, "nodes", default=5, maximum=MEMBERS_MAX),
+            _parse_count(content, "clients", default=10, maximum=CLIENTS_MAX),
         )
-        duration_s = PERIOD.read("duration", content.get("duration", 30))
+        duration_s = SCENARIO_DURATION.read("duration", content.get("duration", 30))
         tables = content.get("fault", [])
         if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
             raise ValueError("fault: each fault must be a table that begins with [[fault]]")
@@ -134,30 +139,34 @@ def load(name: str) -> Scenario:
 
 def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
     _check_keys(table, ("do", "target", "amount", "first", "every", "lasts", "probability"))
-    do, target = str(table.get("do", "")), table.get("target")
-    if do not in PROCESS_FAULTS and do not in KINDS:
-        raise ValueError(f"do: {do!r} is not one of {', '.join([*PROCESS_FAULTS, *KINDS])}")
+    kind, target = str(table.get("do", "")), table.get("target")
+    if kind not in PROCESS_FAULTS and kind not in KINDS:
+        raise ValueError(f"do: {kind!r} is not one of {', '.join([*PROCESS_FAULTS, *KINDS])}")
     if not isinstance(target, str) or not target:
         raise ValueError('target: must be a string such as "leader"')
-    if not (do in KINDS and KINDS[do].is_network) and (target == CLIENTS or re.search("[/:]", target)):
-        raise ValueError(f"target: {target!r} is only valid for network faults; {do} must target nodes")
+    if not (kind in KINDS and KINDS[kind].is_network) and (target == CLIENTS or re.search("[/:]", target)):
+        raise ValueError(f"target: {target!r} is only valid for network faults; {kind} must target nodes")
     amount, unit = None, None
-    if do in KINDS:
+    if kind in KINDS:
         # The unit is None if the fault takes no amount.
-        (low, unit), (high, high_unit) = (read_amount(do, each) for each in _parse_range("amount", table.get("amount")))
+        (low, unit), (high, high_unit) = (
+            read_amount(kind, bound) for bound in _parse_range("amount", table.get("amount"))
+        )
         if unit is not high_unit:
             raise ValueError("amount: a range must have two rates or two offsets")
         amount = None if unit is None else (low, high)
     elif "amount" in table:
-        raise ValueError(f"{do} takes no amount")
-    shortest_s, longest_s = (PERIOD.read("lasts", each) for each in _parse_range("lasts", table.get("lasts", 2)))
+        raise ValueError(f"{kind} takes no amount")
+    shortest_s, longest_s = (
+        SCENARIO_DURATION.read("lasts", bound) for bound in _parse_range("lasts", table.get("lasts", 2))
+    )
     return ScenarioStep(
-        do,
+        kind,
         target,
         amount,
         is_offset=unit is OFFSET,
-        first_s=dataclasses.replace(PERIOD, least=0, expected="a time up to 1h").read("first", table.get("first", 2)),
-        every_s=PERIOD.read("every", table["every"]) if "every" in table else None,
+        first_s=_START_TIME.read("first", table.get("first", 2)),
+        every_s=SCENARIO_DURATION.read("every", table["every"]) if "every" in table else None,
         lasts_s=(shortest_s, longest_s),
         probability=PROBABILITY.read("probability", table.get("probability", 1)),
     )

@@ -4,7 +4,7 @@
 
 registers/N    a few keys that all clients read, put, compare-and-swap and delete
 tallies/NAME   a key that one client puts repeatedly, so the key's version equals the number of applied puts
-guarded/N      written by the holder of locks/N, and sometimes once more after it has released the lock
+guarded/N      written by the holder of the lock locks/N; sometimes the client writes again after releasing the lock
 leased/…       a key attached to a lease that is kept alive for a while, and then expires
 """
 
@@ -20,11 +20,12 @@ from typing import Any
 from raftkv.client import AsyncClient, KeyValue, OutcomeUnknown, RaftkvError
 from raftkv.testing.checkers import History
 
-DATA = "data/"  # the watched prefix; all keys listed above are under it, except for locks/N
-LAST_KEY = f"{DATA}last"
+DATA_PREFIX = "data/"  # the watched prefix; all keys listed above are under it, except for locks/N
+LAST_KEY = f"{DATA_PREFIX}last"
 """This key is written at the end of the run. A watch that has delivered this key has caught up."""
 CALL_TIMEOUT_S = 3.0
-_REGISTERS, _LOCKS = 5, 2  # how many of each there are
+_REGISTER_COUNT = 5
+_LOCK_COUNT = 2
 _TTL_S = 2.0
 _PAUSE_S = 0.02  # the average pause between a task's rounds, which limits history size and CPU use
 
@@ -58,24 +59,24 @@ class Worker:
 
     async def watch(self, start_revision: int) -> None:
         """Record all changes until `LAST_KEY` is written."""
-        record = self._history.watch(DATA, start_revision, self.name)
+        record_event = self._history.watch(DATA_PREFIX, start_revision, self.name)
         if "late-watch" in self._mistakes:  # start late and at the current revision, which misses changes
             await asyncio.sleep(1)
             start_revision = 0
-        async with self._client.watch(DATA, prefix=True, start_revision=start_revision, timeout=None) as watch:
+        async with self._client.watch(DATA_PREFIX, prefix=True, start_revision=start_revision, timeout=None) as watch:
             async for event in watch:
-                record(event)
+                record_event(event)
                 if event.key == LAST_KEY.encode():
                     return
 
     async def finish(self) -> int:
         """Read all keys to detect lost writes. Then put `LAST_KEY`, and return its revision."""
-        for key in {each.key for each in self._history if each.kind == "put" and not each.lease}:
+        for key in {operation.key for operation in self._history if operation.kind == "put" and not operation.lease}:
             await self._get(key)
         return await self._put(LAST_KEY)
 
     async def _use_register(self) -> None:
-        key, choice = f"{DATA}registers/{self._rng.randrange(_REGISTERS)}", self._rng.random()
+        key, choice = f"{DATA_PREFIX}registers/{self._rng.randrange(_REGISTER_COUNT)}", self._rng.random()
         if choice < 0.3:
             await self._put(key)
         elif choice < 0.35:
@@ -87,14 +88,15 @@ class Worker:
     async def _read(self) -> None:
         """Read a register.
 
-        This task never writes, because a write would hang on a partitioned node, where stale reads are most likely.
+        Stale reads are most likely on a partitioned node. This task never writes, because a write would hang on such a
+        node and keep the task from reading.
         """
-        await self._get(f"{DATA}registers/{self._rng.randrange(_REGISTERS)}")
+        await self._get(f"{DATA_PREFIX}registers/{self._rng.randrange(_REGISTER_COUNT)}")
         await asyncio.sleep(4 * _PAUSE_S)
 
     async def _put_tally(self) -> None:
-        key = f"{DATA}tallies/{self.name}"
-        if "blind-retry" in self._mistakes:  # retry as a new put, so the write may be applied twice
+        key = f"{DATA_PREFIX}tallies/{self.name}"
+        if "blind-retry" in self._mistakes:  # retry without deduplication, so the write may be applied twice
             with self._history.call("put", key, value := self._new_value(), client=self.name) as call:
                 try:
                     call.answer(await self._client.with_options(retry=None).put(key, value))
@@ -104,8 +106,8 @@ class Worker:
             await self._put(key)
 
     async def _hold_lock(self) -> None:
-        number = self._rng.randrange(_LOCKS)
-        name, key = f"locks/{number}", f"{DATA}guarded/{number}"
+        number = self._rng.randrange(_LOCK_COUNT)
+        name, key = f"locks/{number}", f"{DATA_PREFIX}guarded/{number}"
         async with self._client.lock(name, ttl=_TTL_S, timeout=CALL_TIMEOUT_S) as lock:
             # A guard makes a write conditional on still holding the lock. `fence` is the fencing token.
             guards, fence = [] if "unguarded-lock" in self._mistakes else [lock.guard()], lock.fence
@@ -117,7 +119,8 @@ class Worker:
 
             write_task = asyncio.ensure_future(write())
             try:
-                # Keep recording the client's claim to the lock. The claim is most likely wrong while a write hangs.
+                # Keep recording that the client believes it holds the lock. A wrong belief is most likely while a write
+                # hangs.
                 while not write_task.done():
                     self._history.held(name, lock, self.name)
                     await asyncio.sleep(_PAUSE_S)
@@ -126,20 +129,22 @@ class Worker:
                 write_task.cancel()
                 await asyncio.gather(write_task, return_exceptions=True)
             write_task.result()
-        if not guards or self._rng.random() < 0.3:  # a deliberate mistake must show even in a run with few rounds
+        # Sometimes write again after the release. With the "unguarded-lock" mistake, always do so, so that even a short
+        # run exposes the mistake.
+        if not guards or self._rng.random() < 0.3:
             await asyncio.sleep(10 * _PAUSE_S)
             await write()  # simulates a holder that was paused after it had checked its lock
 
     async def _keep_lease(self, stop: asyncio.Event) -> None:
         lease = await self._client.lease(_TTL_S)
         try:
-            await self._put(f"{DATA}leased/{self._new_value()}", lease=lease.id)
+            await self._put(f"{DATA_PREFIX}leased/{self._new_value()}", lease=lease.id)
             renew_until = self._history.clock() + self._rng.uniform(0, 2 * _TTL_S)
             while self._history.clock() < renew_until and lease.remaining() and not stop.is_set():
                 self._history.alive(lease, self.name)  # records how long the lease is guaranteed to stay alive
                 await asyncio.sleep(5 * _PAUSE_S)
         finally:
-            lease.let_run_out()
+            lease.let_run_out()  # stops the renewals without revoking the lease
 
     async def _get(self, key: str) -> KeyValue | None:
         with self._history.call("get", key, client=self.name) as call:
