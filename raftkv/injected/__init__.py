@@ -40,9 +40,12 @@ def attach(descriptor: int) -> None:
     def apply_settings(line: bytes) -> None:
         nonlocal ballast
         settings: dict[str, Any] = json.loads(line)
-        routes.set(dict(settings.get("routes", ())))  # routes divert peer connections to fault-injecting proxies
-        # `sync_s` is an extra delay per fsync. `sync_journal` names a file that records the fsyncs.
-        disk.set(settings.get("sync_s", 0.0), settings.get("disk_is_full", False), settings.get("sync_journal"))
+        routes.set(dict(settings.get("routes", ())))  # peer port -> port of a proxy that injects network faults
+        disk.set(
+            sync_delay_s=settings.get("sync_s", 0.0),
+            is_full=settings.get("disk_is_full", False),
+            journal_path=settings.get("sync_journal"),  # a file that records each fsync, for simulated power cuts
+        )
         clock.set(settings.get("clock_rate", 1.0), settings.get("clock_offset_s", 0.0))
         if len(ballast) != (size := settings.get("ballast_bytes", 0)):
             ballast = b"\1" * size  # non-zero bytes force the OS to allocate physical pages

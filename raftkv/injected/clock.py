@@ -14,7 +14,7 @@ class Clock:
     """Monkey-patches `time.monotonic`, `time.time`, and the event loop's clock and timers."""
 
     def __init__(self) -> None:
-        # This is None until the rate first changes. A tuple lets threads read all three values atomically:
+        # `_drift` is None until the rate first changes. Then it is a tuple, so that threads read it atomically:
         #   rate_changed_at   the real time of the last rate change
         #   rate              the faulty clock's speed, relative to real time
         #   earlier_drift_s   how far ahead the faulty clock was at the last rate change
@@ -35,7 +35,10 @@ class Clock:
         self._drift = (real_now, rate, self._drifted_time(real_now) - real_now)
 
     def _rate(self) -> float:
-        return 1.0 if self._drift is None else self._drift[1]
+        if self._drift is None:
+            return 1.0
+        _, rate, _ = self._drift
+        return rate
 
     def _drifted_time(self, real_now: float) -> float:
         """Convert a real monotonic time to the time that the faulty clock reports."""
@@ -45,7 +48,8 @@ class Clock:
     def _patch_event_loop(self) -> None:
         loop_type: Any = uvloop.Loop
         loop_time, call_later = loop_type.time, loop_type.call_later
-        # The loop's clock may have a different epoch than `time.monotonic`. So add only the drift.
+        # The loop's clock and `time.monotonic` may count from different starting points. So keep the loop's clock, and
+        # add the difference between the faulty and the real monotonic time.
         loop_type.time = lambda loop: loop_time(loop) + self._drifted_time(real_now := _real_monotonic()) - real_now
         # `call_at` needs no patch, because uvloop implements it with `time` and `call_later`.
         loop_type.call_later = lambda loop, delay, *args, **kwargs: call_later(

@@ -71,7 +71,7 @@ class _SyncJournal:
     def before_write(self, database: Path) -> None:
         if database not in self._tracked_databases:
             self._tracked_databases.add(database)
-            # The OS may already have flushed the existing data, so treat it as durable.
+            # The OS may already have flushed the data written before tracking began, so record that data as synced.
             self.database_synced(database)
             self._append_record(database=str(database))
 

@@ -39,8 +39,8 @@ class Routes:
 def _shut_down_connections_to(ports: Collection[int]) -> None:
     for path in Path("/dev/fd").iterdir():
         with contextlib.suppress(OSError):  # the descriptor is not a connected socket
-            # Do not duplicate the descriptor, because it might belong to LevelDB's lock file. Closing the duplicate
-            # would release the POSIX lock.
+            # Wrap the descriptor itself rather than a duplicate, and detach it afterwards. The descriptor might belong
+            # to LevelDB's lock file, and closing a duplicate would release the POSIX lock on that file.
             borrowed_socket = socket.socket(fileno=int(path.name))
             try:
                 if borrowed_socket.family != socket.AF_UNIX and borrowed_socket.getpeername()[1] in ports:
