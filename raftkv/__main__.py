@@ -11,13 +11,14 @@ from raftkv.local import lifeline
 standard_streams.reopen_closed_streams()
 if __name__ == "__main__":
     process_title.hide_arguments()  # keeps secrets in the command line out of `ps`
-_fault_channel = lifeline.fault_channel()  # the supervisor injects faults through this socket
-# From here on, this process exits if its supervisor dies, even during the slow imports below.
+# The descriptor of the socket through which the supervisor injects faults, or None without a supervisor.
+_fault_channel = lifeline.fault_channel()
+# The lifeline makes this process exit if its supervisor dies. Attach it first, because the imports below are slow.
 lifeline.attach()
 if _fault_channel is not None:
     from raftkv import injected
 
-    injected.attach(_fault_channel)  # network, disk and clock functions can now simulate faults
+    injected.attach(_fault_channel)  # patches the network, disk and clock functions to simulate faults
 
 from raftkv.cli import main  # noqa: E402
 

@@ -15,15 +15,15 @@ GROUP_MAY_READ = 0o027
 
 
 def make_directory(path: Path) -> None:
-    """Create an owner-only directory, or `restrict` an existing one."""
+    """Create an owner-only directory. If the directory already exists, apply `restrict` to it."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     restrict(path, OWNER_ONLY)
 
 
 def restrict(path: Path, mask: int) -> None:
-    """If `path` grants any access to "others" (mode bits 0o007), clear the permission bits in `mask`.
+    """Remove the permission bits in `mask` from `path`, but only if "others" have access to it (mode bits 0o007).
 
-    A mode such as 0o750 stays unchanged, because the owner probably meant to give the group access.
+    If only the group has access, as with 0o750, the mode stays unchanged, because the owner probably chose it.
     """
     mode = stat.S_IMODE(path.stat().st_mode)
     if mode & 0o007:
@@ -32,7 +32,7 @@ def restrict(path: Path, mask: int) -> None:
 
 
 def opener(path: str, flags: int) -> int:
-    """Open a new or existing file, and restrict it to its owner. Use as `open(..., opener=opener)`."""
+    """Open a new or existing file, and make it accessible only to its owner. Use as `open(..., opener=opener)`."""
     descriptor = os.open(path, flags, 0o600)
     file_stat = os.fstat(descriptor)
     if stat.S_ISREG(file_stat.st_mode) and file_stat.st_mode & OWNER_ONLY:  # the group or others have access

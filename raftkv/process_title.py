@@ -10,8 +10,8 @@ import os
 import sys
 
 _COMMANDS_WITHOUT_KEYS = ("node", "cluster", "demo", "sim", "chaos", "dashboard", "--help", "--version")
-"""These commands keep their arguments visible, unless an argument may contain a password. Operators identify processes
-by the arguments, and `raftkv cluster upgrade` reads the nodes' settings there."""
+"""These commands take no keys or values, so their arguments stay visible unless one may contain a password. Operators
+identify processes by their arguments, and `raftkv cluster upgrade` reads each node's settings from its arguments."""
 _PASSWORD_OPTIONS = ("--user", "--password")
 
 _is_hidden = False
