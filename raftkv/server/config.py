@@ -7,7 +7,8 @@ The fields of `NodeConfig` define the flags, environment variables, configuratio
     least, most     the smallest and the largest number allowed
     choices         the allowed words
     unit            the unit of the number. A time field's name also ends in the unit, as in `tick_ms`
-    duration        the default as a duration, such as "10m". The flag then accepts durations; the field holds seconds
+    duration        present if the flag accepts durations. The value is the default, such as "10m". The field itself
+                    holds seconds
     etcd            etcd's name for the flag, which is accepted as an alias
     hidden          True if help and docs omit the flag. Such flags are for programs that start nodes
 """
@@ -316,7 +317,7 @@ class NodeConfig:
         if self.advertise_peer:
             set_field(self, "advertise_peer", _parse_advertised("advertise_peer", self.advertise_peer))
         if self.join:
-            set_field(self, "join", _check_join(self))
+            set_field(self, "join", _parse_join(self))
         # These two calls only validate their settings.
         load_jwt_settings(self.auth_token)
         parse_retention(self.auto_compaction_mode, self.auto_compaction_retention)
@@ -328,7 +329,7 @@ class NodeConfig:
             raise ConfigError("listen_metrics", f"{duplicate} is already used for clients or peers; use another port")
         if not self.initial_cluster_token or len(self.initial_cluster_token) > 256:
             raise ConfigError("initial_cluster_token", "must have 1 to 256 characters")
-        set_field(self, "initial_cluster", _check_cluster(self))
+        set_field(self, "initial_cluster", _parse_initial_members(self))
         set_field(self, "advertise_peer", self.advertise_peer or self.initial_cluster[self.name])
         set_field(self, "advertise_client", self.advertise_client or _default_advertise_client(self))
         if self.heartbeat_ms % self.tick_ms or self.election_ms % self.tick_ms:
@@ -369,6 +370,7 @@ class NodeConfig:
         exposures = []
         if not _LOOPBACK.match(address := _most_public_address(self.listen_client)):
             missing_protections = [] if self.cert_file and not self.allow_plaintext else ["TLS"]
+            # With mandatory TLS, `trusted_ca_file` authenticates clients by their certificates.
             if not auth_enabled and (missing_protections or not self.trusted_ca_file):
                 missing_protections.append("authentication")
             if missing_protections:
@@ -464,8 +466,8 @@ def is_wildcard(address: str) -> bool:
 def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
     """Return the initial membership of a new cluster, in which all members are voters.
 
-    The cluster forms only when all its *founders* are running. The founders are a minimal majority, chosen in name
-    order. In a cluster of n1, n2 and n3, they are n1 and n2.
+    The cluster forms only when all its *founders* are running. The founders are the first members in name order, just
+    enough for a majority. In a cluster of n1, n2 and n3, they are n1 and n2.
     """
     ids = {name: member_id(name, address, token) for name, address in initial_cluster.items()}
     founders = [ids[name] for name in sorted(ids)][: quorum_size(len(ids))]
@@ -486,7 +488,7 @@ def parse_initial_cluster(text: str) -> dict[str, str]:
         if name in members:
             raise ConfigError("initial_cluster", f"{name} is listed twice; give only one peer address per member")
         members[name] = address
-    return _check_members(members, "initial_cluster")
+    return _parse_members(members, "initial_cluster")
 
 
 def closest(word: str, known: Iterable[str]) -> str:
@@ -537,7 +539,7 @@ def _parse_origin(text: str) -> str:
     return origin
 
 
-def _check_members(members: Mapping[str, str], field_name: str) -> dict[str, str]:
+def _parse_members(members: Mapping[str, str], field_name: str) -> dict[str, str]:
     checked: dict[str, str] = {}
     name_by_address: dict[str, str] = {}
     if len(members) > MEMBERS_MAX:
@@ -562,7 +564,7 @@ def _parse_advertised(field_name: str, text: str) -> str:
     return address
 
 
-def _check_join(config: NodeConfig) -> str:
+def _parse_join(config: NodeConfig) -> str:
     if config.initial_cluster:
         raise ConfigError("join", "a joining node gets the member list from the cluster; omit --initial-cluster")
     return parse_addresses("join", config.join)
@@ -583,9 +585,9 @@ def _most_public_address(addresses: str) -> str:
     return next((address for address in candidates if not _LOOPBACK.match(address)), candidates[0])
 
 
-def _check_cluster(config: NodeConfig) -> dict[str, str]:
+def _parse_initial_members(config: NodeConfig) -> dict[str, str]:
     """Validate and return `initial_cluster`, which defaults to this node alone."""
-    members = _check_members(config.initial_cluster, "initial_cluster")
+    members = _parse_members(config.initial_cluster, "initial_cluster")
     if not members:
         own_address = config.advertise_peer or _most_public_address(config.listen_peer)
         if is_wildcard(own_address):
@@ -601,8 +603,8 @@ def _check_cluster(config: NodeConfig) -> dict[str, str]:
             "initial_cluster", f"this node, {config.name}, is not among the members: {', '.join(members)}{hint}"
         )
     own_address, listen_peer = members[config.name], config.listen_peer
-    # The node should listen on its address in `initial_cluster`. A wildcard such as 0.0.0.0 also passes, because it
-    # covers every address of the machine. The wildcard's port may differ, to allow for port mapping.
+    # The node must listen on its address in `initial_cluster`, unless `advertise_peer` is set. Listening on a wildcard
+    # such as 0.0.0.0 is also accepted, on any port, because a container's ports may be mapped.
     listen_addresses = listen_peer.split(",")
     if (
         own_address not in listen_addresses

@@ -3,7 +3,7 @@
 The leader runs the comparison periodically. One *round* has three steps:
 
     1. The leader sends a StateHashRequest with its applied index to all members that are up.
-    2. Each member sends a StateHashReply with its hash at that index, after applying the index.
+    2. Once a member has applied the entry at that index, it sends a StateHashReply with its hash at the index.
     3. After the last reply or a timeout, the leader sends a StateHashVerdict to each member that has a wrong hash.
 
 A *store* is a node's data directory, which has a unique id. The Raft membership records the store id of each voter. A
@@ -17,8 +17,8 @@ A healthy replica is never reported as corrupt, for these reasons:
   random round number, so a restarted leader does not reuse earlier numbers.
 - A node replies only if it remembers the requested hash. Nodes remember their last few thousand hashes, until they
   restart or install a snapshot.
-- A verdict only states the correct hash for an index. The member checks the verdict against the hash that it remembers
-  *now*, if any. So a member that has installed a snapshot since its reply ignores the verdict.
+- A verdict only states the correct hash for an index. The member itself compares that hash with its own. If the member
+  has installed a snapshot since its reply, it has forgotten its own hash for that index, and ignores the verdict.
 - A hash counts as correct only if a majority of all voters reports it. With 5 voters, 3 must agree, even if the other 2
   are down. Without a majority, no verdict is sent. Every member is checked, but only voters on record count
   toward the majority.
@@ -32,16 +32,18 @@ A corrupt voter is repaired in four steps:
 1. The leader raises a CORRUPT alarm for the node. The alarm outlasts leader changes.
 2. The node moves its data aside, restarts with an empty store, and receives a snapshot. The node is no longer on
    record, so Raft ignores its votes and acknowledgements.
-3. Once the node's hash is correct, the leader demotes the node to learner, because only a promotion records its store.
+3. Once the node's hash is correct, the leader demotes the node to learner. This is necessary because the membership
+   records a new store only when a learner is promoted.
 4. Once the node has caught up, the leader promotes the node and clears the alarm.
 
-A member that was added as a learner is not promoted. Its alarm is cleared as soon as its hash is correct. The alarm of
-a removed member is cleared in the next round.
+The leader also clears an alarm in two other cases. If the member was deliberately added as a learner, its alarm is
+cleared as soon as its hash is correct, without a promotion. If the member was removed, the next round clears its alarm.
 
-A cluster created by an older raftkv version initially records no stores. Its leader raises no alarms, because an older
-member cannot limit an alarm to one replica.
+A cluster created by an older raftkv version initially records no stores. Its leader raises no alarms, because a member
+with the older version would apply the alarm to the whole cluster instead of one replica.
 
-Corrupt learners, and corrupt nodes in such a cluster, are not repaired. They keep their data and stop serving.
+A corrupt node is not repaired if it is a learner, or if its cluster records no stores. It keeps its data and stops
+serving.
 
 Limitation: the rolling hash covers the changes made by entries, not the data on disk. If a stored value is altered but
 its checksum stays valid, the damage is only detected once it affects the result of a later entry. Until then, the node
@@ -100,9 +102,9 @@ class StateHashVerdict:
     format: int = HASH_FORMAT
 
 
-def is_wrong(memory: RecentHashes, verdict: StateHashVerdict) -> bool:
-    """Return whether `verdict` contradicts the hashes that this node remembers in `memory`."""
-    local_hash = memory.at(verdict.index)  # None if the hash at that index is not remembered
+def is_wrong(local_hashes: RecentHashes, verdict: StateHashVerdict) -> bool:
+    """Return whether `verdict` contradicts the hashes that this node remembers."""
+    local_hash = local_hashes.at(verdict.index)  # None if the hash at that index is not remembered
     return verdict.format == HASH_FORMAT and local_hash is not None and local_hash != verdict.hash
 
 
@@ -240,24 +242,27 @@ class CorruptionCheck:
         self._clock = clock
         self._round_number = first_round  # of the last round
         self._round: Round | None = None  # the round in progress; only set on the leader
-        self._last_reported_machine: StateMachine | None = None  # the last state that was reported to the host as wrong
+        self._last_reported_machine: StateMachine | None = None  # prevents reporting one corrupt state twice
         self._round_deadline = 0.0
         self._next_round_at = 0.0
         self._was_leading = False  # at the last call of `work`
-        self.pending: tuple[NodeId, StateHashRequest] | None = None
+        self.pending_request: tuple[NodeId, StateHashRequest] | None = None
         """A request, with its sender, for an index that this node has not applied yet."""
 
     def on_request(self, sender: NodeId, request: StateHashRequest) -> None:
         """Reply as soon as the requested index is applied."""
         if request.format == HASH_FORMAT:
-            self.pending = (sender, request)
+            self.pending_request = (sender, request)
             self.applied()
 
     def applied(self) -> None:
         """Reply to the pending request if its index has been reached. Call this after applying entries."""
         machine = self._host.machine
-        if self.pending is not None and self.pending[1].index <= machine.applied_index:
-            (sender, request), self.pending = self.pending, None
+        if self.pending_request is None:
+            return
+        sender, request = self.pending_request
+        if request.index <= machine.applied_index:
+            self.pending_request = None
             local_hash = machine.hashes.at(request.index)
             if local_hash is not None:
                 self._host.send(sender, StateHashReply(request.term, request.round, request.index, local_hash))
@@ -295,8 +300,9 @@ class CorruptionCheck:
         elif self._round.is_complete or now >= self._round_deadline:
             finished_round, self._round = self._round, None
             self._conclude_round(finished_round)
-            has_difference = host.machine.diverged_members or host.machine.is_diverged
-            self._next_round_at = now + (SHORT_PAUSE_S if has_difference else ROUND_PAUSE_S)
+            # `diverged_members` have a CORRUPT alarm; `is_diverged` means that this node knows itself to be corrupt.
+            has_corrupt_member = host.machine.diverged_members or host.machine.is_diverged
+            self._next_round_at = now + (SHORT_PAUSE_S if has_corrupt_member else ROUND_PAUSE_S)
 
     def _begin_round(self, now: float) -> None:
         host, machine = self._host, self._host.machine
@@ -328,7 +334,7 @@ class CorruptionCheck:
                 host.alarm(AlarmRequest(action=REPLICA_DIFFERS, memberID=member, alarm=CORRUPT))  # type: ignore[arg-type]
         for member in alarmed_members:
             if member in host.members() and finding.hashes.get(member) != finding.correct:
-                continue
+                continue  # the member has not reported the correct hash yet
             if member in host.voters() and member not in voters_on_record:
                 host.readmit(member)
             elif member not in host.joining():

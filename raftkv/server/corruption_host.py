@@ -24,7 +24,7 @@ from raftkv.server.peers.links import Peers
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
-from raftkv.storage.set_aside import mark as mark_to_set_aside
+from raftkv.storage.set_aside import mark as mark_for_rebuild
 
 
 class NodeCorruptionHost:
@@ -36,7 +36,7 @@ class NodeCorruptionHost:
         raft: Raft,
         peers: Peers,
         submit_as_leader: Callable[[CommandKind, bytes], Future[Result]],
-        wake: Callable[[], None],
+        notify_proposal: Callable[[], None],
         on_corrupt_state: Callable[[bool], None],
     ) -> None:
         """
@@ -45,7 +45,7 @@ class NodeCorruptionHost:
             raft: the source of the current role and membership.
             peers: sends messages to the other nodes.
             submit_as_leader: proposes a command that is valid only during this node's current term as leader.
-            wake: notifies the node that `raft` has a new proposal to process.
+            notify_proposal: notifies the node that `raft` has a new proposal to process.
             on_corrupt_state: called when this node's state turns out to be corrupt. The argument says whether the next
                 start will rebuild the data directory.
         """
@@ -53,7 +53,7 @@ class NodeCorruptionHost:
         self._raft = raft
         self._peers = peers
         self._submit_as_leader = submit_as_leader
-        self._wake = wake
+        self._notify_proposal = notify_proposal
         self._on_corrupt_state = on_corrupt_state
         self.node_id = raft.node_id
 
@@ -68,6 +68,7 @@ class NodeCorruptionHost:
     @property
     def leads(self) -> bool:
         """Whether this node is the leader and the cluster has finished bootstrapping."""
+        # `conf.founders` is non-empty only while a new cluster is bootstrapping.
         return self._raft.role is Role.LEADER and not self._raft.conf.founders
 
     def members(self) -> Collection[NodeId]:
@@ -99,7 +100,7 @@ class NodeCorruptionHost:
         active_peers = [
             peer
             for peer, progress in raft.progress.items()
-            if raft.now - progress.active_tick < raft.config.election_ticks
+            if raft.now - progress.active_tick < raft.config.election_ticks  # `now` is the current tick
         ]
         return [self.node_id, *active_peers]
 
@@ -114,9 +115,10 @@ class NodeCorruptionHost:
     def readmit(self, member: NodeId) -> None:
         """Demote a voter to a learner because its store has changed. It is promoted again once it has caught up."""
         with contextlib.suppress(RaftRefused):  # a later check retries
+            # JOIN makes the member a learner that the leader promotes automatically.
             self._raft.propose_conf_change(ConfChange(((ConfChangeKind.JOIN, member),)))
             structlog.get_logger().info("member_taken_in_again", peer=f"{member:x}")
-            self._wake()
+            self._notify_proposal()
 
     def on_no_majority(self, finding: Finding) -> None:
         """Log that the replicas differ and no hash has a majority."""
@@ -135,8 +137,8 @@ class NodeCorruptionHost:
         # `verdict.hash` is the majority's state hash at the log index `verdict.index`.
         local_hash = storage.machine.hashes.at(verdict.index) or 0
         # A repair restarts this node with an empty store, so the node forgets its vote and could vote twice in a term.
-        # Store records make the repair safe, because they let the cluster ignore votes from the new store.
-        # Without such records, this node keeps its data, and an operator must decide. A learner always keeps its data.
+        # The repair is safe if the membership records the voters' stores, because the cluster then ignores votes from
+        # the new store. Otherwise this node keeps its data until an operator intervenes. A learner is never repaired.
         can_repair = bool(raft.store_records) and raft.conf.is_voter(self.node_id)
         structlog.get_logger().error(
             "replica_differs",
@@ -147,8 +149,9 @@ class NodeCorruptionHost:
             + (" until it has received a fresh copy of the state" if can_repair else ""),
         )
         if can_repair:
-            # The next start moves the data aside. The node then needs these ids and members to rejoin.
-            mark_to_set_aside(
+            # Write a marker file. At the next start, the marker makes the node move its data to another directory. The
+            # node then rejoins the cluster with the ids and members that are stored in the marker.
+            mark_for_rebuild(
                 storage.directory,
                 {
                     "term": verdict.term,

@@ -53,7 +53,7 @@ class Unavailable(RequestError):
 
 
 class NoLeader(Unavailable):
-    """No leader is known. The caller declined to wait, or the wait timed out. Nothing was proposed."""
+    """No leader is known. The client asked not to wait for one, or the wait timed out. Nothing was proposed."""
 
 
 class LeaderChanged(Unavailable):
@@ -82,7 +82,7 @@ class RequestTimeout(Unavailable):
 
 
 class OutcomeHidden(Unavailable):
-    """This node installed a snapshot instead of applying entries, so it cannot tell whether the command ran."""
+    """This node caught up from a snapshot instead of the log, so it cannot tell whether the write was executed."""
 
     def __init__(self) -> None:
         super().__init__(executed="unknown")
@@ -226,11 +226,11 @@ class NoMajority(RequestRefused):
 
 
 class Unhealthy(NoMajority):
-    """A `NoMajority` error in which every unavailable voter has run before."""
+    """Like `NoMajority`, but all the unreachable voters have gone down, as opposed to never having started."""
 
 
 class NotReplaceable(RequestRefused):
-    """The member needs no replacement, or cannot be replaced now."""
+    """`raftkv member replace` was refused: the member has not lost its data, or cannot be readmitted now."""
 
 
 class WrongVersion(RequestRefused):

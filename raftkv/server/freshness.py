@@ -28,7 +28,8 @@ _clock_including_suspend: Final = partial(time.clock_gettime, getattr(time, "CLO
 class Freshness:
     """Decides whether a read can be served without contacting the leader.
 
-    To refresh the age bound, this object starts its own linearizable reads and acts as their future-like `Waiter`.
+    To refresh the age bound, this object starts its own linearizable reads. It receives their results by implementing
+    `Waiter`, a protocol with the methods of a future.
     """
 
     def __init__(self, read: Callable[[Waiter], None], clock: Callable[[], float] = _clock_including_suspend) -> None:
@@ -51,13 +52,13 @@ class Freshness:
     def resolve(self, request: RangeRequest, revision: int) -> None:
         """Set `request.serializable` to True if the local state is fresh enough, and to False otherwise.
 
-        `revision` is the local state's revision. This method also overwrites `request.max_staleness_us` with the age to
-        report in the response.
+        `revision` is the local state's revision. This method also overwrites `request.max_staleness_us` with the age
+        that the response should report: the age bound for a local read, and otherwise 0.
         """
         age_us = AGE_UNKNOWN_US
         if self._last_refresh_started_at is not None:
             age_us = math.ceil((self._clock() - self._last_refresh_started_at) * (1 + CLOCK_DRIFT_MAX) * 1e6)
-        allowed_us = request.max_staleness_us or AGE_UNKNOWN_US
+        allowed_us = request.max_staleness_us or AGE_UNKNOWN_US  # 0 means that any age is allowed
         if age_us > allowed_us // 2:  # refresh early, so that a frequent reader never waits for the leader
             self.refresh()
         request.serializable = age_us <= allowed_us and revision >= max(request.min_revision, request.revision)

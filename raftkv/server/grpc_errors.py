@@ -17,7 +17,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from grpc import StatusCode
 
-from raftkv.raft import errors as raft
+from raftkv.raft import errors as raft_errors
 from raftkv.rpc.methods import Context
 from raftkv.rpc.trailers import (
     COMPACT_REVISION_TRAILER,
@@ -41,8 +41,8 @@ polling interval. It is long because each rejected attempt costs an entry in the
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
-    """An entry in the tables below: the status to send for one kind of error."""
+class StatusTemplate:
+    """The status to send for one kind of error."""
 
     code: StatusCode
     name: str
@@ -51,88 +51,95 @@ class Row:
     """The status message. If empty, the exception's own message is sent."""
 
 
-def _etcd(code: StatusCode, name: str, text: str) -> Row:
-    return Row(code, name, f"etcdserver: {text}")
+def _etcd_status(code: StatusCode, name: str, text: str) -> StatusTemplate:
+    return StatusTemplate(code, name, f"etcdserver: {text}")
 
 
-REFUSALS: Final[dict[RefusalCode, Row]] = {
-    RefusalCode.KEY_NOT_FOUND: _etcd(StatusCode.INVALID_ARGUMENT, "KEY_NOT_FOUND", "key not found"),
-    RefusalCode.COMPACTED: _etcd(StatusCode.OUT_OF_RANGE, "COMPACTED", "mvcc: required revision has been compacted"),
-    RefusalCode.FUTURE_REVISION: _etcd(
+REFUSALS: Final[dict[RefusalCode, StatusTemplate]] = {
+    RefusalCode.KEY_NOT_FOUND: _etcd_status(StatusCode.INVALID_ARGUMENT, "KEY_NOT_FOUND", "key not found"),
+    RefusalCode.COMPACTED: _etcd_status(
+        StatusCode.OUT_OF_RANGE, "COMPACTED", "mvcc: required revision has been compacted"
+    ),
+    RefusalCode.FUTURE_REVISION: _etcd_status(
         StatusCode.OUT_OF_RANGE, "FUTURE_REVISION", "mvcc: required revision is a future revision"
     ),
-    RefusalCode.LEASE_NOT_FOUND: _etcd(StatusCode.NOT_FOUND, "LEASE_NOT_FOUND", "requested lease not found"),
-    RefusalCode.DUPLICATE_KEY: _etcd(
+    RefusalCode.LEASE_NOT_FOUND: _etcd_status(StatusCode.NOT_FOUND, "LEASE_NOT_FOUND", "requested lease not found"),
+    RefusalCode.DUPLICATE_KEY: _etcd_status(
         StatusCode.INVALID_ARGUMENT, "DUPLICATE_KEY", "duplicate key given in txn request"
     ),
-    RefusalCode.MALFORMED: Row(StatusCode.INVALID_ARGUMENT, "MALFORMED", "raftkv: malformed request"),
-    RefusalCode.NO_SPACE: _etcd(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
-    RefusalCode.CORRUPT: _etcd(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
-    RefusalCode.UNKNOWN_COMMAND: Row(
+    RefusalCode.MALFORMED: StatusTemplate(StatusCode.INVALID_ARGUMENT, "MALFORMED", "raftkv: malformed request"),
+    RefusalCode.NO_SPACE: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
+    RefusalCode.CORRUPT: _etcd_status(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
+    RefusalCode.UNKNOWN_COMMAND: StatusTemplate(
         StatusCode.UNIMPLEMENTED, "UNKNOWN_COMMAND", "raftkv: this cluster does not recognize the command"
     ),
-    RefusalCode.LEASE_EXISTS: _etcd(StatusCode.FAILED_PRECONDITION, "LEASE_EXISTS", "lease already exists"),
-    RefusalCode.STALE_TERM: Row(
+    RefusalCode.LEASE_EXISTS: _etcd_status(StatusCode.FAILED_PRECONDITION, "LEASE_EXISTS", "lease already exists"),
+    RefusalCode.STALE_TERM: StatusTemplate(
         StatusCode.FAILED_PRECONDITION, "STALE_TERM", "raftkv: proposed by a leader of an earlier term"
     ),
     # A guard makes a write conditional on still holding a lock.
-    RefusalCode.GUARD_FAILED: Row(
+    RefusalCode.GUARD_FAILED: StatusTemplate(
         StatusCode.FAILED_PRECONDITION, "LOCK_LOST", "raftkv: lock lost: its key is gone or has another owner"
     ),
     # A session numbers a client's writes, so that a retried write is executed only once.
-    RefusalCode.SESSION_EXPIRED: Row(
+    RefusalCode.SESSION_EXPIRED: StatusTemplate(
         StatusCode.FAILED_PRECONDITION, "SESSION_EXPIRED", "raftkv: session not found; it may have expired"
     ),
-    RefusalCode.TOO_MANY_SESSIONS: Row(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_SESSIONS", "raftkv: too many sessions"),
-    RefusalCode.STALE_SEQUENCE: Row(
+    RefusalCode.TOO_MANY_SESSIONS: StatusTemplate(
+        StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_SESSIONS", "raftkv: too many sessions"
+    ),
+    RefusalCode.STALE_SEQUENCE: StatusTemplate(
         StatusCode.INVALID_ARGUMENT, "STALE_SEQUENCE", "raftkv: the sequence number was already acknowledged"
     ),
-    RefusalCode.SESSION_FULL: Row(
+    RefusalCode.SESSION_FULL: StatusTemplate(
         StatusCode.RESOURCE_EXHAUSTED, "SESSION_FULL", "raftkv: too many unacknowledged responses in the session"
     ),
-    RefusalCode.RESULT_NOT_KEPT: Row(
+    RefusalCode.RESULT_NOT_KEPT: StatusTemplate(
         StatusCode.FAILED_PRECONDITION,
         "RESULT_NOT_KEPT",
         "raftkv: the request was already executed, but its response was too large to keep",
     ),
-    RefusalCode.USER_NAME_EMPTY: _etcd(StatusCode.INVALID_ARGUMENT, "USER_NAME_EMPTY", "user name is empty"),
-    RefusalCode.INVALID_AUTH_TOKEN: _etcd(StatusCode.UNAUTHENTICATED, "INVALID_AUTH_TOKEN", "invalid auth token"),
-    RefusalCode.PERMISSION_DENIED: _etcd(StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", "permission denied"),
-    RefusalCode.USER_EXISTS: _etcd(StatusCode.FAILED_PRECONDITION, "USER_EXISTS", "user name already exists"),
-    RefusalCode.USER_NOT_FOUND: _etcd(StatusCode.FAILED_PRECONDITION, "USER_NOT_FOUND", "user name not found"),
-    RefusalCode.ROLE_EXISTS: _etcd(StatusCode.FAILED_PRECONDITION, "ROLE_EXISTS", "role name already exists"),
-    RefusalCode.ROLE_NOT_FOUND: _etcd(StatusCode.FAILED_PRECONDITION, "ROLE_NOT_FOUND", "role name not found"),
-    RefusalCode.ROLE_NOT_GRANTED: _etcd(
+    RefusalCode.USER_NAME_EMPTY: _etcd_status(StatusCode.INVALID_ARGUMENT, "USER_NAME_EMPTY", "user name is empty"),
+    RefusalCode.INVALID_AUTH_TOKEN: _etcd_status(
+        StatusCode.UNAUTHENTICATED, "INVALID_AUTH_TOKEN", "invalid auth token"
+    ),
+    RefusalCode.PERMISSION_DENIED: _etcd_status(StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", "permission denied"),
+    RefusalCode.USER_EXISTS: _etcd_status(StatusCode.FAILED_PRECONDITION, "USER_EXISTS", "user name already exists"),
+    RefusalCode.USER_NOT_FOUND: _etcd_status(StatusCode.FAILED_PRECONDITION, "USER_NOT_FOUND", "user name not found"),
+    RefusalCode.ROLE_EXISTS: _etcd_status(StatusCode.FAILED_PRECONDITION, "ROLE_EXISTS", "role name already exists"),
+    RefusalCode.ROLE_NOT_FOUND: _etcd_status(StatusCode.FAILED_PRECONDITION, "ROLE_NOT_FOUND", "role name not found"),
+    RefusalCode.ROLE_NOT_GRANTED: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "ROLE_NOT_GRANTED", "role is not granted to the user"
     ),
-    RefusalCode.PERMISSION_NOT_GRANTED: _etcd(
+    RefusalCode.PERMISSION_NOT_GRANTED: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "PERMISSION_NOT_GRANTED", "permission is not granted to the role"
     ),
-    RefusalCode.ROOT_USER_MISSING: _etcd(
+    RefusalCode.ROOT_USER_MISSING: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "ROOT_USER_MISSING", "root user does not exist"
     ),
-    RefusalCode.ROOT_ROLE_MISSING: _etcd(
+    RefusalCode.ROOT_ROLE_MISSING: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "ROOT_ROLE_MISSING", "root user does not have root role"
     ),
-    RefusalCode.INVALID_AUTH_MANAGEMENT: _etcd(
+    RefusalCode.INVALID_AUTH_MANAGEMENT: _etcd_status(
         StatusCode.INVALID_ARGUMENT, "INVALID_AUTH_MANAGEMENT", "invalid auth management"
     ),
-    RefusalCode.KEYS_QUOTA: Row(
+    RefusalCode.KEYS_QUOTA: StatusTemplate(
         StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED", "raftkv: the write exceeds max_keys of its prefix's quota"
     ),
-    RefusalCode.BYTES_QUOTA: Row(
+    RefusalCode.BYTES_QUOTA: StatusTemplate(
         StatusCode.RESOURCE_EXHAUSTED, "QUOTA_EXCEEDED", "raftkv: the write exceeds max_bytes of its prefix's quota"
     ),
-    RefusalCode.TOO_MANY_QUOTAS: Row(
+    RefusalCode.TOO_MANY_QUOTAS: StatusTemplate(
         StatusCode.FAILED_PRECONDITION, "TOO_MANY_QUOTAS", f"raftkv: a cluster can have at most {QUOTAS_MAX} quotas"
     ),
 }
 """The status for each refusal by the state machine. Every node refuses the same commands, and a refused command changes
-nothing. RESULT_NOT_KEPT refuses a retry whose earlier attempt took effect."""
+nothing. With RESULT_NOT_KEPT, the refused command is a retry, and an earlier attempt has already taken effect."""
 
-INVALID: Final[dict[InvalidCode, str]] = {
+INVALID_REQUEST_NAMES: Final[dict[InvalidCode, str]] = {
     InvalidCode.EMPTY_KEY: "EMPTY_KEY",
-    # This code reports an empty operation in a transaction. The SDK must not mistake it for a missing key.
+    # Despite its name, this code reports an empty operation in a transaction. It gets a different error name, so that
+    # the SDK does not mistake it for a missing key.
     InvalidCode.KEY_NOT_FOUND: "EMPTY_OPERATION",
     InvalidCode.VALUE_PROVIDED: "VALUE_PROVIDED",
     InvalidCode.LEASE_PROVIDED: "LEASE_PROVIDED",
@@ -148,87 +155,111 @@ INVALID: Final[dict[InvalidCode, str]] = {
     InvalidCode.SESSION_TTL_NEGATIVE: "SESSION_TTL_NEGATIVE",
     InvalidCode.SESSION_CALL: "SESSION_CALL",  # a write in a session has an invalid field
 }
-"""The error name for each validation failure. The default gRPC code is INVALID_ARGUMENT. The message starts with the
-value of the `InvalidCode`."""
+"""The error name for each validation failure. The default gRPC code is INVALID_ARGUMENT. The status message starts
+with the text that is the `InvalidCode` member's enum value."""
 
-INVALID_OUT_OF_RANGE: Final = frozenset({InvalidCode.LEASE_TTL_TOO_LARGE})
+OUT_OF_RANGE_CODES: Final = frozenset({InvalidCode.LEASE_TTL_TOO_LARGE})
 """The validation failures that use OUT_OF_RANGE instead of INVALID_ARGUMENT, as in etcd."""
 
 _UNAVAILABLE = StatusCode.UNAVAILABLE
-TIMEOUTS: Final[dict[TimeoutKind, Row]] = {
-    TimeoutKind.GENERAL: _etcd(_UNAVAILABLE, "TIMEOUT", "request timed out"),
-    TimeoutKind.LEADER_FAILURE: _etcd(
+TIMEOUTS: Final[dict[TimeoutKind, StatusTemplate]] = {
+    TimeoutKind.GENERAL: _etcd_status(_UNAVAILABLE, "TIMEOUT", "request timed out"),
+    TimeoutKind.LEADER_FAILURE: _etcd_status(
         _UNAVAILABLE, "TIMEOUT", "request timed out, possibly due to previous leader failure"
     ),
-    TimeoutKind.CONNECTION_LOST: _etcd(_UNAVAILABLE, "TIMEOUT", "request timed out, possibly due to connection lost"),
-    TimeoutKind.APPLY: _etcd(_UNAVAILABLE, "TIMEOUT", "request timed out, waiting for the applied index took too long"),
+    TimeoutKind.CONNECTION_LOST: _etcd_status(
+        _UNAVAILABLE, "TIMEOUT", "request timed out, possibly due to connection lost"
+    ),
+    TimeoutKind.APPLY: _etcd_status(
+        _UNAVAILABLE, "TIMEOUT", "request timed out, waiting for the applied index took too long"
+    ),
 }
 
-EXCEPTIONS: Final[dict[type[Exception], Row]] = {
-    errors.NoLeader: _etcd(_UNAVAILABLE, "NO_LEADER", "no leader"),
-    errors.LeaderChanged: _etcd(_UNAVAILABLE, "LEADER_CHANGED", "leader changed"),
+EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
+    errors.NoLeader: _etcd_status(_UNAVAILABLE, "NO_LEADER", "no leader"),
+    errors.LeaderChanged: _etcd_status(_UNAVAILABLE, "LEADER_CHANGED", "leader changed"),
     # OutcomeHidden: the node caught up from a snapshot, so it cannot tell whether the command was executed.
-    errors.OutcomeHidden: _etcd(_UNAVAILABLE, "OUTCOME_HIDDEN", "request timed out, possibly due to connection lost"),
-    errors.Stopping: _etcd(_UNAVAILABLE, "STOPPING", "server stopped"),
-    errors.TransferTimeout: _etcd(_UNAVAILABLE, "TRANSFER_TIMEOUT", "request timed out, leader transfer took too long"),
-    errors.TooManyRequests: _etcd(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REQUESTS", "too many requests"),
-    errors.DeadlineExceeded: Row(StatusCode.DEADLINE_EXCEEDED, "DEADLINE_EXCEEDED", "context deadline exceeded"),
-    errors.InvalidField: Row(StatusCode.INVALID_ARGUMENT, "INVALID_FIELD"),
-    errors.RequestTooLarge: _etcd(StatusCode.INVALID_ARGUMENT, "REQUEST_TOO_LARGE", "request is too large"),
-    errors.NoSpace: _etcd(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
-    errors.Corrupt: _etcd(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
-    errors.NotLeader: _etcd(StatusCode.FAILED_PRECONDITION, "NOT_LEADER", "not leader"),
-    errors.BadTransferee: _etcd(StatusCode.FAILED_PRECONDITION, "BAD_TRANSFEREE", "bad leader transferee"),
-    errors.MemberNotFound: _etcd(StatusCode.NOT_FOUND, "MEMBER_NOT_FOUND", "member not found"),
-    errors.InvalidMemberUrls: _etcd(
+    errors.OutcomeHidden: _etcd_status(
+        _UNAVAILABLE, "OUTCOME_HIDDEN", "request timed out, possibly due to connection lost"
+    ),
+    errors.Stopping: _etcd_status(_UNAVAILABLE, "STOPPING", "server stopped"),
+    errors.TransferTimeout: _etcd_status(
+        _UNAVAILABLE, "TRANSFER_TIMEOUT", "request timed out, leader transfer took too long"
+    ),
+    errors.TooManyRequests: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REQUESTS", "too many requests"),
+    errors.DeadlineExceeded: StatusTemplate(
+        StatusCode.DEADLINE_EXCEEDED, "DEADLINE_EXCEEDED", "context deadline exceeded"
+    ),
+    errors.InvalidField: StatusTemplate(StatusCode.INVALID_ARGUMENT, "INVALID_FIELD"),
+    errors.RequestTooLarge: _etcd_status(StatusCode.INVALID_ARGUMENT, "REQUEST_TOO_LARGE", "request is too large"),
+    errors.NoSpace: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
+    errors.Corrupt: _etcd_status(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
+    errors.NotLeader: _etcd_status(StatusCode.FAILED_PRECONDITION, "NOT_LEADER", "not leader"),
+    errors.BadTransferee: _etcd_status(StatusCode.FAILED_PRECONDITION, "BAD_TRANSFEREE", "bad leader transferee"),
+    errors.MemberNotFound: _etcd_status(StatusCode.NOT_FOUND, "MEMBER_NOT_FOUND", "member not found"),
+    errors.InvalidMemberUrls: _etcd_status(
         StatusCode.INVALID_ARGUMENT, "INVALID_MEMBER_URLS", "given member URLs are invalid"
     ),
-    errors.PeerUrlExists: _etcd(StatusCode.FAILED_PRECONDITION, "PEER_URL_EXISTS", "Peer URLs already exists"),
-    errors.TooManyLearners: _etcd(
+    errors.PeerUrlExists: _etcd_status(StatusCode.FAILED_PRECONDITION, "PEER_URL_EXISTS", "Peer URLs already exists"),
+    errors.TooManyLearners: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "TOO_MANY_LEARNERS", "too many learner members in cluster"
     ),
-    errors.NotALearner: _etcd(StatusCode.FAILED_PRECONDITION, "NOT_A_LEARNER", "can only promote a learner member"),
-    errors.LearnerNotReady: _etcd(
+    errors.NotALearner: _etcd_status(
+        StatusCode.FAILED_PRECONDITION, "NOT_A_LEARNER", "can only promote a learner member"
+    ),
+    errors.LearnerNotReady: _etcd_status(
         StatusCode.FAILED_PRECONDITION,
         "LEARNER_NOT_READY",
         "can only promote a learner member which is in sync with leader",
     ),
-    errors.NoMajority: _etcd(
+    errors.NoMajority: _etcd_status(
         StatusCode.FAILED_PRECONDITION,
         "NO_MAJORITY",
         "re-configuration failed due to not enough started members",
     ),
     # etcd sends UNAVAILABLE here, which makes clients retry immediately and pointlessly. Changing the code is safe,
     # because clients recognize the error by its message.
-    errors.Unhealthy: _etcd(StatusCode.FAILED_PRECONDITION, "UNHEALTHY", "unhealthy cluster"),
-    errors.NotReplaceable: Row(StatusCode.FAILED_PRECONDITION, "NOT_REPLACEABLE"),
-    errors.WrongVersion: Row(StatusCode.FAILED_PRECONDITION, "WRONG_VERSION"),  # a member's version is too old
-    errors.LearnerRefused: _etcd(StatusCode.FAILED_PRECONDITION, "LEARNER_REFUSED", "rpc not supported for learner"),
+    errors.Unhealthy: _etcd_status(StatusCode.FAILED_PRECONDITION, "UNHEALTHY", "unhealthy cluster"),
+    errors.NotReplaceable: StatusTemplate(StatusCode.FAILED_PRECONDITION, "NOT_REPLACEABLE"),
+    # WrongVersion: a member's raftkv version is too old.
+    errors.WrongVersion: StatusTemplate(StatusCode.FAILED_PRECONDITION, "WRONG_VERSION"),
+    errors.LearnerRefused: _etcd_status(
+        StatusCode.FAILED_PRECONDITION, "LEARNER_REFUSED", "rpc not supported for learner"
+    ),
     # etcd sends lock and election errors with the code Unknown, so clients recognize them by their messages.
-    errors.WaiterExpired: Row(StatusCode.FAILED_PRECONDITION, "LEASE_EXPIRED", "mutex: session is expired"),
-    errors.NotElected: Row(StatusCode.FAILED_PRECONDITION, "NOT_ELECTED", "election: not leader"),
-    errors.NobodyElected: Row(StatusCode.NOT_FOUND, "NOBODY_ELECTED", "election: no leader"),
-    errors.LeaderNotGiven: Row(StatusCode.INVALID_ARGUMENT, "LEADER_NOT_GIVEN", '"leader" field must be provided'),
-    errors.AuthNotEnabled: _etcd(StatusCode.FAILED_PRECONDITION, "AUTH_NOT_ENABLED", "authentication is not enabled"),
-    errors.RoleNameEmpty: _etcd(StatusCode.INVALID_ARGUMENT, "ROLE_NAME_EMPTY", "role name is empty"),
-    errors.AuthFailed: _etcd(
+    # WaiterExpired: a client lost its lease or its place in the queue while it was waiting for a lock.
+    errors.WaiterExpired: StatusTemplate(StatusCode.FAILED_PRECONDITION, "LEASE_EXPIRED", "mutex: session is expired"),
+    errors.NotElected: StatusTemplate(StatusCode.FAILED_PRECONDITION, "NOT_ELECTED", "election: not leader"),
+    errors.NobodyElected: StatusTemplate(StatusCode.NOT_FOUND, "NOBODY_ELECTED", "election: no leader"),
+    errors.LeaderNotGiven: StatusTemplate(
+        StatusCode.INVALID_ARGUMENT, "LEADER_NOT_GIVEN", '"leader" field must be provided'
+    ),
+    errors.AuthNotEnabled: _etcd_status(
+        StatusCode.FAILED_PRECONDITION, "AUTH_NOT_ENABLED", "authentication is not enabled"
+    ),
+    errors.RoleNameEmpty: _etcd_status(StatusCode.INVALID_ARGUMENT, "ROLE_NAME_EMPTY", "role name is empty"),
+    errors.AuthFailed: _etcd_status(
         StatusCode.INVALID_ARGUMENT, "AUTH_FAILED", "authentication failed, invalid user ID or password"
     ),
-    errors.PermissionNotGiven: _etcd(StatusCode.INVALID_ARGUMENT, "PERMISSION_NOT_GIVEN", "permission not given"),
-    errors.NotSupported: Row(StatusCode.UNIMPLEMENTED, "NOT_SUPPORTED"),
+    errors.PermissionNotGiven: _etcd_status(
+        StatusCode.INVALID_ARGUMENT, "PERMISSION_NOT_GIVEN", "permission not given"
+    ),
+    errors.NotSupported: StatusTemplate(StatusCode.UNIMPLEMENTED, "NOT_SUPPORTED"),
     # Refusals by Raft.
-    raft.NoLeader: _etcd(_UNAVAILABLE, "NO_LEADER", "no leader"),
-    raft.NotLeader: _etcd(StatusCode.FAILED_PRECONDITION, "NOT_LEADER", "not leader"),
-    raft.InvalidTransferee: _etcd(StatusCode.FAILED_PRECONDITION, "BAD_TRANSFEREE", "bad leader transferee"),
-    raft.Overloaded: _etcd(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REQUESTS", "too many requests"),
-    raft.ConfChangePending: Row(
+    raft_errors.NoLeader: _etcd_status(_UNAVAILABLE, "NO_LEADER", "no leader"),
+    raft_errors.NotLeader: _etcd_status(StatusCode.FAILED_PRECONDITION, "NOT_LEADER", "not leader"),
+    raft_errors.InvalidTransferee: _etcd_status(
+        StatusCode.FAILED_PRECONDITION, "BAD_TRANSFEREE", "bad leader transferee"
+    ),
+    raft_errors.Overloaded: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REQUESTS", "too many requests"),
+    raft_errors.ConfChangePending: StatusTemplate(
         _UNAVAILABLE, "CONF_CHANGE_PENDING", "raftkv: another membership change is in progress"
     ),
-    raft.TransferInProgress: _etcd(_UNAVAILABLE, "LEADER_CHANGED", "leader changed"),
+    raft_errors.TransferInProgress: _etcd_status(_UNAVAILABLE, "LEADER_CHANGED", "leader changed"),
 }
 
-MALFORMED: Final = Row(StatusCode.INVALID_ARGUMENT, "MALFORMED")
-INTERNAL: Final = Row(StatusCode.INTERNAL, "INTERNAL")
+MALFORMED: Final = StatusTemplate(StatusCode.INVALID_ARGUMENT, "MALFORMED")
+INTERNAL: Final = StatusTemplate(StatusCode.INTERNAL, "INTERNAL")
 
 
 @dataclass(frozen=True, slots=True)
@@ -262,69 +293,71 @@ _RELAYED_TRAILERS: Final = (FIELD_TRAILER, LIMIT_TRAILER, REASON_TRAILER, RETRY_
 class Relayed(Exception):
     """The leader's error for a request that was forwarded to it; the client gets it unchanged."""
 
-    def __init__(self, answer: ErrorStatus) -> None:
-        super().__init__(answer.text)
-        self.answer = answer
+    def __init__(self, status: ErrorStatus) -> None:
+        super().__init__(status.text)
+        self.answer = status
 
 
-def status_for_error(fault: Exception, *, method: str, mutates: bool, request_bytes: int | None = None) -> ErrorStatus:
+def status_for_error(error: Exception, *, method: str, mutates: bool, request_bytes: int | None = None) -> ErrorStatus:
     """Return the status for an exception. This function never raises.
 
     An unexpected exception is logged under an error id, and the client receives only that id.
 
     Args:
-        fault: the error.
+        error: the error.
         method: the RPC's name, for the log.
         mutates: whether the request is a write. For a read, `executed` is always "no".
         request_bytes: the size of the request, for the log.
     """
-    answer = _status_for_known_error(fault, method)
-    if answer is None:
-        error_id = log_error(fault, method, request_bytes)
+    status = _status_for_known_error(error, method)
+    if status is None:
+        error_id = log_error(error, method, request_bytes)
         text = f"raftkv: internal error {error_id}; see this node's log for details"
-        answer = ErrorStatus(INTERNAL.code, INTERNAL.name, text, "unknown")
-    if not mutates and answer.executed != "no":
-        answer = ErrorStatus(answer.code, answer.name, answer.text, "no", answer.details)
-    return answer
+        status = ErrorStatus(INTERNAL.code, INTERNAL.name, text, executed="unknown")
+    if not mutates and status.executed != "no":
+        status = ErrorStatus(status.code, status.name, status.text, executed="no", details=status.details)
+    return status
 
 
-def _status_for_known_error(fault: Exception, method: str) -> ErrorStatus | None:
-    """Return the status for `fault`, or None if the tables do not cover it."""
-    if isinstance(fault, Relayed):
-        return fault.answer
-    if isinstance(fault, Refused):  # rejected by the state machine
-        return _status_for_refusal(fault.refusal)
-    if isinstance(fault, InvalidRequest):
-        details = [(FIELD_TRAILER, fault.field)]
-        if fault.limit is not None:
-            details.append((LIMIT_TRAILER, str(fault.limit)))
-        code = StatusCode.OUT_OF_RANGE if fault.code in INVALID_OUT_OF_RANGE else StatusCode.INVALID_ARGUMENT
-        return ErrorStatus(code, INVALID[fault.code], fault.text, details=tuple(details))
-    if isinstance(fault, DecodeError):
+def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None:
+    """Return the status for `error`, or None if the tables do not cover it."""
+    if isinstance(error, Relayed):
+        return error.answer
+    if isinstance(error, Refused):  # rejected by the state machine
+        return _status_for_refusal(error.refusal)
+    if isinstance(error, InvalidRequest):
+        details = [(FIELD_TRAILER, error.field)]
+        if error.limit is not None:
+            details.append((LIMIT_TRAILER, str(error.limit)))
+        code = StatusCode.OUT_OF_RANGE if error.code in OUT_OF_RANGE_CODES else StatusCode.INVALID_ARGUMENT
+        return ErrorStatus(code, INVALID_REQUEST_NAMES[error.code], error.text, details=tuple(details))
+    if isinstance(error, DecodeError):
         return ErrorStatus(MALFORMED.code, MALFORMED.name, f"raftkv: the message is not a valid {method} request")
-    row = EXCEPTIONS.get(type(fault))
-    if isinstance(fault, errors.RequestTimeout):
-        row = TIMEOUTS[fault.kind]
-    if row is None:
+    template = EXCEPTIONS.get(type(error))
+    if isinstance(error, errors.RequestTimeout):
+        template = TIMEOUTS[error.kind]
+    if template is None:
         return None
-    executed = fault.executed if isinstance(fault, errors.RequestError) else "no"
-    return ErrorStatus(row.code, row.name, row.text or f"raftkv: {fault}", executed, _detail_trailers(fault))
+    executed = error.executed if isinstance(error, errors.RequestError) else "no"
+    return ErrorStatus(
+        template.code, template.name, template.text or f"raftkv: {error}", executed, _detail_trailers(error)
+    )
 
 
-def _detail_trailers(fault: Exception) -> tuple[tuple[str, str], ...]:
-    if isinstance(fault, errors.Overloaded):
-        return ((LIMIT_TRAILER, fault.limit), (RETRY_AFTER_TRAILER, str(max(1, math.ceil(fault.retry_after_s * 1000)))))
-    if isinstance(fault, raft.Overloaded):
+def _detail_trailers(error: Exception) -> tuple[tuple[str, str], ...]:
+    if isinstance(error, errors.Overloaded):
+        return ((LIMIT_TRAILER, error.limit), (RETRY_AFTER_TRAILER, str(max(1, math.ceil(error.retry_after_s * 1000)))))
+    if isinstance(error, raft_errors.Overloaded):
         return ((LIMIT_TRAILER, "uncommitted_bytes_max"), (RETRY_AFTER_TRAILER, "100"))
-    if isinstance(fault, errors.InvalidField) and fault.field:
-        return ((FIELD_TRAILER, fault.field),)
-    if isinstance(fault, errors.NoMajority):
-        return ((REASON_TRAILER, str(fault)),)
+    if isinstance(error, errors.InvalidField) and error.field:
+        return ((FIELD_TRAILER, error.field),)
+    if isinstance(error, errors.NoMajority):
+        return ((REASON_TRAILER, str(error)),)
     return ()
 
 
 def _status_for_refusal(refusal: Refusal) -> ErrorStatus:
-    row = REFUSALS[refusal.code]
+    template = REFUSALS[refusal.code]
     details: tuple[tuple[str, str], ...] = ()
     if refusal.code is RefusalCode.COMPACTED:
         details = ((COMPACT_REVISION_TRAILER, str(max(refusal.compact_revision, 0))),)
@@ -332,9 +365,9 @@ def _status_for_refusal(refusal: Refusal) -> ErrorStatus:
         details = ((RETRY_AFTER_TRAILER, str(QUOTA_RETRY_AFTER_MS)),)
     # RESULT_NOT_KEPT means that the command was executed, but `Executed` has no value "yes".
     executed: Executed = "unknown" if refusal.code is RefusalCode.RESULT_NOT_KEPT else "no"
-    return ErrorStatus(row.code, row.name, row.text, executed, details)
+    return ErrorStatus(template.code, template.name, template.text, executed, details)
 
 
-async def abort(context: Context, answer: ErrorStatus) -> None:
+async def abort(context: Context, status: ErrorStatus) -> None:
     """Abort the call with the given status. This function always raises."""
-    await context.abort(answer.code, answer.text, answer.trailers)
+    await context.abort(status.code, status.text, status.trailers)

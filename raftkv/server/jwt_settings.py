@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.server.errors import ConfigError
-from raftkv.server.retention import duration_s
+from raftkv.server.retention import parse_duration_s
 from raftkv.user_text import as_utf8  # strips a byte-order mark, and converts UTF-16 to UTF-8
 
 TOKEN_TTL_S_MAX = 31_536_000  # one year
-_FIELD = "auth_token"
+_SETTING_NAME = "auth_token"
 _OPTIONS = ("priv-key", "pub-key", "sign-method", "ttl")
 _SIGN_METHODS = (*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for bits in (256, 384, 512)), "EdDSA")
 
@@ -41,21 +41,23 @@ def load_jwt_settings(text: str) -> JwtSettings | None:
     kind, *parts = [part.strip() for part in text.split(",")]
     if kind == "simple" and not parts:
         return None
-    options = dict(part.partition("=")[::2] for part in parts)
+    options = {name: value for name, _, value in (part.partition("=") for part in parts)}
     if kind != "jwt" or not options.get("priv-key") or options.keys() - _OPTIONS:
-        raise ConfigError(_FIELD, "must be simple, or jwt,priv-key=FILE,sign-method=RS256[,pub-key=FILE][,ttl=10m]")
+        raise ConfigError(
+            _SETTING_NAME, "must be simple, or jwt,priv-key=FILE,sign-method=RS256[,pub-key=FILE][,ttl=10m]"
+        )
     method = options.get("sign-method", "")
     if method not in _SIGN_METHODS:
-        raise ConfigError(_FIELD, f"sign-method must be one of {', '.join(_SIGN_METHODS)}")
+        raise ConfigError(_SETTING_NAME, f"sign-method must be one of {', '.join(_SIGN_METHODS)}")
     return JwtSettings(method, *_load_keys(method, options), _parse_ttl_s(options.get("ttl")))
 
 
 def _parse_ttl_s(text: str | None) -> float:
     if text is None:
         return 0.0
-    seconds = duration_s(text)
+    seconds = parse_duration_s(text)
     if seconds is None or not 1 <= seconds <= TOKEN_TTL_S_MAX:
-        raise ConfigError(_FIELD, f"ttl {text!r} must be a duration such as 10m, from one second to one year")
+        raise ConfigError(_SETTING_NAME, f"ttl {text!r} must be a duration such as 10m, from one second to one year")
     return seconds
 
 
@@ -66,10 +68,13 @@ def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
     algorithm = jwt.get_algorithm_by_name(method)
     private_bytes = _read_key_file(options, "priv-key")
     is_symmetric = method.startswith("HS")  # one secret signs and verifies
+    # The secret must be as long as the hash: HS256, for example, needs 256 bits.
     if is_symmetric and len(private_bytes) < (bytes_min := int(method[2:]) // 8):
-        raise ConfigError(_FIELD, f"priv-key has {len(private_bytes)} bytes; {method} needs at least {bytes_min}")
+        raise ConfigError(
+            _SETTING_NAME, f"priv-key has {len(private_bytes)} bytes; {method} needs at least {bytes_min}"
+        )
     if b"ENCRYPTED" in private_bytes:
-        raise ConfigError(_FIELD, f"priv-key {options['priv-key']} is encrypted; decrypt it with `openssl pkey`")
+        raise ConfigError(_SETTING_NAME, f"priv-key {options['priv-key']} is encrypted; decrypt it with `openssl pkey`")
     public_bytes = _read_key_file(options, "pub-key") if "pub-key" in options and not is_symmetric else None
     error_message = f"priv-key {options['priv-key']} is not a private key for {method}"
     try:
@@ -85,11 +90,11 @@ def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
     # A key of the wrong kind raises TypeError or AttributeError.
     except (jwt.PyJWTError, ValueError, TypeError, AttributeError):
         pass
-    raise ConfigError(_FIELD, error_message)
+    raise ConfigError(_SETTING_NAME, error_message)
 
 
 def _read_key_file(options: dict[str, str], name: str) -> bytes:
     try:
         return Path(options[name]).read_bytes()
-    except OSError as fault:
-        raise ConfigError(_FIELD, f"{name} {options[name]} cannot be read: {fault.strerror}") from None
+    except OSError as error:
+        raise ConfigError(_SETTING_NAME, f"{name} {options[name]} cannot be read: {error.strerror}") from None

@@ -18,7 +18,7 @@ from raftkv.state.results import Result
 
 
 class NodeLeaseHost:
-    """Implements `LeaseHost` for a real node."""
+    """Implements `LeaseHost`, the interface through which `LeaseManager` uses its node."""
 
     def __init__(
         self,
@@ -64,7 +64,7 @@ class NodeLeaseHost:
 
     def read_barrier(self, then: Callable[[], None]) -> None:
         """Call `then` once everything committed so far has been applied locally."""
-        future = self._node.submit_read(None)  # without a deadline
+        future = self._node.submit_read(deadline=None)
         future.add_done_callback(lambda done: self._run_callback(then) if _succeeded(done) else None)
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
@@ -75,15 +75,15 @@ class NodeLeaseHost:
         """Run `callback`. An exception stops the node, because the lease deadlines may be inconsistent."""
         try:
             callback()
-        except Exception as fault:  # noqa: BLE001 - any error here is fatal
-            self._node.fatal(fault)
+        except Exception as error:  # noqa: BLE001 - any error here is fatal
+            self._node.fatal(error)
 
 
 def _succeeded(future: asyncio.Future[Any]) -> bool:
     return not future.cancelled() and future.exception() is None
 
 
-def is_done(waiter: object) -> bool:
+def is_waiter_done(waiter: object) -> bool:
     """Return whether the caller has stopped waiting for this request."""
     assert isinstance(waiter, asyncio.Future), "a lease request's waiter must be an asyncio.Future"
     return waiter.done()

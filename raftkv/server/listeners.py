@@ -21,8 +21,10 @@ HEALTH_PATH: Final = "/grpc.health.v1.Health/Check"
 """Health checks are served even when the connection limit is exceeded, so that a busy node does not appear dead."""
 
 CONCURRENT_STREAMS_MAX: Final = 65_536
-"""The maximum number of concurrent calls per connection. Client libraries silently queue any further calls. This limit
-exceeds the default `inflight_requests_max`, so that an overloaded node returns errors before clients start queueing."""
+"""The maximum number of concurrent calls per connection. Client libraries silently queue any further calls.
+
+This limit exceeds the default of the setting `inflight_requests_max`, above which the node rejects requests. So an
+overloaded node returns errors before clients start queueing."""
 
 
 class BindError(Exception):
@@ -63,7 +65,7 @@ def client_limits(config: NodeConfig) -> Limits:
         answer_s=PING_TIMEOUT_S,
         ping_interval_min_s=PING_EVERY_S_MIN,
         batches_writes=True,  # one socket write per event-loop iteration
-        stops_reading_when_blocked=True,
+        stops_reading_when_blocked=True,  # read no requests while the client leaves many responses unread
     )
 
 
@@ -106,23 +108,23 @@ async def bind(server: Server, address: str, field: str) -> int:
     for single_address in address.split(","):
         try:
             ports.append(await server.bind(single_address))
-        except OSError as fault:
-            raise BindError(single_address, field, fault.strerror or str(fault)) from fault
+        except OSError as error:
+            raise BindError(single_address, field, error.strerror or str(error)) from error
     return ports[0]
 
 
 def _bind_error(address: str) -> str:
     """Return the reason why `address` cannot be bound, or "" if it can.
 
-    A host name such as `localhost` may have several IP addresses. This machine needs only one of them.
+    A host name such as `localhost` may have several IP addresses. It is enough if this machine has one of them.
     """
     host, _, port = address.rpartition(":")
     try:
         address_infos = socket.getaddrinfo(
             host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
-    except OSError as fault:
-        return f"{host}: {fault.strerror or fault}"
+    except OSError as error:
+        return f"{host}: {error.strerror or error}"
     reasons = [_try_bind(family, sockaddr) for family, _, _, _, sockaddr in address_infos]
     for reason in reasons:
         if reason and reason not in _ADDRESS_UNAVAILABLE_ERRORS:
@@ -143,6 +145,6 @@ def _try_bind(family: int, sockaddr: Sequence[object]) -> str:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             probe.bind(tuple(sockaddr))
             probe.listen(1)  # with SO_REUSEADDR, a port conflict may only be reported by listen()
-    except OSError as fault:
-        return os.strerror(fault.errno) if fault.errno else str(fault)
+    except OSError as error:
+        return os.strerror(error.errno) if error.errno else str(error)
     return ""

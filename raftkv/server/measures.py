@@ -74,10 +74,10 @@ class Measures:
         """The number of snapshots with each outcome: "sent", "failed" or "installed"."""
         self.leader_heard_at = 0.0
         """The monotonic time of the last contact with the leader, or 0 if there has been no leader yet."""
-        self._leader_term = 0
+        self._leader_term = 0  # the term of the last recorded leader
 
-    def leader_known(self, leader: NodeId, term: int) -> None:
-        """Record the current leader. Regaining contact within the same term does not count as a leader change."""
+    def record_leader(self, leader: NodeId, term: int) -> None:
+        """Record the current leader (0 if none). Regaining contact within the same term is not a leader change."""
         if leader and term != self._leader_term:
             now = time.monotonic()
             if self._leader_term:

@@ -4,7 +4,7 @@ Startup: open the data directory, listen on the peer and client ports, start Raf
 Shutdown (SIGTERM or SIGINT): report NOT_SERVING, transfer leadership, close open streams with a status, close storage.
 
 If the node's *state* (the state machine's data) turns out to be corrupt, the node moves it aside and joins its cluster
-again. `Joined` holds what a joining node needs: the cluster id, its own id and the member list.
+again. `JoinInfo` holds what a joining node needs: the cluster id, its own id and the member list.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from raftkv.replica.replica import Replica
 from raftkv.rpc.server import Server
 from raftkv.server import listeners, open_files, process_tuning, services
 from raftkv.server.config import NodeConfig
-from raftkv.server.disk.node_storage import EXIT_FATAL, Joined, NodeStorage, exit_fatal, must_join, with_node_name
+from raftkv.server.disk.node_storage import EXIT_FATAL, JoinInfo, NodeStorage, exit_fatal, fill_in_node_name, must_join
 from raftkv.server.errors import RequestError, Stopping
 from raftkv.server.health.service import HealthService
 from raftkv.server.http.ports import HttpPorts
-from raftkv.server.logs import exceptions, writer
+from raftkv.server.logs import exceptions
+from raftkv.server.logs import writer as log_writer
 from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, join
 from raftkv.server.members.rejoin import rejoin
 from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
@@ -49,12 +50,12 @@ from raftkv.storage.data_dir import umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
 from raftkv.storage.set_aside import set_aside
 
-DRAIN_S = 5.0
+SHUTDOWN_GRACE_S = 5.0
 """The grace period for in-flight requests at shutdown."""
 THRIFTY_BYTES_MAX = 4096
-"""The largest entry for *thrifty* replication. To save work, the leader first sends a lone small entry to just enough
-followers for a majority."""
-LINGER_S = 0.3
+"""The largest entry for *thrifty* replication. If the leader has only one entry to replicate, and that entry is small,
+it saves work by first sending the entry to just enough followers for a majority."""
+SHUTDOWN_DELAY_S = 0.3
 """How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
 RESTART = -1
 """Returned by `_serve` when this node's state is corrupt. `run` then moves the state aside and restarts the node."""
@@ -74,7 +75,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
         ConfigError: a certificate or a key cannot be used.
     """
     tls = NodeTls(config)
-    writer.setup(config)  # `writer` writes the diagnostic log
+    log_writer.setup(config)  # the diagnostic log, not the Raft log
     process_tuning.tune()
     open_files.raise_limit()
     os.umask(umask_for(config.data_dir))
@@ -86,21 +87,21 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
         while (exit_code := uvloop.run(_serve(config, tls, join_info))) == RESTART:
             join_info = _set_aside_corrupt_state(config)
         return exit_code
-    except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as fault:
-        # `with_node_name` fills in NAME in the hint `member replace NAME`.
-        print(f"raftkv: {config.name}: {with_node_name(str(fault), config.name)}", file=sys.stderr)
+    except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as error:
+        # The message may suggest the command `member replace NAME`, in which NAME is a placeholder.
+        print(f"raftkv: {config.name}: {fill_in_node_name(str(error), config.name)}", file=sys.stderr)
         return 1
-    except Exception as fault:
-        if not isinstance(fault, ExceptionGroup) and exceptions.has_safe_message(fault):
+    except Exception as error:
+        if not isinstance(error, ExceptionGroup) and exceptions.has_safe_message(error):
             raise  # an ordinary error: its message contains no client data, and the CLI prints it
         # The failure is unexpected, so it is not safe to continue.
-        structlog.get_logger().error("node_failed", node=config.name, exc_info=fault)
-        writer.flush()
-        exit_fatal(_first_leaf_exception(fault), config.name)  # the process exits here
+        structlog.get_logger().error("node_failed", node=config.name, exc_info=error)
+        log_writer.flush()
+        exit_fatal(_first_leaf_exception(error), config.name)  # the process exits here
         return EXIT_FATAL
 
 
-def _set_aside_corrupt_state(config: NodeConfig) -> Joined | None:
+def _set_aside_corrupt_state(config: NodeConfig) -> JoinInfo | None:
     """If the state is marked as corrupt, move it aside for later investigation.
 
     Return what the node needs to rejoin its cluster, or None if nothing was moved.
@@ -116,13 +117,13 @@ def _set_aside_corrupt_state(config: NodeConfig) -> Joined | None:
         detail="kept so that you can investigate why it differed; delete it if you do not need it",
     )
     members = {int(node, 16): (name, address) for node, (name, address) in cluster_info["members"].items()}
-    return Joined(int(cluster_info["cluster"], 16), int(cluster_info["node"], 16), members)
+    return JoinInfo(int(cluster_info["cluster"], 16), int(cluster_info["node"], 16), members)
 
 
-def _first_leaf_exception(fault: BaseException) -> BaseException:
-    while isinstance(fault, BaseExceptionGroup):
-        fault = fault.exceptions[0]
-    return fault
+def _first_leaf_exception(error: BaseException) -> BaseException:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
 
 
 def _raft_config(config: NodeConfig) -> RaftConfig:
@@ -134,11 +135,11 @@ def _raft_config(config: NodeConfig) -> RaftConfig:
     )
 
 
-async def _serve(config: NodeConfig, tls: NodeTls, join_info: Joined | None) -> int:
+async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -> int:
     """Run the node until it stops. Return 0 or `RESTART`."""
-    writer.watch_loop(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
+    log_writer.watch_loop(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
     log = structlog.get_logger().bind(node=config.name)
-    # This list collects external reasons to stop, such as signals. A node that stops without such a reason restarts.
+    # This list collects external reasons to stop, such as signals. If it stays empty, the node restarts after stopping.
     stop_requests: list[str] = []
     stop = _stop_on_signals(config, stop_requests)
     if join_info is None and must_join(config):
@@ -147,17 +148,17 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: Joined | None) -> 
         join_info = await _join_unless_stopped(stop, config, tls)
         if join_info is None:
             log.info("node_stopped", reason=stop.result())
-            writer.flush()
+            log_writer.flush()
             return 0
     storage = NodeStorage(config, join_info)
     for text in storage.repaired:
         log.warning("store_repaired", detail=text)
-    if storage.recreated:
+    if storage.was_recreated:
         log.warning(
             "store_begun_anew",
             detail="the old store belonged to a cluster that never formed, and --initial-cluster has changed",
         )
-    if storage.copied:
+    if storage.is_copy:
         log.warning("store_copied", detail="this data directory is a copy and lacks any later changes to the original")
     incarnation = secrets.randbits(63) | 1  # a nonzero id that distinguishes this run of the node from earlier runs
     raft = Raft(
@@ -181,7 +182,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: Joined | None) -> 
     peer_server.add(CHANGE_PATH, MemberChangeService(runtime, peer_service).change)
     await listeners.bind(peer_server, config.listen_peer, "listen_peer")
     client_server = listeners.client_server(config)
-    client_server.before_read = runtime.send_overdue_heartbeat
+    client_server.before_read = runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
     client_server.tls = tls.client_port
     health = HealthService()
     # `ActivityService` and `SampleService` supply the data for raftkv's dashboard.
@@ -191,7 +192,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: Joined | None) -> 
         runtime,
         # Each lambda builds an additional service, given the node's access control.
         lambda _: activity.service(),
-        lambda access: SampleService(runtime, access, runtime.lessor.expiry_times).service(),
+        lambda access_control: SampleService(runtime, access_control, runtime.lessor.expiry_times).service(),
     )
     health.register(client_server)
     runtime.serving_status.on_change = health.update
@@ -219,28 +220,29 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: Joined | None) -> 
             term=raft.term,
             applied=storage.machine.applied_index,
         )
-        if exposure := config.exposure(runtime.machine.auth.enabled):
+        # Warn about ports that other machines can reach without TLS or authentication.
+        if exposure := config.exposure(auth_enabled=runtime.machine.auth.enabled):
             log.warning("node_exposed", reason=exposure, detail="see docs/security.md")
         publish_task = tasks.create_task(_publish_member_attributes(runtime, config), name="publish")
         reason = await stop
         log.info("node_stopping", reason=reason)
         await runtime.drain()  # report NOT_SERVING and transfer leadership
         # Give clients that watch the health service time to switch nodes. Requests are still served meanwhile.
-        await asyncio.sleep(LINGER_S)
+        await asyncio.sleep(SHUTDOWN_DELAY_S)
         client_services.end_streams()
-        await client_server.stop(DRAIN_S)
+        await client_server.stop(SHUTDOWN_GRACE_S)
         await http.stop()
         publish_task.cancel()
-        await peer_server.stop(0)
+        await peer_server.stop(0)  # no grace period
         runtime.cancel_tasks()
     client_services.close()
     runtime.close()
     log.info("node_stopped")
-    writer.flush()
+    log_writer.flush()
     return 0 if stop_requests else RESTART
 
 
-async def _join_unless_stopped(stop: asyncio.Future[str], config: NodeConfig, tls: NodeTls) -> Joined | None:
+async def _join_unless_stopped(stop: asyncio.Future[str], config: NodeConfig, tls: NodeTls) -> JoinInfo | None:
     """Join the cluster, however long it takes. Return None if the node has to stop before it has joined."""
     join_task = asyncio.ensure_future(join(config, tls))
     await asyncio.wait((stop, join_task), return_when=asyncio.FIRST_COMPLETED)
@@ -261,7 +263,7 @@ async def _publish_member_attributes(runtime: Runtime, config: NodeConfig) -> No
     payload = attributes.SerializeToString(deterministic=True)
     while runtime.machine.members.get(runtime.node_id) != attributes:
         try:
-            if isinstance(await runtime.propose(CommandKind.MEMBER_ATTR, payload, None), Refusal):
+            if isinstance(await runtime.propose(CommandKind.MEMBER_ATTR, payload, deadline=None), Refusal):
                 await asyncio.sleep(PUBLISH_RETRY_S)  # an active alarm is blocking all writes
         except Stopping:
             return

@@ -55,9 +55,9 @@ class AppendMark(NamedTuple):
     """The end of the leader's log at some moment, typically when a read arrives.
 
     A mark can make a read linearizable without a round of heartbeats. Suppose that the leader's log ends at index 7
-    when the read arrives. The leader then appends entry 8 in the same term, and entry 8 is committed. Every write
-    committed before the read arrived must precede entry 8 (Ongaro's thesis, section 3.6.3). So once entry 8 has been
-    applied, the state contains every write that the read must see.
+    when the read arrives. The leader then appends entry 8 in the same term, and entry 8 is committed. Any write
+    that was committed before the read arrived has an index below 8 (Ongaro's thesis, section 3.6.3). So once entry 8
+    has been applied, the state contains every write that the read must see.
     """
 
     term: int  # 0 if this node was not the leader, in which case `NodeApi.is_after` is always false
@@ -89,7 +89,7 @@ class NodeApi(Protocol):
     """
 
     on_applied: Callable[[], None]
-    """Called after entries were applied or `machine` was replaced, before any other task runs."""
+    """Called after entries were applied or a snapshot has replaced `machine`, before any other task runs."""
 
     peer_urls_lock: asyncio.Lock
     """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
@@ -168,7 +168,7 @@ class NodeApi(Protocol):
         ...
 
     def abandon(self, waiter: Waiter) -> None:
-        """Stop tracking a waiter or a future returned by this API. An unsent command is dropped."""
+        """Cancel a request, given its waiter or future. A command not yet sent to the leader is dropped."""
         ...
 
     async def read_barrier(self, deadline: float | None) -> None:
@@ -235,10 +235,10 @@ class NodeApi(Protocol):
         """Return a copy of the current state in a file, for a backup."""
         ...
 
-    def fatal(self, fault: BaseException) -> None:
+    def fatal(self, error: BaseException) -> None:
         """Exit the process and send no more responses. Call this when the disk or the state cannot be trusted.
 
-        This is the fail-stop rule, Z1 in docs/invariants.md.
+        docs/invariants.md describes this fail-stop behaviour as invariant Z1.
         """
         ...
 

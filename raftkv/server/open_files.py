@@ -18,8 +18,9 @@ MACOS_MAX: Final = 10_240
 RESERVED_FILES: Final = 320
 """Descriptors that are not available for client connections.
 
-A LevelDB state database needs 80 descriptors. While a snapshot arrives, three databases can be open: the current one,
-the incoming one, and an old one that supplies unchanged data. The Raft log needs 32 descriptors. Peers get the rest.
+The state machine's LevelDB database needs 80 descriptors. While a snapshot arrives, three such databases can be open:
+the current one, the incoming one, and an old one that supplies unchanged data. The Raft log needs 32 descriptors. The
+rest of the reserve is for connections to other nodes.
 """
 PINNED_FILES: Final = 128
 """Additional descriptors for *pinning*, an optimization that keeps LevelDB's files open (see `disk.file_pins`)."""

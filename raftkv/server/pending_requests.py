@@ -1,7 +1,8 @@
 """`PendingRequests`: tracks the requests that are waiting for a result from this node, and enforces their timeouts.
 
 A request is pending until it gets a result, times out, or is abandoned by its caller. A *command* is a request that
-goes through the Raft log. An unsent command that times out or is abandoned never reaches the log.
+goes through the Raft log. If a command times out or is abandoned before it is sent to the leader, it never reaches
+the log.
 
 Deadlines are in event-loop time.
 """
@@ -39,7 +40,7 @@ class Waiter(Protocol):
         """Receive the request's result."""
         ...
 
-    def set_exception(self, fault: Exception, /) -> None:
+    def set_exception(self, error: Exception, /) -> None:
         """Receive the error that the request failed with."""
         ...
 
@@ -66,8 +67,8 @@ class PendingRequests:
         self._leader = leader
         self._timeout_s = request_timeout_s
         self._loop = asyncio.get_running_loop()
-        # Maps each waiter to (deadline, handle, arrival time). The handle identifies the request to the replica. `wait`
-        # does not use the replica, so its handle is None.
+        # Maps each waiter to (deadline, handle, arrival time). The handle identifies the request to the replica. It is
+        # None for a request from `create_future`, which does not involve the replica.
         self._waiting: dict[Waiter, tuple[float, PendingCommand | PendingRead | None, float]] = {}
 
     @property
@@ -78,7 +79,7 @@ class PendingRequests:
     @property
     def command_count(self) -> int:
         """The number of pending commands."""
-        return sum(isinstance(pending, PendingCommand) for _, pending, _ in self._waiting.values())
+        return sum(isinstance(handle, PendingCommand) for _, handle, _ in self._waiting.values())
 
     def submit(
         self, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
@@ -92,8 +93,8 @@ class PendingRequests:
         self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
     ) -> None:
         """Like `submit`, but pass the result to `waiter`."""
-        pending = self._replica.propose(kind, payload, waiter, leader_only=leader_only)
-        self._waiting[waiter] = (self.effective_deadline(deadline), pending, monotonic())
+        handle = self._replica.propose(kind, payload, waiter, leader_only=leader_only)
+        self._waiting[waiter] = (self.effective_deadline(deadline), handle, monotonic())
 
     def read(self, deadline: float | None) -> asyncio.Future[object]:
         """Return a future that resolves when a linearizable read may be served."""
@@ -105,7 +106,7 @@ class PendingRequests:
         """Notify `waiter` when a linearizable read may be served."""
         self._waiting[waiter] = (self.effective_deadline(deadline), self._replica.read(waiter), monotonic())
 
-    def wait(self, deadline: float | None) -> asyncio.Future[object]:
+    def create_future(self, deadline: float | None) -> asyncio.Future[object]:
         """Return a future for the caller to complete with `resolve`. The future fails if the deadline passes first."""
         future: asyncio.Future[object] = self._loop.create_future()
         self._waiting[future] = (self.effective_deadline(deadline), None, 0.0)
@@ -119,13 +120,13 @@ class PendingRequests:
 
     def abandon(self, waiter: Waiter) -> None:
         """Cancel a request whose caller has stopped waiting."""
-        _, pending, _ = self._waiting.pop(waiter, (0.0, None, 0.0))
-        if pending is not None:
-            self._replica.abandon(pending)
+        _, handle, _ = self._waiting.pop(waiter, (0.0, None, 0.0))
+        if handle is not None:
+            self._replica.abandon(handle)
         waiter.cancel()
 
     def answer(self, answers: Answers) -> None:
-        """Deliver the replica's results to their waiters."""
+        """Deliver a batch of the replica's command results and confirmed reads to their waiters."""
         if answers.results:
             self._resolve_all(answers.results, self._measures.writes)
         if answers.reads:
@@ -142,22 +143,23 @@ class PendingRequests:
         now, pop, observe = monotonic(), self._waiting.pop, wait_histogram.observe
         for waiter, result in results:
             if (request := pop(waiter, None)) is not None:
-                observe(now - request[2])  # request[2] is the arrival time
+                _, _, arrived_at = request
+                observe(now - arrived_at)
             if not waiter.done():
                 waiter.set_result(result)
 
     def expire(self) -> None:
         """Fail the requests whose deadline has passed."""
         now = self._loop.time()
-        expired = [(waiter, pending) for waiter, (timeout_at, pending, _) in self._waiting.items() if timeout_at <= now]
-        for waiter, pending in expired:
+        expired = [(waiter, handle) for waiter, (timeout_at, handle, _) in self._waiting.items() if timeout_at <= now]
+        for waiter, handle in expired:
             if self._waiting.pop(waiter, None) is None:
-                continue  # an earlier waiter's failure has already abandoned this request
-            self._measures.writes_failed += isinstance(pending, PendingCommand)
-            # `pending.term` is 0 until the command is sent to the leader.
-            is_unsent = not isinstance(pending, PendingCommand) or pending.term == 0
-            if pending is not None:
-                self._replica.abandon(pending)
+                continue  # failing an earlier waiter in this loop ran a callback that abandoned this request
+            self._measures.writes_failed += isinstance(handle, PendingCommand)
+            # `handle.term` is 0 until the command is sent to the leader.
+            is_unsent = not isinstance(handle, PendingCommand) or handle.term == 0
+            if handle is not None:
+                self._replica.abandon(handle)
             kind = TimeoutKind.LEADER_FAILURE if self._leader() == 0 else TimeoutKind.GENERAL
             if not waiter.done():
                 waiter.set_exception(RequestTimeout(kind, executed="no" if is_unsent else "unknown"))

@@ -13,7 +13,8 @@ default of 5 ms, a busy event loop would delay that thread."""
 
 TRIM_THRESHOLD_BYTES = 16 << 20
 """How much freed memory the process keeps. By default, glibc returns everything above 128 KiB to the system.
-Reallocating that memory causes page faults. They would take 5% of a node's time at fifty log batches per second."""
+Reallocating that memory causes page faults, which would take 5% of the time of a node that writes fifty batches of
+log entries per second."""
 TOP_PAD_BYTES = 256 << 10
 """How much extra memory glibc requests from the system whenever it grows the heap."""
 _M_TRIM_THRESHOLD, _M_TOP_PAD = -1, -2  # `mallopt` parameters from <malloc.h>

@@ -26,7 +26,7 @@ SAMPLES_PER_PERIOD: Final = 10
 """The number of revision samples per period, or per hour if the period is longer than an hour."""
 REVISION_MODE_INTERVAL_S: Final = 300.0
 """The time between compactions in "revision" mode."""
-_FIELD = "auto_compaction_retention"  # the setting name used in error messages
+_SETTING_NAME = "auto_compaction_retention"
 _SECONDS_PER_UNIT: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": HOUR_S}
 _DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")  # a number and its unit
 _PERIOD_MIN_S: Final = 1.0
@@ -53,23 +53,30 @@ def parse_retention(mode: Mode, text: str) -> Retention | None:
     if re.fullmatch(r"[0-9]{1,19}", text):
         number = int(text)
         if number > _REVISIONS_MAX:
-            raise ConfigError(_FIELD, f"{text} must be at most {_REVISIONS_MAX}")
+            raise ConfigError(_SETTING_NAME, f"{text} must be at most {_REVISIONS_MAX}")
         return Retention(mode, number if mode == "revision" else number * HOUR_S)
     if mode == "revision":
-        raise ConfigError(_FIELD, f"{text!r} must be a number of revisions when auto_compaction_mode is revision")
-    seconds = duration_s(text)
+        raise ConfigError(
+            _SETTING_NAME, f"{text!r} must be a number of revisions when auto_compaction_mode is revision"
+        )
+    seconds = parse_duration_s(text)
     if seconds is None:
-        raise ConfigError(_FIELD, f"{text!r} must be a duration such as 30m or 1h30m, or a number of hours")
+        raise ConfigError(_SETTING_NAME, f"{text!r} must be a duration such as 30m or 1h30m, or a number of hours")
     if 0 < seconds < _PERIOD_MIN_S:
-        raise ConfigError(_FIELD, f"{text!r} must be 0 or at least {_PERIOD_MIN_S:g}s")
+        raise ConfigError(_SETTING_NAME, f"{text!r} must be 0 or at least {_PERIOD_MIN_S:g}s")
     return Retention(mode, seconds)
 
 
-def duration_s(text: str) -> float | None:
+def parse_duration_s(text: str) -> float | None:
     """Convert a Go-style duration such as 1h30m to seconds. Return None if `text` is not a duration."""
     if not re.fullmatch(f"(?:{_DURATION_PART.pattern})+", text):
         return None
     return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
+
+
+class _Sample(NamedTuple):
+    taken_at: float  # monotonic time
+    revision: int
 
 
 class AutoCompaction:
@@ -86,8 +93,8 @@ class AutoCompaction:
         self._check_every_s = (
             REVISION_MODE_INTERVAL_S if self._mode == "revision" else self._interval_s / SAMPLES_PER_PERIOD
         )
-        # (time, revision) pairs for "periodic" mode. They cover the last period, plus one older sample.
-        self._samples: deque[tuple[float, int]] = deque()
+        # The samples for "periodic" mode. They cover the last period, plus one older sample.
+        self._samples: deque[_Sample] = deque()
         self._next_check_at = now
         self._next_compaction_at = now + self._amount  # in "periodic" mode
         self._compacted_revision = 0  # the revision of the last compaction
@@ -105,7 +112,7 @@ class AutoCompaction:
             return None
         self._next_check_at = now + self._check_every_s
         if self._mode == "periodic":
-            self._samples.append((now, revision))
+            self._samples.append(_Sample(now, revision))
             if now < self._next_compaction_at:
                 return None
         target = self.compactable(now, revision)
@@ -118,11 +125,11 @@ class AutoCompaction:
         if self._mode == "revision":
             return max(0, revision - int(self._amount))
         samples = self._samples
-        while len(samples) > 1 and samples[1][0] <= now - self._amount:
+        while len(samples) > 1 and samples[1].taken_at <= now - self._amount:
             samples.popleft()
-        return samples[0][1] if samples and samples[0][0] <= now - self._amount else 0
+        return samples[0].revision if samples and samples[0].taken_at <= now - self._amount else 0
 
     def done(self, now: float, revision: int) -> None:
-        """Record a successful compaction to `revision`. Until this is called, `work` repeats the request."""
+        """Record a successful compaction to `revision`. Until then, `work` keeps reporting one as due."""
         self._compacted_revision = revision
         self._next_compaction_at = now + self._interval_s

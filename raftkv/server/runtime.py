@@ -11,13 +11,13 @@ ticks between heartbeats, and processes them when it wakes.
 
 A put passes through these methods:
 
-    submit_for   a gRPC service submits the request's bytes, and a turn is scheduled
-    _turn        a leader combines all waiting commands into one log entry; a follower forwards them to the leader
-    begin_write  the entry is written to disk
-    send         meanwhile, the entry is sent to the other nodes
-    on_messages  their acknowledgements arrive, and the entry is committed
-    apply        the state machine executes the commands of all committed entries in one LevelDB write
-    answer       the requests get their results
+1. `submit_for`: a gRPC service submits the request's bytes, and a turn is scheduled.
+2. `_turn`: a leader combines all waiting commands into one log entry; a follower forwards them to the leader.
+3. `begin_write`: the entry is written to disk.
+4. `send`: meanwhile, the entry is sent to the other nodes.
+5. `on_messages`: their acknowledgements arrive, and the entry is committed.
+6. `apply`: the state machine executes the commands of all committed entries in one LevelDB write.
+7. `answer`: the requests get their results.
 """
 
 from __future__ import annotations
@@ -63,14 +63,14 @@ from raftkv.server.disk.file_pins import FilePins
 from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.disk.space import SWEEP_CHANGES, Space
+from raftkv.server.disk.space import CHANGES_PER_SWEEP_STEP, SpaceManager
 from raftkv.server.errors import RequestTimeout, Stopping, TransferTimeout
 from raftkv.server.freshness import Freshness
 from raftkv.server.health.leader_probe import LeaderProbe
 from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.idleness import Idleness
-from raftkv.server.lease_host import NodeLeaseHost, is_done
+from raftkv.server.lease_host import NodeLeaseHost, is_waiter_done
 from raftkv.server.logs.repeated import Repeated
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
 from raftkv.server.measures import Measures
@@ -93,18 +93,19 @@ from raftkv.state.results import Result
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import StoreUnusable
 
-EXPIRE_EVERY = 2
+TIMEOUT_CHECK_TICKS = 2
 """The interval, in ticks, at which requests are checked for timeouts."""
-WORK_EVERY = 10
+PERIODIC_WORK_TICKS = 10
 """The interval, in ticks, of the periodic work on health, leases and disk space."""
-FILTER_KEYS = 500
+FILTER_KEYS_PER_STEP = 500
 """The *key filter* tracks which keys may exist, so that a put of a new key can skip the database lookup. It is filled
 in the background, this many keys at a time."""
 BACKGROUND_SHARE = 0.2
 """The fraction of each tick for removing compacted revisions and filling the key filter. This share keeps up with the
 highest write rate without noticeably delaying clients."""
 REPEATED_EVENTS = ("pre_campaign", "leader_doubted")
-"""Raft events that keep recurring while a node cannot reach a majority. Their log lines are rate-limited."""
+"""Raft events that keep recurring while a node cannot reach a majority: this node starts a pre-vote, or another node
+suspects the leader. Their log lines are rate-limited."""
 TURN_S_MAX = 0.02
 """The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
 
@@ -141,7 +142,7 @@ class Runtime:
         self._task_group: asyncio.TaskGroup | None = None
         self._background_tasks: set[asyncio.Task[None]] = set()
         self._log = structlog.get_logger().bind(node=config.name)
-        self._disk = RaftLogWriter(
+        self._log_writer = RaftLogWriter(
             storage.log, self._loop, self._on_persisted, storage.exit_fatal, self.measures.fsyncs
         )
         self.incoming = IncomingStreams()  # the streams that peers have opened to this node
@@ -154,7 +155,7 @@ class Runtime:
         self._leader_probe = LeaderProbe(
             self._raft, self.peers, self.incoming, self.spawn, lambda: self.stopping, self.on_gone
         )
-        self.serving_status = ServingStatus(config.election_ms / 1000)
+        self.serving_status = ServingStatus(config.election_ms / 1000)  # the health that clients see
         self._snapshot_sender = SnapshotSender(storage, self._raft, self.peers, self.spawn, self.on_snapshot_sent)
         # Removes old entries from the Raft log.
         self._compaction = LogCompaction(
@@ -163,10 +164,13 @@ class Runtime:
         # Keeps LevelDB's deletion of old files from blocking the event loop.
         self._file_pins = FilePins(lambda: (storage.log.path, storage.state.path), pinned_files_max(), self.spawn)
         # Keeps the state within its quota, and keeps the disk from filling up.
-        self.space = Space(config, storage, self._is_leader, self.propose, self.submit_as_leader, self.spawn)
+        self.space = SpaceManager(config, storage, self._is_leader, self.propose, self.submit_as_leader, self.spawn)
         self.requests = PendingRequests(replica, lambda: self._raft.leader, config.request_timeout_s, self.measures)
         self._leases = LeaseManager(
-            NodeLeaseHost(self, self.peers, self.requests, self.submit_as_leader), time.monotonic, incarnation, is_done
+            NodeLeaseHost(self, self.peers, self.requests, self.submit_as_leader),
+            time.monotonic,
+            incarnation,
+            is_waiter_done,
         )
         self.lessor = self._leases.lessor  # tracks the deadlines of leases
         self._driver = Driver(replica, self._leases, self)
@@ -179,14 +183,14 @@ class Runtime:
         """Called when this node's state is corrupt and has been marked for replacement. The node must then restart."""
         # Decides when the leader sends an extra message to tell followers the new commit index.
         self._commit_notices = CommitNotices(
-            self._loop, lambda: self._raft.log.last == self._raft.commit, self._notify_followers
+            self._loop, lambda: self._raft.log.last == self._raft.commit, self._announce_commit
         )
         # While clients read or watch on this node, the node asks the leader to announce every commit.
-        self.local_readers = LocalReaders(self._loop, self._set_wants_notices)
+        self.local_readers = LocalReaders(self._loop, self._set_wants_commit_notices)
         self._ticker = Ticker(self._loop, config.tick_ms / 1000, self._tick, self.measures.loop_lag)
         self._idleness = Idleness(self._raft)  # decides how many ticks this node may sleep through
-        self._expire_at_tick = EXPIRE_EVERY
-        self._work_at_tick = WORK_EVERY
+        self._next_timeout_check_tick = TIMEOUT_CHECK_TICKS
+        self._next_periodic_work_tick = PERIODIC_WORK_TICKS
         # Even an idle node ticks once per heartbeat interval. So a longer gap means that the event loop is busy.
         self._tick_gap_max_s = 1.5 * config.heartbeat_ms / 1000
         self._heartbeat_overdue_at = 0.0  # in `time.monotonic()`
@@ -198,9 +202,11 @@ class Runtime:
         self._newcomer_addresses: dict[NodeId, tuple[str, ...]] = {}  # a newcomer is a peer not yet known as a member
         # Checks that each member still has the data directory (its "store") that the cluster has on record.
         self.store_check = StoreCheck(config, storage, self._raft, self.peers, self.on_peer_address)
-        self.freshness = Freshness(self.read_for)  # tracks how stale this node's state can be
+        self.freshness = Freshness(self._read_without_timeout)  # tracks how stale this node's state can be
         # A health check that issues a linearizable read about once a second.
-        self._read_probe = ReadProbe(config, self.node_id, self._probe_read, WORK_EVERY * config.tick_ms / 1000)
+        self._read_probe = ReadProbe(
+            config, self.node_id, self._probe_read, PERIODIC_WORK_TICKS * config.tick_ms / 1000
+        )
         self._slow_log = SlowLog(self._log)
         self._repeated_event_logs = {
             kind: Repeated(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
@@ -216,8 +222,8 @@ class Runtime:
     def leader(self) -> NodeId:
         """The id of the current leader, or 0 if no leader is known.
 
-        A bootstrapping cluster needs every founding member (`conf.founders`) for each commit. It cannot tolerate a
-        failure yet, so it reports no leader to clients.
+        The result is also 0 while the cluster is bootstrapping. Each commit then needs every founding member
+        (`conf.founders`), so the cluster cannot tolerate a failure yet.
         """
         return 0 if self._raft.conf.founders else self._raft.leader
 
@@ -269,7 +275,7 @@ class Runtime:
 
         The command is only valid in the current term. It is never forwarded to another leader.
         """
-        future = self.requests.submit(kind, payload, None, leader_only=True)
+        future = self.requests.submit(kind, payload, deadline=None, leader_only=True)
         self._schedule_turn()
         return future
 
@@ -278,7 +284,7 @@ class Runtime:
 
         The waiter is called as soon as the result is known.
         """
-        # A stopping node accepts a command only if another node is the leader.
+        # A stopping node accepts a command only if it can forward the command to a leader. 0 means no leader.
         if self.stopping and self.leader in (0, self.node_id):
             raise Stopping
         self.requests.submit_for(waiter, kind, payload, deadline)
@@ -316,7 +322,7 @@ class Runtime:
             self._commit_notices.client_is_active()
             self._schedule_turn()
 
-    def read_for(self, waiter: Waiter) -> None:
+    def _read_without_timeout(self, waiter: Waiter) -> None:
         """Like `submit_read_for`, but without a timeout."""
         self.replica.read(waiter)
         self._schedule_turn()
@@ -328,8 +334,8 @@ class Runtime:
     def is_after(self, mark: AppendMark) -> bool:
         """Return whether this node has applied an entry that it appended after `mark` was taken.
 
-        This node must have been the leader at the mark, and the last applied entry must have the mark's term.
-        If the result is True, the state contains every write that was committed before the mark.
+        If so, the state contains every write that was committed before the mark. The result can only be True if this
+        node was the leader at the mark, and the last applied entry has the mark's term.
         """
         return 0 < mark.term == self.machine.applied_term and self.machine.applied_index > mark.last
 
@@ -339,7 +345,7 @@ class Runtime:
         The leader answers only after it has confirmed that it still leads. If no answer arrives in time, the future
         raises RequestTimeout. The lease may have been renewed even then.
         """
-        future = self.requests.wait(deadline)
+        future = self.requests.create_future(deadline)
         self._leases.ask(lease, future, renew=renew)
         self._schedule_turn()
         return future  # type: ignore[return-value]  # a Future is not covariant
@@ -355,7 +361,8 @@ class Runtime:
             raftkv.raft.errors.NotLeader, InvalidTransferee: Raft rejected the transfer.
             TransferTimeout: the transfer did not complete in time.
         """
-        self._turn_context.run(self._wake_clock)  # the clock's new timer must not inherit this request's trace
+        # Delivering the ticks sets a new timer, which must not inherit this request's tracing context.
+        self._turn_context.run(self._deliver_skipped_ticks)
         self._raft.transfer_leadership(target)
         self._schedule_turn()
         timeout_at = self.requests.effective_deadline(deadline)
@@ -446,7 +453,7 @@ class Runtime:
         member_infos = []
         for member, addresses in sorted(self.storage.peer_addresses(conf).items()):
             attributes = attributes_by_member.get(member)
-            configured_name = self.storage.name_of(member) if self.store_check.has_seen(member) else ""
+            configured_name = self.storage.name_of(member) if self.store_check.has_started(member) else ""
             member_infos.append(
                 MemberInfo(
                     member_id=member,
@@ -456,7 +463,7 @@ class Runtime:
                     else tuple(map(self.config.peer_url, addresses[:1])),
                     client_urls=tuple(attributes.client_urls) if attributes else (),
                     is_learner=not conf.is_voter(member),
-                    standing=self.store_check.reason_of(member),  # why the member's votes are ignored; usually ""
+                    standing=self.store_check.reason_votes_ignored(member),  # usually ""
                 )
             )
         return member_infos
@@ -482,16 +489,16 @@ class Runtime:
         """Return a snapshot file of the current state, for a client's backup."""
         return await self._snapshot_sender.backup()
 
-    def fatal(self, fault: BaseException) -> None:
+    def fatal(self, error: BaseException) -> None:
         """Exit the process, because its disk or its state can no longer be trusted."""
-        self.storage.exit_fatal(fault)
+        self.storage.exit_fatal(error)
 
     # Start and stop.
 
     def start(self, tasks: asyncio.TaskGroup) -> None:
         """Start the disk thread, the connections to the peers, and the clock."""
         self._task_group = tasks
-        self._disk.start()
+        self._log_writer.start()
         self._update_links(self._raft.conf)
         self._ticker.start()
         self._schedule_turn()
@@ -513,26 +520,26 @@ class Runtime:
         )
         try:
             await self.transfer_leadership(successor, self._loop.time() + self.config.election_ms / 1000)
-        except (TransferTimeout, RaftRefused) as fault:
-            self._log.warning("transfer_failed", target=f"{successor:x}", reason=str(fault))
+        except (TransferTimeout, RaftRefused) as error:
+            self._log.warning("transfer_failed", target=f"{successor:x}", reason=str(error))
 
     def close(self) -> None:
         """Stop the disk thread and close the node's storage. No method may be called afterwards."""
         self._closed = True
-        self._disk.close()
+        self._log_writer.close()
         self.space.close()
         self.storage.close()
 
     def write_log(self, call: Callable[[], None]) -> asyncio.Future[None]:
         """Run `call`, a function that writes to the Raft log, in the disk thread."""
-        return self._disk.run(call)
+        return self._log_writer.run(call)
 
     def cancel_tasks(self) -> None:
         """Stop the clock and cancel all tasks of this node."""
         self.stopping = True
         self._ticker.stop()
-        # Periodic work could start new tasks, so postpone it to a tick that never comes.
-        self._work_at_tick = self._raft.now + 1
+        # Periodic work could start new tasks, so postpone it to the next tick. The stopped clock never reaches it.
+        self._next_periodic_work_tick = self._raft.now + 1
         for task in self._background_tasks:
             task.cancel()
 
@@ -581,7 +588,7 @@ class Runtime:
     def on_messages(self, sender: NodeId, messages: list[PeerMessage], store: Store = UNKNOWN_STORE) -> None:
         """Handle a batch of messages from a peer. `store` identifies the peer's data directory."""
         if self._ticker.skipped_ticks:
-            self._wake_clock()
+            self._deliver_skipped_ticks()
         if sender == self._last_seen_leader:
             self.measures.leader_heard_at = time.monotonic()
         self.activity.on_messages(sender, messages)
@@ -627,14 +634,14 @@ class Runtime:
 
     def on_gone(self, peer: NodeId) -> None:
         """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
-        self._wake_clock()
+        self._deliver_skipped_ticks()
         self.activity.on_gone(peer)
         self.replica.gone(peer)
         self._turn()
 
     def on_snapshot(self, sender: NodeId, term: int, meta: SnapshotMeta, state_name: str) -> None:
         """Pass a received and verified snapshot to Raft. `state_name` is its subdirectory in the data directory."""
-        self._wake_clock()
+        self._deliver_skipped_ticks()
         self._received_snapshots[meta.index] = state_name
         self.replica.receive(sender, InstallSnapshot(term, meta))
         # If Raft accepted the snapshot, the log now starts right after the snapshot's index. Otherwise, the
@@ -664,8 +671,8 @@ class Runtime:
         self._turn_deadline = self._loop.time() + TURN_S_MAX
         try:
             if self._ticker.skipped_ticks:
-                self._wake_clock()
-            if self._raft.now >= self._work_at_tick:
+                self._deliver_skipped_ticks()
+            if self._raft.now >= self._next_periodic_work_tick:
                 self._do_periodic_work()
             has_requests = not self.requests.idle
             self._driver.run()
@@ -673,14 +680,14 @@ class Runtime:
                 self._idleness.mark_busy()
             elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._has_background_work():
                 self._ticker.sleep(ticks)
-        except Exception as fault:  # noqa: BLE001 - continuing after a partial turn could send wrong replies
-            self.fatal(fault)
+        except Exception as error:  # noqa: BLE001 - continuing after a partial turn could send wrong replies
+            self.fatal(error)
 
     def _on_persisted(self, number: int) -> None:
         """Handle the disk thread's report that all writes up to the sequence number `number` are durable."""
         self._driver.persisted(number)
-        if self._tracer.commands:
-            self._tracer.synced(self._raft.log.stable)
+        if self._tracer.timings:
+            self._tracer.synced(self._raft.log.stable)  # `stable` is the last durable index
         self._turn()  # run the turn immediately, because acknowledgements are waiting for this write
 
     # Called by the driver during a turn (the `DriverHost` protocol).
@@ -692,25 +699,25 @@ class Runtime:
         """
         if self._raft.role is Role.LEADER:
             self._commit_notices.appended()
-            if self._tracer.commands:
+            if self._tracer.timings:
                 self._tracer.proposed(persist.entries)
-        if self._disk.can_write_now(persist):
+        if self._log_writer.can_write_now(persist):
             return False
         if persist.install is None:  # `install` is a received snapshot that replaces the log
-            self._disk.persist(persist)
+            self._log_writer.persist(persist)
         else:
-            self._disk.install(persist, self._received_snapshots.pop(persist.install.index))
+            self._log_writer.install(persist, self._received_snapshots.pop(persist.install.index))
         return True
 
     def write(self, persist: Persist) -> None:
         """Perform a small write synchronously, on the event loop."""
-        self._disk.write(persist)
-        if self._tracer.commands and persist.entries:
+        self._log_writer.write(persist)
+        if self._tracer.timings and persist.entries:
             self._tracer.synced(persist.entries[-1].index)
 
     def send(self, messages: Sequence[tuple[NodeId, PeerMessage]]) -> None:
         """Send messages to peers."""
-        if self._tracer.commands:
+        if self._tracer.timings:
             self._tracer.before_send(messages)
         send = self.peers.send
         for peer, message in messages:
@@ -730,11 +737,11 @@ class Runtime:
         results = self._apply(applies)
         duration_s = time.perf_counter() - started_at
         self.measures.applies.observe(duration_s)
-        if self._tracer.commands:
+        if self._tracer.timings:
             self._tracer.applied(applies, duration_s)
         if duration_s > APPLY_SLOW_S:
-            self._slow_log.applied(duration_s, applies)
-        if self._corruption_check.pending is not None:  # a hash request is waiting for its log index
+            self._slow_log.record_apply(duration_s, applies)
+        if self._corruption_check.pending_request is not None:  # a hash request is waiting for its log index
             self._corruption_check.applied()
         return results
 
@@ -753,13 +760,13 @@ class Runtime:
         """Switch to the state of a received snapshot, now that the snapshot has replaced the log."""
         try:
             self.machine = self.storage.switch_state()
-        except (StoreUnusable, StateDamaged) as fault:
-            self.fatal(fault)
+        except (StoreUnusable, StateDamaged) as error:
+            self.fatal(error)
         self.on_applied()
         self._compaction.installed(meta.index)
         self._update_links(meta.conf)
         self.store_check.update()
-        self.storage.drop_retired()
+        self.storage.close_replaced_states()
         self.measures.snapshots["installed"] += 1
         self._log.info("snapshot_installed", index=meta.index, term=meta.term)
 
@@ -779,11 +786,11 @@ class Runtime:
         """Whether applying entries is urgent, because requests are waiting or clients read or watch on this node."""
         return not self.requests.idle or self.local_readers.is_active
 
-    def _notify_followers(self) -> None:
+    def _announce_commit(self) -> None:
         self._raft.notify_commit_to_all()
         self._turn()
 
-    def _set_wants_notices(self, wants_notices: bool) -> None:
+    def _set_wants_commit_notices(self, wants_notices: bool) -> None:
         """Set whether the leader should notify this node of each commit immediately."""
         self._raft.set_wants_commit_notice(wants_notices)
         self._schedule_turn()
@@ -811,7 +818,7 @@ class Runtime:
         log = self.storage.log
         # If older raftkv versions would misread this membership, switch to a log format that they cannot open.
         if log.needs_format_for(conf):
-            self._disk.run(lambda: log.use_format_for(conf))
+            self._log_writer.run(lambda: log.use_format_for(conf))
         for apply in applies:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
                 self._answer_conf_changes(apply.entry)
@@ -834,21 +841,21 @@ class Runtime:
     def _tick(self, ticks: int) -> None:
         self._heartbeat_overdue_at = time.monotonic() + self._tick_gap_max_s
         try:
-            # While a large message from the leader is still arriving, the leader is known to be alive.
+            # While a large message from the leader is still arriving, the leader is alive: reset the election timer.
             if self.incoming.is_receiving_message(self._raft.leader):
                 self._raft.leader_is_sending(self._raft.leader)
             for _ in range(ticks):
                 self._driver.tick()
             if self._has_background_work():
                 self._work_in_background()
-            if self._raft.now >= self._expire_at_tick:
-                self._expire_at_tick = self._raft.now + EXPIRE_EVERY
+            if self._raft.now >= self._next_timeout_check_tick:
+                self._next_timeout_check_tick = self._raft.now + TIMEOUT_CHECK_TICKS
                 self.requests.expire()
-        except Exception as fault:  # noqa: BLE001 - as in `_turn`
-            self.fatal(fault)
+        except Exception as error:  # noqa: BLE001 - as in `_turn`
+            self.fatal(error)
         self._turn()
 
-    def _wake_clock(self) -> None:
+    def _deliver_skipped_ticks(self) -> None:
         """Deliver the ticks that an idle node has slept through.
 
         Call this before any event that resets a Raft timer. Otherwise the skipped ticks would arrive after the reset,
@@ -858,12 +865,12 @@ class Runtime:
             self._driver.tick()
 
     def _do_periodic_work(self) -> None:
-        self._work_at_tick = self._raft.now - self._raft.now % WORK_EVERY + WORK_EVERY
+        self._next_periodic_work_tick = self._raft.now - self._raft.now % PERIODIC_WORK_TICKS + PERIODIC_WORK_TICKS
         self.local_readers.work()
         self._leases.work()
         self._corruption_check.work()
         self.space.work()
-        self._tracer.forget_old()
+        self._tracer.drop_expired_timings()
         self.incoming.cancel_removed_members(lambda peer: self.peers.knows(peer) or self._raft.may_be_member(peer))
         self._update_health()
 
@@ -874,21 +881,21 @@ class Runtime:
     def _work_in_background(self) -> None:
         """Spend a fraction of a tick on removing compacted revisions and on filling the key filter."""
         deadline = self._loop.time() + self.config.tick_ms / 1000 * BACKGROUND_SHARE
-        while self.machine.sweep(SWEEP_CHANGES) and self._loop.time() < deadline:
+        while self.machine.sweep(CHANGES_PER_SWEEP_STEP) and self._loop.time() < deadline:
             pass
-        while self.storage.state.fill_filter(FILTER_KEYS) and self._loop.time() < deadline:
+        while self.storage.state.fill_filter(FILTER_KEYS_PER_STEP) and self._loop.time() < deadline:
             pass
 
     # Health and logging.
 
-    def _on_corrupt_state(self, is_marked: bool) -> None:
+    def _on_corrupt_state(self, is_marked_for_replacement: bool) -> None:
         """Stop serving. If the corrupt state is marked for replacement, also restart the node."""
         self._update_health()
-        if is_marked:
+        if is_marked_for_replacement:
             self.on_corrupt_state()
 
     def _probe_read(self, probe: Waiter) -> None:
-        self.read_for(probe)
+        self._read_without_timeout(probe)
         # `refresh` issues a read too. One heartbeat round confirms both reads, so this costs no extra messages.
         self.freshness.refresh()
 
@@ -896,13 +903,14 @@ class Runtime:
         lag = self._raft.commit - self.machine.applied_index
         restoring = self._driver.is_installing or lag > self.config.apply_lag_max
         self.store_check.update()
+        # `awaited_index` is the log index that must be applied before the next read can be served.
         self._read_probe.update(self.leader, self.machine.applied_index, self.replica.awaited_index)
-        self._slow_log.wrote(self._disk.take_slowest())
-        # `differs` means that the state is corrupt. `store_check.reason` is why this node's votes are ignored, or "".
+        self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
+        # `is_diverged` means that the state is corrupt. `store_check.reason` says why this node's votes are ignored.
         reason = "replica differs" if self.machine.is_diverged else self.store_check.reason
         self.serving_status.update(
             self.leader,
-            self._disk.late_since,  # the time at which the current disk write counts as overdue
+            self._log_writer.late_since,  # the time at which the current disk write counts as overdue
             stopping=self.stopping,
             restoring=restoring,
             not_counted=reason,
@@ -927,10 +935,10 @@ class Runtime:
         if event.kind == "leader_doubted":  # another node suspects that the leader has failed
             self._leader_probe.suspect(self._raft.leader)
         if self._raft.leader != self._last_seen_leader:
-            if self._last_seen_leader == self.node_id:
+            if self._last_seen_leader == self.node_id:  # this node has stepped down, so the failover starts now
                 self.measures.leader_heard_at = time.monotonic()
             self._last_seen_leader = self._raft.leader
-            self.measures.leader_known(self._last_seen_leader, self._raft.term)
+            self.measures.record_leader(self._last_seen_leader, self._raft.term)
             if self._last_seen_leader:
                 self._repeated_event_logs["pre_campaign"].end()  # marks the recurring problem as resolved
             self._update_health()

@@ -23,7 +23,8 @@ async def to_thread_uncancellable(call: Callable[P, T], *args: P.args, **kwargs:
 async def in_stoppable_thread(stop: Callable[[], None], call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run `call` in a thread. On cancellation, call `stop` and wait for the thread.
 
-    `stop` must make `call` finish early. A resulting `SnapshotFailed` is suppressed.
+    `stop` must make `call` finish early. A snapshot job that is stopped raises `SnapshotFailed`, so that exception is
+    suppressed after a cancellation.
     """
     thread_task = asyncio.ensure_future(asyncio.to_thread(call, *args, **kwargs))
     try:
@@ -31,7 +32,7 @@ async def in_stoppable_thread(stop: Callable[[], None], call: Callable[P, T], *a
     except asyncio.CancelledError:
         stop()
         await asyncio.wait((thread_task,))
-        fault = None if thread_task.cancelled() else thread_task.exception()
-        if fault is not None and not isinstance(fault, SnapshotFailed):
-            raise fault from None
+        error = None if thread_task.cancelled() else thread_task.exception()
+        if error is not None and not isinstance(error, SnapshotFailed):
+            raise error from None
         raise

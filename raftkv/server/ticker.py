@@ -49,10 +49,11 @@ class Ticker:
 
     def sleep(self, ticks: int) -> None:
         """Deliver the next `ticks` ticks together, when the last of them is due."""
-        # Do not sleep right after a stall. The sleep would absorb the overdue ticks, bypassing `TICKS_AT_ONCE_MAX`.
+        # Do not sleep right after a stall. The overdue ticks would count as slept through, and such ticks are all
+        # delivered, regardless of `TICKS_AT_ONCE_MAX`.
         has_stalled = self._is_postponed or self._loop.time() >= self._next_tick_at + self._tick_s
         if self._timer is not None and ticks > 1 and not has_stalled:
-            self._set_timer(ticks - 1)
+            self._set_timer(skipped_ticks=ticks - 1)
 
     def wake(self) -> int:
         """End a `sleep` early, and return the number of ticks that have elapsed during the sleep.
@@ -66,7 +67,7 @@ class Ticker:
         )
         self._next_tick_at += elapsed_ticks * self._tick_s
         if not self._is_postponed:
-            self._set_timer(0)
+            self._set_timer(skipped_ticks=0)
         self.skipped_ticks = 0
         return elapsed_ticks
 
@@ -88,5 +89,5 @@ class Ticker:
         self._lag.observe(late_s)
         self._next_tick_at += (skipped + due_ticks) * self._tick_s
         self._timer = None
-        self._set_timer(0)
+        self._set_timer(skipped_ticks=0)
         self._tick(skipped + min(due_ticks, TICKS_AT_ONCE_MAX))

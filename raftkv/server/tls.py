@@ -1,8 +1,8 @@
 """Loads the TLS certificates for a node's client and peer ports, and opens connections to other nodes.
 
 The files are reloaded when they change. New connections use the new certificate, and existing connections are
-unaffected. If the new files are unusable, the previous ones stay in effect. For example, a new certificate may briefly
-be paired with the old key.
+unaffected. If the new files are unusable, the previous ones stay in effect. This happens briefly, for example, when the
+certificate file has been replaced but the key file has not been replaced yet.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from raftkv.server.errors import ConfigError
 from raftkv.user_text import split_list
 
 RELOAD_EVERY_S: Final = 1.0
-WARN_BEFORE: Final = timedelta(days=30)  # warnings start this long before a certificate expires
-WARN_EVERY_S: Final = 24 * 3600.0
+EXPIRY_WARNING_PERIOD: Final = timedelta(days=30)  # warnings start this long before a certificate expires
+EXPIRY_WARNING_INTERVAL_S: Final = 24 * 3600.0
 TLS_TIMEOUT_FACTOR: Final = 3
 """Multiplies the connect timeout, because connecting with TLS takes three round trips instead of one."""
 
@@ -68,16 +68,16 @@ class PortCertificates:
                 self._build_contexts(pems)
                 log.info("certificate_reloaded", file=getattr(self._config, self._cert_setting))
             self._last_logged_error = ""
-        except ConfigError as fault:
-            if str(fault) != self._last_logged_error:
-                self._last_logged_error = str(fault)
+        except ConfigError as error:
+            if str(error) != self._last_logged_error:
+                self._last_logged_error = str(error)
                 log.error(
                     "certificate_unusable", reason=self._last_logged_error, detail="the previous files remain in use"
                 )
         if time.monotonic() >= self._next_expiry_warning_at:
             for setting, expires in self.expiries.items():
-                if expires - datetime.now(UTC) < WARN_BEFORE:
-                    self._next_expiry_warning_at = time.monotonic() + WARN_EVERY_S
+                if expires - datetime.now(UTC) < EXPIRY_WARNING_PERIOD:
+                    self._next_expiry_warning_at = time.monotonic() + EXPIRY_WARNING_INTERVAL_S
                     log.warning("certificate_expires", file=getattr(self._config, setting), at=expires.isoformat())
 
     def _read_files(self) -> _Pems:
@@ -91,8 +91,8 @@ class PortCertificates:
         path = getattr(self._config, setting)
         try:
             return read_pem(path, pem_label) if path else b""
-        except ValueError as fault:
-            raise ConfigError(setting, str(fault)) from None
+        except ValueError as error:
+            raise ConfigError(setting, str(error)) from None
 
     def _build_contexts(self, pems: _Pems) -> None:
         expiries = {self._cert_setting: min(_expiry_dates(self._cert_setting, pems.certificate))}
@@ -102,8 +102,8 @@ class PortCertificates:
             if expires < datetime.now(UTC):
                 raise ConfigError(setting, f"the certificate expired on {expires:%Y-%m-%d at %H:%M} UTC")
         server_context = self._configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pems)
-        # Prefer HTTP/1.1 on the client port. Tools such as curl offer both protocols, while gRPC clients offer only
-        # HTTP/2 ("h2").
+        # Prefer HTTP/1.1 on the client port, so that tools such as curl, which offer both protocols, use it. gRPC
+        # clients offer only HTTP/2 ("h2"), so they are unaffected.
         server_context.set_alpn_protocols(["h2"] if self._is_for_peers else ["http/1.1", "h2"])
         client_context = self._configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), pems)
         client_context.set_alpn_protocols(["h2"])
@@ -126,12 +126,12 @@ class PortCertificates:
             _trust_authorities(context, self._ca_setting, pems.authorities)
         try:
             load_certificate(context, pems.certificate, pems.key)
-        except OSError as fault:
-            if getattr(fault, "reason", "") in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+        except OSError as error:
+            if getattr(error, "reason", "") in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
                 raise ConfigError(
                     self._key_setting, f"this is not the key of {getattr(self._config, self._cert_setting)}"
                 ) from None
-            raise ConfigError(self._key_setting, f"OpenSSL cannot use it: {fault}") from None
+            raise ConfigError(self._key_setting, f"OpenSSL cannot use it: {error}") from None
         return context
 
 
@@ -139,8 +139,8 @@ def _trust_authorities(context: ssl.SSLContext, setting: str, authorities: bytes
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, trust an intermediate CA without its root
     try:
         context.load_verify_locations(cadata=authorities.decode("ascii", "ignore"))
-    except ssl.SSLError as fault:
-        raise ConfigError(setting, f"OpenSSL cannot use it: {fault}") from None
+    except ssl.SSLError as error:
+        raise ConfigError(setting, f"OpenSSL cannot use it: {error}") from None
 
 
 def _expiry_dates(setting: str, pem: bytes) -> list[datetime]:
@@ -161,11 +161,11 @@ class NodeTls:
             ConfigError: a file cannot be used.
         """
         self._config = config
-        self._client_certificates = PortCertificates(config, "") if config.cert_file else None
-        self._peer_certificates = PortCertificates(config, "peer_") if config.peer_cert_file else None
+        self._client_certificates = PortCertificates(config, prefix="") if config.cert_file else None
+        self._peer_certificates = PortCertificates(config, prefix="peer_") if config.peer_cert_file else None
         self.ports = [port for port in (self._client_certificates, self._peer_certificates) if port is not None]
         # The TLS settings for accepting connections on each port; None for a plaintext port.
-        self.client_port = self._server_tls(self._client_certificates, "")
+        self.client_port = self._server_tls(self._client_certificates, allowed_names="")
         self.peer_port = self._server_tls(self._peer_certificates, config.peer_cert_allowed_cn)
 
     def _server_tls(self, port: PortCertificates | None, allowed_names: str) -> ServerTls | None:
@@ -195,14 +195,14 @@ class NodeTls:
         if port is not None:
             try:
                 return await dial(address, timeout_s * TLS_TIMEOUT_FACTOR, tls=port.client_context)
-            except OSError as fault:
+            except OSError as error:
                 # Fall back to plaintext only if the remote node has no TLS at all. Falling back after every TLS error
                 # would hide a bad certificate until `allow_plaintext` is turned off.
-                if not (self._config.allow_plaintext and _remote_lacks_tls(fault)):
+                if not (self._config.allow_plaintext and _remote_lacks_tls(error)):
                     raise
         return await dial(address, timeout_s)
 
 
-def _remote_lacks_tls(fault: OSError) -> bool:
+def _remote_lacks_tls(error: OSError) -> bool:
     """Return whether the remote side responded to the handshake with non-TLS data or closed the connection."""
-    return isinstance(fault, ConnectionResetError) or getattr(fault, "reason", "") in NOT_TLS
+    return isinstance(error, ConnectionResetError) or getattr(error, "reason", "") in NOT_TLS

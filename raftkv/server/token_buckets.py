@@ -12,16 +12,17 @@ _SWEEP_SIZE_MIN = 1024
 class TokenBuckets:
     """Buckets by key.
 
-    A bucket may be overdrawn. A caller can therefore pay after the work, or take more than `burst` tokens.
+    A bucket's token count may go negative. A caller can therefore take the tokens after doing the work, or take more
+    than `burst` tokens at once.
     """
 
-    def __init__(self, per_s: float, burst: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, tokens_per_s: float, burst: float, clock: Callable[[], float] = time.monotonic) -> None:
         """
         Args:
-            per_s: how many tokens each bucket gains per second; 0 means no limit.
+            tokens_per_s: how many tokens each bucket gains per second; 0 means no limit.
             burst: how many tokens a full bucket holds.
         """
-        self._seconds_per_token = 1 / per_s if per_s else 0.0
+        self._seconds_per_token = 1 / tokens_per_s if tokens_per_s else 0.0
         self._burst = max(1.0, burst)
         self._clock = clock
         self._full_at: dict[Hashable, float] = {}  # when each bucket is full again; full buckets need no entry

@@ -7,11 +7,11 @@ A *command* is a write that goes through the Raft log. Its steps are the interva
 and "committed".
 
 Before a follower forwards a traced command, it sends the leader a `TraceRequest`. The leader returns its timings in a
-`TraceReply`, and then announces the commit on the same stream. The timings thus reach the follower first, and never
-delay its response.
+`TraceReply`, and then announces the commit on the same stream. The timings thus reach the follower before the commit
+does, so the follower never has to delay its response to wait for them.
 
-Both messages identify the command by its checksum, which avoids a change to the log format. If a node has two identical
-commands in flight, only one of them is timed.
+`TraceRequest` and `TraceReply` identify the command by its checksum, so that log entries need no trace id. If a node
+has two identical commands in flight, only one of them is timed.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class RequestTrace:
     def __init__(self, traceparent: str, method: str, node: str) -> None:
         match = _TRACEPARENT.match(traceparent)  # the W3C specification requires ignoring a malformed header
         self.trace_id = match[1] if match else ""
-        self.is_sampled = bool(match and int(match[2], 16) & 1)
+        self.is_sampled = bool(match and int(match[2], 16) & 1)  # the lowest bit of the header's flags
         self.is_finished = False
         self._method, self._node = method, node
         self._started_at = monotonic()
@@ -88,8 +88,8 @@ class RequestTrace:
         log = structlog.get_logger().bind(trace_id=self.trace_id, method=self._method)
         log_at_level = log.info if error or now - self._started_at > SLOW_S else log.debug
         log_at_level("request_traced", took_ms=round((now - self._started_at) * 1000, 2), outcome=error or "OK")
-        # Any response type works here: the header is field 1 in all of them, and protobuf merges repeated occurrences
-        # of a message field.
+        # The steps are encoded as a `PutResponse`, but can be appended to any response. The header is field 1 in every
+        # response type, and a protobuf parser merges two occurrences of that field into one header.
         response = PutResponse()
         for name, node, started_at, ended_at in (("serve", self._node, self._started_at, now), *self._steps):
             response.header.steps.add(
@@ -127,15 +127,18 @@ class _Timing:
     """The monotonic time at which a command reached each stage, or 0 for stages that it has not reached."""
 
     trace: RequestTrace | None  # None for a command of another node
-    arrived: float
-    forwarded: float = 0.0
+    arrived_at: float
+    forwarded_at: float = 0.0
     index: int = 0  # the log index; only set on the leader, between proposal and commit
-    proposed: float = 0.0
-    synced: float = 0.0
+    proposed_at: float = 0.0
+    synced_at: float = 0.0
 
 
 class CommandTracer:
-    """Follows traced commands through consensus. The node reports the stages only while `commands` is not empty."""
+    """Follows traced commands through consensus.
+
+    The node calls `proposed`, `synced`, `before_send` and `applied` only while `timings` is not empty.
+    """
 
     def __init__(
         self, raft: Raft, send: Callable[[NodeId, TraceRequest | TraceReply], None], name_of: Callable[[NodeId], str]
@@ -143,7 +146,7 @@ class CommandTracer:
         self._raft = raft
         self._send = send
         self._name_of = name_of
-        self.commands: dict[tuple[NodeId, int], _Timing] = {}
+        self.timings: dict[tuple[NodeId, int], _Timing] = {}
         """The commands being timed, keyed by (id of the node that received the client's request, checksum)."""
 
     def submitted(self, trace: RequestTrace, payload: bytes) -> None:
@@ -154,48 +157,49 @@ class CommandTracer:
     def receive(self, sender: NodeId, message: TraceRequest | TraceReply) -> None:
         """Handle a tracing message from a peer."""
         if isinstance(message, TraceRequest):
-            self._start_timing(sender, message.checksum, None)
+            self._start_timing(sender, message.checksum, trace=None)
             return
-        timing = self.commands.get((self._raft.node_id, message.checksum))
-        if timing is not None and timing.trace is not None and timing.forwarded:
+        timing = self.timings.get((self._raft.node_id, message.checksum))
+        if timing is not None and timing.trace is not None and timing.forwarded_at:
             now = monotonic()
-            timing.trace.add("forward", timing.forwarded, now)
+            timing.trace.add("forward", timing.forwarded_at, now)
             # Estimate the network delay: subtract the time spent on the leader from the round trip, and halve the rest.
-            one_way_s = max(0.0, now - timing.forwarded - message.committed_us / 1e6) / 2
+            one_way_s = max(0.0, now - timing.forwarded_at - message.committed_us / 1e6) / 2
             _add_leader_steps(
-                timing.trace, timing.forwarded + one_way_s, message, self._name_of(sender) or f"{sender:x}"
+                timing.trace, timing.forwarded_at + one_way_s, message, self._name_of(sender) or f"{sender:x}"
             )
 
     def _start_timing(self, origin: NodeId, checksum: int, trace: RequestTrace | None) -> None:
-        if len(self.commands) < COMMANDS_MAX:
-            self.commands[origin, checksum] = _Timing(trace, monotonic())
+        if len(self.timings) < COMMANDS_MAX:
+            self.timings[origin, checksum] = _Timing(trace, monotonic())
 
     def proposed(self, entries: Sequence[Entry]) -> None:
         """Record that this node, as the leader, has started to write and replicate `entries`."""
         for entry in entries:
-            # `group.origin` is the node that received the commands from clients.
+            # An entry holds groups of commands. `group.origin` is the node that received the group from clients.
             for group in decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ():
                 for _, _, payload in group.commands:
-                    if (timing := self.commands.get((group.origin, crc32(payload)))) is not None:
-                        timing.index, timing.proposed, timing.synced = entry.index, monotonic(), 0.0
+                    if (timing := self.timings.get((group.origin, crc32(payload)))) is not None:
+                        timing.index, timing.proposed_at, timing.synced_at = entry.index, monotonic(), 0.0
 
     def synced(self, index: int) -> None:
         """Record that the local log is durable up to `index`."""
-        for timing in self.commands.values():
-            if 0 < timing.index <= index and not timing.synced:
-                timing.synced = monotonic()
+        for timing in self.timings.values():
+            if 0 < timing.index <= index and not timing.synced_at:
+                timing.synced_at = monotonic()
 
     def before_send(self, messages: Sequence[tuple[NodeId, object]]) -> None:
         """Send the `TraceRequest` and `TraceReply` messages that must precede the outgoing `messages`."""
         raft, now = self._raft, monotonic()
         for peer, message in messages:
+            # A `Forward` message carries a follower's commands to the leader.
             for command in message.commands if isinstance(message, Forward) else ():
                 checksum = crc32(command.payload)
-                if (timing := self.commands.get((raft.node_id, checksum))) is not None:
-                    timing.forwarded, timing.index = now, 0
+                if (timing := self.timings.get((raft.node_id, checksum))) is not None:
+                    timing.forwarded_at, timing.index = now, 0
                     self._send(peer, TraceRequest(checksum))
         if raft.leader == raft.node_id:
-            for (origin, checksum), timing in list(self.commands.items()):
+            for (origin, checksum), timing in list(self.timings.items()):
                 if 0 < timing.index <= raft.commit:
                     self._report_commit(origin, checksum, timing, now)
 
@@ -203,34 +207,38 @@ class CommandTracer:
         timing.index = 0
         stages = TraceReply(
             checksum,
-            *(_microseconds(stage_time - timing.arrived) for stage_time in (timing.proposed, timing.synced, now)),
+            *(
+                _microseconds(stage_time - timing.arrived_at)
+                for stage_time in (timing.proposed_at, timing.synced_at, now)
+            ),
         )
         if timing.trace is None:
-            del self.commands[origin, checksum]
+            del self.timings[origin, checksum]
             self._send(origin, stages)
         else:
-            _add_leader_steps(timing.trace, timing.arrived, stages, "")
+            _add_leader_steps(timing.trace, timing.arrived_at, stages, leader="")  # "" means this node
 
     def applied(self, applies: Sequence[Apply], took_s: float) -> None:
         """Record the "apply" step of the commands in the committed entries `applies`, and stop timing them."""
         now = monotonic()
         for group in (group for apply in applies for group in apply.groups):
             for _, _, payload in group.commands:
-                timing = self.commands.pop((group.origin, crc32(payload)), None)
+                timing = self.timings.pop((group.origin, crc32(payload)), None)
                 if timing is not None and timing.trace is not None:
                     timing.trace.add("apply", now - took_s, now)
 
-    def forget_old(self) -> None:
+    def drop_expired_timings(self) -> None:
         """Drop commands older than `COMMAND_AGE_S_MAX`. They were abandoned or lost in a leader change."""
         cutoff = monotonic() - COMMAND_AGE_S_MAX
-        self.commands = {key: timing for key, timing in self.commands.items() if timing.arrived > cutoff}
+        self.timings = {key: timing for key, timing in self.timings.items() if timing.arrived_at > cutoff}
 
 
-def _add_leader_steps(trace: RequestTrace, arrived: float, stages: TraceReply, leader: str) -> None:
-    proposed, committed = arrived + stages.proposed_us / 1e6, arrived + stages.committed_us / 1e6
-    trace.add("propose", arrived, proposed, leader)
+def _add_leader_steps(trace: RequestTrace, arrived_at: float, stages: TraceReply, leader: str) -> None:
+    """Add the leader's steps to `trace`. `arrived_at` is when the command reached the leader, by this node's clock."""
+    proposed_at, committed_at = arrived_at + stages.proposed_us / 1e6, arrived_at + stages.committed_us / 1e6
+    trace.add("propose", arrived_at, proposed_at, leader)
     if stages.synced_us:
-        trace.add("disk", proposed, arrived + stages.synced_us / 1e6, leader)
+        trace.add("disk", proposed_at, arrived_at + stages.synced_us / 1e6, leader)
     else:
-        trace.add("disk (unfinished)", proposed, committed, leader)
-    trace.add("quorum", proposed, committed, leader)
+        trace.add("disk (unfinished)", proposed_at, committed_at, leader)
+    trace.add("quorum", proposed_at, committed_at, leader)

@@ -24,7 +24,8 @@ IDLE_S = 5.0
 """Pinning stops after this long without a write, so that an idle node does not poll."""
 REFRESH_S = 0.25
 """The interval at which new files are pinned and deleted files are released."""
-# The pattern must not match "LOCK". Closing any descriptor of that file would release the database's POSIX lock.
+# The pattern must not match LevelDB's file LOCK. Closing any descriptor of that file would release the
+# database's POSIX lock.
 _DATA_FILE = re.compile(r"(\d+)\.(log|ldb)")
 
 
@@ -60,7 +61,7 @@ class FilePins:
                 await to_thread_uncancellable(self._pin_newest_files, self._get_directories())
                 await asyncio.sleep(REFRESH_S)
         finally:
-            await to_thread_uncancellable(self._pin_exactly, set())
+            await to_thread_uncancellable(self._pin_exactly, set())  # release all pins
         self._is_running, self._written_bytes = False, 0
 
     def _pin_newest_files(self, directories: Sequence[Path]) -> None:
@@ -77,7 +78,7 @@ class FilePins:
 
 
 def _list_newest_files(directory: Path, count: int) -> list[str]:
-    """Return the paths of the `count` newest data files. LevelDB deletes most files soon after it has created them."""
+    """Return the paths of the `count` newest data files. These are the files that LevelDB is most likely to delete."""
     try:
         names = os.listdir(directory)  # noqa: PTH208 - creating a `Path` for each of many files is slow
     except OSError:  # a snapshot has replaced the database

@@ -5,7 +5,7 @@ then removes the applied entries from the log, with two exceptions.
 
 First, the most recent entries are kept, so that a slightly lagging follower can catch up without a snapshot. Second,
 while a follower is receiving a snapshot, the entries after that snapshot are kept, because the follower will need them
-next. Those entries are kept only until sending a newer snapshot would be cheaper.
+next. Those entries are removed anyway once they are so large that sending a newer snapshot would be cheaper.
 
 The disk space of removed entries is reclaimed a few megabytes at a time.
 """
@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import structlog
 
@@ -25,10 +26,9 @@ from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.tasks import Spawn, to_thread_uncancellable
 
-MARK_BYTES = 1 << 20
-"""The approximate distance between *marks*. A mark is a pair (log index, total bytes applied up to that index). Marks
-are used to estimate how many bytes of log follow an index."""
-PAUSE_S = 0.2
+MARK_INTERVAL_BYTES = 1 << 20
+"""The approximate distance between two `_Mark` positions in the log."""
+RECLAIM_PAUSE_S = 0.2
 """The pause between two steps of reclaiming disk space, which leaves LevelDB time for its other work."""
 KEPT_LOG_FACTOR = 8
 """Limits the log kept for followers that are receiving a snapshot.
@@ -38,6 +38,13 @@ The limit in bytes is max(KEPT_LOG_FACTOR * snapshot_log_bytes, size of the stat
 
 WriteLog = Callable[[Callable[[], None]], asyncio.Future[None]]
 """Runs a function on the thread that writes the Raft log, and returns a future for its completion."""
+
+
+class _Mark(NamedTuple):
+    """A sampled position in the log. Marks are used to estimate how many bytes of log follow an index."""
+
+    log_index: Index
+    applied_bytes: int  # the total size of the entries applied up to `log_index`
 
 
 class LogCompaction:
@@ -69,12 +76,12 @@ class LogCompaction:
         self._write_log = write_log
         self._spawn = spawn
         self._applied_bytes = 0  # the total size of the entries applied since the node started
-        self._marks: deque[tuple[Index, int]] = deque([(0, 0)])
+        self._marks: deque[_Mark] = deque([_Mark(log_index=0, applied_bytes=0)])
         self._target_index = storage.log.first_index() - 1
-        """The index that the last compaction aimed for. Followers may have forced it to stop earlier."""
+        """The index that the last compaction aimed for. It may have stopped earlier to keep entries for followers."""
         self._target_bytes = 0  # the approximate value of `_applied_bytes` at `_target_index`
         self._is_running = False
-        self._freed_bytes: int | None = None
+        self._removed_bytes_at_last_reclaim: int | None = None
         """How many bytes of entries had been removed when disk space was last reclaimed. None if unknown."""
 
     def applied(self, applies: Sequence[Apply]) -> None:
@@ -82,8 +89,8 @@ class LogCompaction:
         for apply in applies:
             self._applied_bytes += len(apply.entry.data)
         last_index = applies[-1].entry.index
-        if self._applied_bytes - self._marks[-1][1] >= MARK_BYTES:
-            self._marks.append((last_index, self._applied_bytes))
+        if self._applied_bytes - self._marks[-1].applied_bytes >= MARK_INTERVAL_BYTES:
+            self._marks.append(_Mark(last_index, self._applied_bytes))
         config = self._config
         is_due = (
             last_index - self._target_index >= config.snapshot_entries + config.snapshot_catchup_entries
@@ -96,9 +103,9 @@ class LogCompaction:
     def installed(self, index: Index) -> None:
         """Reset the counters after a received snapshot has replaced the log up to `index`."""
         self._target_index = index
-        self._marks = deque([(index, self._applied_bytes)])
+        self._marks = deque([_Mark(index, self._applied_bytes)])
         self._target_bytes = self._applied_bytes
-        self._freed_bytes = None
+        self._removed_bytes_at_last_reclaim = None
 
     async def _compact(self) -> None:
         storage, config = self._storage, self._config
@@ -117,7 +124,7 @@ class LogCompaction:
                 index = target
             else:
                 kept_bytes = max(KEPT_LOG_FACTOR * config.snapshot_log_bytes, state_bytes)
-                index = min(target, max(compactable_to, self._oldest_mark_within(kept_bytes)[0]))
+                index = min(target, max(compactable_to, self._oldest_mark_within(kept_bytes).log_index))
             if index >= storage.log.first_index():
                 meta = SnapshotMeta(index, storage.log.term(index), self._raft.conf_at(index))
                 await self._write_log(lambda: storage.log.compact(meta))
@@ -125,9 +132,9 @@ class LogCompaction:
                 structlog.get_logger().info(
                     "compacted", index=index, applied=applied_index, kept_for_followers=target - index
                 )
-                while len(self._marks) > 1 and self._marks[1][0] <= index:
+                while len(self._marks) > 1 and self._marks[1].log_index <= index:
                     self._marks.popleft()
-                await self._free_space(self._marks[0][1])
+                await self._free_space(self._marks[0].applied_bytes)
         finally:
             self._is_running = False
 
@@ -136,10 +143,13 @@ class LogCompaction:
 
         `removed_bytes` is the approximate size of all entries removed so far.
         """
-        if self._freed_bytes is None or removed_bytes - self._freed_bytes >= self._config.snapshot_log_bytes // 4:
-            self._freed_bytes = removed_bytes
+        if (
+            self._removed_bytes_at_last_reclaim is None
+            or removed_bytes - self._removed_bytes_at_last_reclaim >= self._config.snapshot_log_bytes // 4
+        ):
+            self._removed_bytes_at_last_reclaim = removed_bytes
             while await to_thread_uncancellable(self._storage.log.reclaim_space):  # noqa: ASYNC110 - this paces work; it does not poll
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RECLAIM_PAUSE_S)
 
     def _sync_state(self) -> int:
         """Make the state durable, and return its size in bytes."""
@@ -150,6 +160,8 @@ class LogCompaction:
         except FileNotFoundError:  # a snapshot has replaced the state directory
             return 0
 
-    def _oldest_mark_within(self, bytes_max: int) -> tuple[Index, int]:
+    def _oldest_mark_within(self, bytes_max: int) -> _Mark:
         """Return the oldest mark within the last `bytes_max` applied bytes, or the newest mark if there is none."""
-        return next((mark for mark in self._marks if self._applied_bytes - mark[1] <= bytes_max), self._marks[-1])
+        return next(
+            (mark for mark in self._marks if self._applied_bytes - mark.applied_bytes <= bytes_max), self._marks[-1]
+        )

@@ -7,8 +7,8 @@ commit), and completions are reported to the loop in order.
 On a fast disk, switching threads costs more than a small write. So if the thread is idle and recent writes were fast,
 the loop performs a small write itself; see `can_write_now` and `write`.
 
-A failed write is fatal (the fail-stop rule, Z1 in docs/invariants.md). The log is not used again, no more responses are
-sent, and `on_fatal` terminates the process. The log is closed only after the thread has exited.
+A failed write is fatal: the log is not used again, no more responses are sent, and `on_fatal` terminates the process
+(invariant Z1 in docs/invariants.md). The log is closed only after the thread has exited.
 """
 
 from __future__ import annotations
@@ -90,10 +90,10 @@ class RaftLogWriter:
         self._on_persisted = on_persisted
         self._on_fatal = on_fatal
         self._unfinished_jobs = 0  # queued jobs whose completion has not yet been reported to the loop
-        # The average write duration. The initial value sends the first write to the thread.
+        # The average write duration. It starts too high for a direct write, so the first write uses the thread.
         self._average_s = FAST_WRITE_S
         self._thread_only_until = 0.0
-        self._slowest_s = 0.0  # the duration of the slowest write since the last `take_slowest`
+        self._slowest_s = 0.0  # the duration of the slowest write since the last `pop_slowest_write_s`
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._process_jobs, name="raftkv-disk", daemon=True)
         self.busy_since: float | None = None
@@ -105,8 +105,8 @@ class RaftLogWriter:
         started_at = self.busy_since
         return None if started_at is None else started_at + LATE_FACTOR * self._average_s
 
-    def take_slowest(self) -> float:
-        """Return the duration in seconds of the slowest write since the previous call."""
+    def pop_slowest_write_s(self) -> float:
+        """Return the duration of the slowest write since the previous call."""
         slowest_s, self._slowest_s = self._slowest_s, 0.0
         return slowest_s
 
@@ -186,21 +186,21 @@ class RaftLogWriter:
                     if job is None:
                         return
                     if isinstance(job, Persist):
-                        continue
+                        continue  # this job was written with the batch
                     self.busy_since = time.monotonic()
                 if isinstance(job, _InstallJob):
                     self._install(job)
                 else:
                     job.call()
-        except BaseException as fault:  # noqa: BLE001 - after any error here the node must not continue
-            self._on_fatal(fault)
+        except BaseException as error:  # noqa: BLE001 - after any error here the node must not continue
+            self._on_fatal(error)
 
     def _dequeue_batch(self, first: Persist) -> tuple[list[Persist], _Job]:
         """Dequeue consecutive writes until the queue is empty or a different kind of job comes up.
 
         Returns:
-            (batch, last job dequeued). The batch starts with `first`. If the last job is not a write, the caller must
-            run that job after the batch.
+            (batch, last job dequeued). The batch starts with `first`. If the last job is a `Persist`, it is part of the
+            batch. Otherwise, the caller must handle that job after the batch.
         """
         batch = [first]
         while True:
@@ -239,7 +239,7 @@ class RaftLogWriter:
         self._log.install(meta, job.persist.hard_state, job.state_name)
         if job.persist.entries:
             self._log.append(job.persist.hard_state, job.persist.entries)
-        self._report_persisted(job.persist.number, 1)
+        self._report_persisted(job.persist.number, job_count=1)
 
     def _report_persisted(self, persist_number: int, job_count: int) -> None:
         """Notify the loop that `job_count` jobs have finished and that writes up to `persist_number` are durable."""

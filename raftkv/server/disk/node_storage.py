@@ -40,7 +40,7 @@ EXIT_FATAL = 70
 
 
 @dataclass(frozen=True, slots=True)
-class Joined:
+class JoinInfo:
     """The ids and the member list that a node receives when it joins a running cluster."""
 
     cluster_id: int
@@ -65,15 +65,15 @@ def must_join(config: NodeConfig) -> bool:
 class NodeStorage:
     """The open data directory of one node: its log, its current state and its identity."""
 
-    def __init__(self, config: NodeConfig, joined: Joined | None = None) -> None:
+    def __init__(self, config: NodeConfig, join_info: JoinInfo | None = None) -> None:
         """Open the data directory, or create it on the first start.
 
-        The directory records the ids of its node and cluster. These ids are derived from `--initial-cluster`. They can
-        change with that setting until the node first takes part in a cluster.
+        The directory records the ids of its node and cluster. These ids are derived from `--initial-cluster`. Until
+        the node first takes part in a cluster, changing that setting changes the ids.
 
         Args:
             config: the node's settings.
-            joined: the result of joining a running cluster, if the node has just joined one.
+            join_info: the result of joining a running cluster, if the node has just joined one.
         Raises:
             StoreDamaged: the directory is corrupt.
             StoreForeign: the directory belongs to another node.
@@ -83,7 +83,7 @@ class NodeStorage:
         """
         self._config = config
         self.directory: Path = config.data_dir
-        self.recreated = False
+        self.was_recreated = False
         """True if the directory was wiped because it belonged to a cluster that never finished bootstrapping."""
         # The members with which this node was started: id to (name, peer address).
         self._startup_members: dict[NodeId, tuple[str, str]] = {
@@ -91,26 +91,26 @@ class NodeStorage:
             for name, address in config.initial_cluster.items()
         }
         expected_identity = Identity(cluster_id=config.cluster_id, node_id=config.member_id, name=config.name)
-        if joined is not None:
-            self._startup_members = dict(joined.members)
-            expected_identity = Identity(cluster_id=joined.cluster_id, node_id=joined.node_id, name=config.name)
+        if join_info is not None:
+            self._startup_members = dict(join_info.members)
+            expected_identity = Identity(cluster_id=join_info.cluster_id, node_id=join_info.node_id, name=config.name)
         make_private(self.directory)
-        self.log = self._open_log(expected_identity, has_just_joined=joined is not None)
+        self.log = self._open_log(expected_identity, has_just_joined=join_info is not None)
         self.identity = self.log.identity
-        if joined is None and self.log.last_index() == 0 and not self.log.snapshot().conf.voters:
+        if join_info is None and self.log.last_index() == 0 and not self.log.snapshot().conf.voters:
             # This is a new cluster, so record its initial membership.
             self.log.bootstrap(founding_conf(config.initial_cluster, config.initial_cluster_token))
         # The watermark is a file next to the log. It names the log's owner, and shows whether the log was truncated.
         watermark = watermark_path(self.directory / "log")
-        is_new = self.log.boots == 1  # the log was opened for the first time
+        is_new = self.log.boots == 1  # `boots` counts how often the log has been opened
         claim = store_identity.claim(self.directory, watermark, new=is_new)  # reads or creates the directory's id
         self.store = claim.store
         """The unique id of this data directory. It lets the cluster detect a replaced disk."""
-        self.copied = claim.copied
+        self.is_copy = claim.copied
         """True if the directory turned out to be a copy of another one and was therefore given a new id."""
         remove_leftovers(self.directory, self.log.state_name)  # deletes all state directories but the current one
         self.state = self._open_state(create=True)
-        self._retired_states: list[StateStore] = []  # replaced states that are still open
+        self._replaced_states: list[StateStore] = []  # replaced states that are still open
         self.machine = StateMachine(self.state)
         self._check_state()
 
@@ -131,6 +131,7 @@ class NodeStorage:
         cluster_id, node_id = owner
         log = LogStore.open(path, replace(expected_identity, cluster_id=cluster_id, node_id=node_id), create=True)
         meta = log.snapshot()  # the index and the membership just before the log's first entry
+        # The log's cluster has finished bootstrapping if the log has entries, or if its snapshot lists no `founders`.
         # `founders` is non-empty only while a new cluster is bootstrapping.
         was_formed = log.last_index() > meta.index or (meta.index > 0 and not meta.conf.founders)
         if (
@@ -140,9 +141,11 @@ class NodeStorage:
         ):
             return log
         log.close()
-        if meta.index:  # The log holds another cluster's restored backup. Keep it; `open` reports the id mismatch.
+        if meta.index:
+            # The log was restored from a backup, for a different cluster, and must not be discarded. Opening it with
+            # the expected ids raises an error that reports the mismatch.
             return LogStore.open(path, expected_identity, create=True)
-        self.recreated = True
+        self.was_recreated = True
         remove_node(self.directory)
         return LogStore.open(path, expected_identity, create=True)
 
@@ -152,7 +155,8 @@ class NodeStorage:
         return self.store
 
     def _open_state(self, *, create: bool) -> StateStore:
-        # Each live key has a `CURRENT` record. A Bloom filter over these records speeds up lookups of missing keys.
+        # Each existing key has a record with the prefix `CURRENT`. `filtered` keeps a Bloom filter over these records,
+        # which speeds up lookups of missing keys.
         return StateStore.open(self.directory / self.log.state_name, create=create, filtered=CURRENT)
 
     def _check_state(self) -> None:
@@ -182,8 +186,9 @@ class NodeStorage:
     def peer_addresses(self, conf: ConfState) -> Mapping[NodeId, Sequence[str]]:
         """Return the candidate peer addresses of each member of `conf`.
 
-        A member's published addresses come first. Its address from the startup list (normally `--initial-cluster`)
-        comes last. That list lets the members find each other after all of them have moved.
+        The addresses that a member has published in the state come first. Its address in this node's startup settings
+        (normally `--initial-cluster`) comes last. If all members move at once, all published addresses are outdated,
+        and the members find each other through their startup settings.
         """
         startup_address_by_name = dict(self._startup_members.values())
         members = conf.members() or tuple(self._startup_members)  # `conf` is still empty on a node that has just joined
@@ -197,7 +202,8 @@ class NodeStorage:
                 if attributes.name in startup_address_by_name:
                     addresses.append(startup_address_by_name[attributes.name])
             elif node in self._startup_members:
-                addresses = [self._startup_members[node][1]]
+                _, startup_address = self._startup_members[node]
+                addresses = [startup_address]
             # Skip addresses without a valid port, which older raftkv versions may have stored.
             addresses_by_node[node] = tuple(dict.fromkeys(filter(has_port, addresses)))
         return addresses_by_node
@@ -207,7 +213,8 @@ class NodeStorage:
         attributes = self.machine.members.get(node)
         if attributes is not None and attributes.name:
             return attributes.name
-        return self._startup_members[node][0] if node in self._startup_members else ""
+        startup_name, _ = self._startup_members.get(node, ("", ""))
+        return startup_name
 
     def apply(self, applies: Sequence[Apply], conf: ConfState | None) -> Sequence[Sequence[Sequence[Result]]]:
         """Apply entries in one write of the state.
@@ -225,42 +232,42 @@ class NodeStorage:
         )
 
     def switch_state(self) -> StateMachine:
-        """Open the state of a snapshot that was just installed. `drop_retired` closes the old state."""
-        self._retired_states.append(self.state)
+        """Open the state of a snapshot that was just installed. `close_replaced_states` closes the old state."""
+        self._replaced_states.append(self.state)
         self.state = self._open_state(create=False)
         self.machine = StateMachine(self.state)
         return self.machine
 
-    def drop_retired(self) -> None:
+    def close_replaced_states(self) -> None:
         """Close the states that snapshots have replaced. A state stays open until its last reader has finished."""
-        for state in self._retired_states:
+        for state in self._replaced_states:
             state.retire()
-        self._retired_states.clear()
+        self._replaced_states.clear()
 
     def close(self) -> None:
         """Close the states. `RaftLogWriter` closes the log."""
-        for state in (*self._retired_states, self.state):
+        for state in (*self._replaced_states, self.state):
             state.close()
 
-    def exit_fatal(self, fault: BaseException) -> None:
-        """Print a one-line reason and exit the process immediately (the fail-stop rule, Z1 in docs/invariants.md).
+    def exit_fatal(self, error: BaseException) -> None:
+        """Print a one-line reason and exit the process immediately (invariant Z1 in docs/invariants.md).
 
         Callable from any thread.
         """
-        exit_fatal(fault, self._config.name)
+        exit_fatal(error, self._config.name)
 
 
-def with_node_name(text: str, name: str) -> str:
+def fill_in_node_name(text: str, name: str) -> str:
     """If the error message `text` suggests the command `member replace NAME`, fill in the node's name."""
     return text.replace("member replace NAME", f"member replace {name}")
 
 
-def exit_fatal(fault: BaseException, name: str) -> None:
+def exit_fatal(error: BaseException, name: str) -> None:
     """Like `NodeStorage.exit_fatal`, but usable before the data directory is open. `name` is the node's name."""
-    kind = "storage failed" if isinstance(fault, NodeFatal) else "unexpected error"
-    location = "" if isinstance(fault, NodeFatal) else f" at {location_of(fault)}"
-    text = with_node_name(text_of(fault), name)
+    kind = "storage failed" if isinstance(error, NodeFatal) else "unexpected error"
+    location = "" if isinstance(error, NodeFatal) else f" at {location_of(error)}"
+    text = fill_in_node_name(text_of(error), name)
     try:
-        os.write(sys.stderr.fileno(), f"raftkv: fatal: {kind}: {type(fault).__name__}{location}: {text}\n".encode())
+        os.write(sys.stderr.fileno(), f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n".encode())
     finally:  # the write may fail too, if stderr is a file on the failing disk
         os._exit(EXIT_FATAL)

@@ -40,32 +40,33 @@ from raftkv.state.size import count_steps
 NEAR_QUOTA: Final = 7 / 8
 """The fraction of the quota at which the leader starts to compact early, so that writes do not have to wait."""
 EARLY_COMPACTION_STEP: Final = 1 / 32
-"""The fraction of the quota that an early compaction frees. The state must regrow this much before the next one."""
+"""The fraction of the quota that an early compaction frees. The next early compaction starts only after the state has
+grown by the same amount again."""
 REVISIONS_KEPT: Final = 1000
 """An early compaction keeps this many recent revisions, because running watches and transactions need them. These
 revisions are compacted only if a write would otherwise be rejected."""
 DEAD_MIN_BYTES: Final = 32 << 20
-"""Dead space below this size is ignored. LevelDB's files for recent writes can inflate the estimate of dead space by
-about this much."""
+"""Dead space below this size is ignored, because the estimate of dead space can be too high by about this much. The
+estimate includes the files in which LevelDB keeps its recent writes."""
 RESERVE_BYTES: Final = 128 << 20
 """The node rejects writes if free disk space falls below this amount or a quarter of the disk, whichever is smaller.
 LevelDB needs the reserve to merge tables, because it deletes the old tables only after writing the new ones."""
-CHECK_EVERY_S: Final = 1.0
+TABLE_CHECK_INTERVAL_S: Final = 1.0
 """How often the node checks whether LevelDB should rewrite its tables."""
-SWEEP_CHANGES: Final = 100
+CHANGES_PER_SWEEP_STEP: Final = 100
 """The number of key changes that one sweep step processes. A step blocks the event loop."""
-COUNT_PAUSE_S: Final = 0.002
+MEASURE_PAUSE_S: Final = 0.002
 """The thread that measures the state pauses this long between steps, to let the event loop run."""
 
 
-class Space:
+class SpaceManager:
     """Manages the quota and the disk space of one node. Use it only on the event loop."""
 
     def __init__(
         self,
         config: NodeConfig,
         storage: NodeStorage,
-        leads: Callable[[], bool],
+        is_leader: Callable[[], bool],
         propose: Callable[[CommandKind, bytes, float | None], Awaitable[Result]],
         submit_as_leader: Callable[[CommandKind, bytes], asyncio.Future[Result]],
         spawn: Spawn,
@@ -74,13 +75,13 @@ class Space:
         Args:
             config: provides the quota and the retention settings.
             storage: the node's state and data directory.
-            leads: returns whether this node is the leader.
+            is_leader: returns whether this node is the leader.
             propose: takes (kind, payload, deadline), proposes that command, and waits until it is applied.
             submit_as_leader: proposes a command that is valid only during this node's current term as leader.
             spawn: starts background tasks.
         """
         self._storage = storage
-        self._is_leader = leads
+        self._is_leader = is_leader
         self._propose = propose
         self._submit_as_leader = submit_as_leader
         self._spawn = spawn
@@ -91,7 +92,7 @@ class Space:
         self._compaction_lock = asyncio.Lock()  # held by `make_room`
         self._next_table_check_at = 0.0  # monotonic time
         self._next_early_compaction_bytes = 0  # the state size at which the leader compacts early again
-        self._dead_bytes_after_rewrite = 0
+        self._dead_bytes_after_rewrite = 0  # the dead space that the last rewrite could not reclaim
         self._measured_machine: StateMachine | None = None  # the last state for which a size measurement was started
         self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-space")
         self._is_compacting = self._is_rewriting = self._is_closing = False
@@ -137,7 +138,7 @@ class Space:
         with contextlib.suppress(OSError):  # if the directory has disappeared, the next write will report it
             self._check_disk()
             if now >= self._next_table_check_at:
-                self._next_table_check_at = now + CHECK_EVERY_S
+                self._next_table_check_at = now + TABLE_CHECK_INTERVAL_S
                 self._check_tables()
 
     async def make_room(self, limit: int, keep: int = 1) -> None:
@@ -155,14 +156,14 @@ class Space:
                 await self._finish_sweep()
                 machine = self._storage.machine
                 if not machine.size.known:
-                    await asyncio.sleep(COUNT_PAUSE_S * 10)
+                    await asyncio.sleep(MEASURE_PAUSE_S * 10)
                     continue
                 revision = self._next_target(machine, keep)
                 if machine.size.bytes < limit or revision <= max(machine.compact_revision, 0):
                     break
                 initial_bytes = initial_bytes or machine.size.bytes
                 request = CompactionRequest(revision=revision).SerializeToString()
-                result = await self._propose(CommandKind.COMPACT, request, None)
+                result = await self._propose(CommandKind.COMPACT, request, None)  # no deadline
                 # The refusal "already compacted" is harmless.
                 if isinstance(result, Refusal) and result.code is not RefusalCode.COMPACTED:
                     break
@@ -176,7 +177,7 @@ class Space:
             )
 
     def _next_target(self, machine: StateMachine, keep: int) -> int:
-        """Return the next revision to compact to. A result <= `machine.compact_revision` means that there is none."""
+        """Return the next revision to compact to. If there is none, the result is <= `machine.compact_revision`."""
         if self._auto_compaction is not None:
             return min(self._auto_compaction.compactable(time.monotonic(), machine.revision), machine.revision - keep)
         first, last = max(machine.compact_revision, 1), machine.revision - keep
@@ -186,9 +187,9 @@ class Space:
         """Finish the sweep now instead of in the background, because a write is waiting for the space."""
         while self._storage.machine.sweeping:
             try:
-                self._storage.machine.sweep(SWEEP_CHANGES)
-            except Exception as fault:  # noqa: BLE001 - the state could not be written, or read
-                self._storage.exit_fatal(fault)
+                self._storage.machine.sweep(CHANGES_PER_SWEEP_STEP)
+            except Exception as error:  # noqa: BLE001 - the state could not be written, or read
+                self._storage.exit_fatal(error)
             await asyncio.sleep(0)
 
     async def _compact_early(self) -> None:
@@ -221,7 +222,8 @@ class Space:
         A state normally records its own size, but older raftkv versions did not maintain that record.
         """
         view = self._storage.state.view()  # a read-only snapshot of the database
-        set_counted_size = machine.size.begin_count()  # this callback also adds any growth since `view` was taken
+        # `set_counted_size` stores the result, plus any growth of the state since `view` was taken.
+        set_counted_size = machine.size.begin_count()
 
         def count() -> int | None:
             try:
@@ -232,7 +234,7 @@ class Space:
                     except StopIteration as stop:
                         size: int = stop.value
                         return size
-                    time.sleep(COUNT_PAUSE_S)
+                    time.sleep(MEASURE_PAUSE_S)
                 return None
             finally:
                 view.close()
@@ -240,8 +242,8 @@ class Space:
         async def count_in_thread() -> None:
             try:
                 size = await asyncio.wrap_future(self._executor.submit(count))
-            except Exception as fault:  # noqa: BLE001 - the state could not be read
-                self._storage.exit_fatal(fault)
+            except Exception as error:  # noqa: BLE001 - the state could not be read
+                self._storage.exit_fatal(error)
                 return
             if size is not None:
                 set_counted_size(size)
@@ -278,8 +280,8 @@ class Space:
         try:
             await self.defragment()
             self._dead_bytes_after_rewrite = max(0, storage.state.size_bytes() - storage.machine.size.bytes)
-        except Exception as fault:  # noqa: BLE001 - the state could not be written
-            storage.exit_fatal(fault)
+        except Exception as error:  # noqa: BLE001 - the state could not be written
+            storage.exit_fatal(error)
         finally:
             self._is_rewriting = False
 
@@ -288,5 +290,5 @@ class Space:
         storage = self._storage
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
-        # Rewrite one key range at a time.
+        # `store_split_keys` divides the database into key ranges, which are rewritten one at a time.
         await asyncio.to_thread(storage.state.compact, storage.machine.store_split_keys())

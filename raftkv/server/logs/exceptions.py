@@ -37,27 +37,29 @@ _SAFE_MESSAGE_TYPES: Final = (
 _ExceptionFields = dict[str, Any]  # the log fields that describe one exception
 
 
-def has_safe_message(fault: BaseException) -> bool:
+def has_safe_message(error: BaseException) -> bool:
     """Return whether the exception's message is certain to contain no client data."""
-    return isinstance(fault, _SAFE_MESSAGE_TYPES) or any(
-        kind.__module__.startswith(_MODULE_PREFIX) for kind in type(fault).__mro__
+    return isinstance(error, _SAFE_MESSAGE_TYPES) or any(
+        kind.__module__.startswith(_MODULE_PREFIX) for kind in type(error).__mro__
     )
 
 
-def text_of(fault: BaseException) -> str:
+def text_of(error: BaseException) -> str:
     """Return the exception's message if it is safe to log, and otherwise a placeholder that gives its length."""
-    text = " ".join(str(fault).split())
-    if isinstance(fault, BaseExceptionGroup):
-        return f"errors: {len(fault.exceptions)}"
-    if not text or has_safe_message(fault):
+    text = " ".join(str(error).split())
+    if isinstance(error, BaseExceptionGroup):
+        return f"errors: {len(error.exceptions)}"
+    if not text or has_safe_message(error):
         return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}... ({len(text)} characters)"
     return f"({len(text)}-character message omitted because it may contain client data)"
 
 
-def location_of(fault: BaseException) -> str:
+def location_of(error: BaseException) -> str:
     """Return "file:line function" for the innermost raftkv frame. Fall back to the innermost frame overall."""
-    frames = [(frame, line) for frame, line in walk_tb(fault.__traceback__)]
-    raftkv_frames = [entry for entry in frames if entry[0].f_globals.get("__name__", "").startswith(_MODULE_PREFIX)]
+    frames = [(frame, line) for frame, line in walk_tb(error.__traceback__)]
+    raftkv_frames = [
+        (frame, line) for frame, line in frames if frame.f_globals.get("__name__", "").startswith(_MODULE_PREFIX)
+    ]
     return _format_location(*(raftkv_frames or frames)[-1]) if frames else ""
 
 
@@ -67,32 +69,32 @@ def _format_location(frame: FrameType, line: int) -> str:
     return f"{name}:{line} {frame.f_code.co_name}"
 
 
-def describe_exception(fault: BaseException) -> list[_ExceptionFields]:
-    """Return the log fields for the exception and for each of its causes, starting with `fault` itself."""
-    return [_describe(exception, role) for exception, role in _with_causes(fault)]
+def describe_exception(error: BaseException) -> list[_ExceptionFields]:
+    """Return the log fields for the exception and for each of its causes, starting with `error` itself."""
+    return [_describe(exception, role) for exception, role in _with_causes(error)]
 
 
-def _describe(fault: BaseException, role: str) -> _ExceptionFields:
+def _describe(error: BaseException, role: str) -> _ExceptionFields:
     frames = [
         {"filename": frame.f_code.co_filename, "lineno": line, "name": frame.f_code.co_name}
-        for frame, line in walk_tb(fault.__traceback__)
+        for frame, line in walk_tb(error.__traceback__)
     ]
-    fields: _ExceptionFields = {"exc_type": type(fault).__name__, "exc_value": text_of(fault)}
+    fields: _ExceptionFields = {"exc_type": type(error).__name__, "exc_value": text_of(error)}
     if role:
         fields["role"] = role
     return {**fields, "frames": frames[-FRAMES_MAX:]}
 
 
-def _with_causes(fault: BaseException) -> Iterator[tuple[BaseException, str]]:
-    """Yield (exception, role) for `fault` and the exceptions chained to it or grouped in it. The roles are:
+def _with_causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
+    """Yield (exception, role) for `error` and the exceptions chained to it or grouped in it. The roles are:
 
-    ""        `fault` itself
+    ""        `error` itself
     cause     the `__cause__` of another exception
     before    the `__context__` of another exception
     member    a member of an exception group
     """
     seen: set[int] = set()
-    queue = [(fault, "")]
+    queue = [(error, "")]
     while queue and len(seen) < FAULTS_MAX:
         exception, role = queue.pop(0)
         if id(exception) in seen:
@@ -121,9 +123,9 @@ def add_exception_fields(_logger: object, _method: str, event: EventDict) -> Eve
     exc_info = event.pop("exc_info", None)
     if exc_info is True:
         exc_info = sys.exc_info()
-    fault = exc_info[1] if isinstance(exc_info, tuple) else exc_info
-    if isinstance(fault, BaseException):
-        event["exception"] = describe_exception(fault)
+    error = exc_info[1] if isinstance(exc_info, tuple) else exc_info
+    if isinstance(error, BaseException):
+        event["exception"] = describe_exception(error)
     return event
 
 

@@ -24,7 +24,7 @@ QUIET_S: Final = 30.0
 REMIND_S_MAX: Final = 600.0
 """The longest interval between reminders. The interval starts at `CHECK_S` and doubles."""
 COMBINATIONS_MAX: Final = 8
-"""At most this many distinct combinations are logged immediately. Any others wait for the next reminder."""
+"""At most this many distinct combinations of field values are logged immediately. Others wait for a reminder."""
 
 
 class Repeated:
@@ -65,7 +65,7 @@ class Repeated:
     def add(self, **fields: object) -> None:
         """Record an occurrence of the problem, and log it if its combination of fields is new."""
         loop = asyncio.get_running_loop()
-        # A restart within one process replaces the event loop and loses the timer.
+        # A node can restart without exiting its process. It then has a new event loop, and the old timer is lost.
         if loop is not self._loop:
             self._loop = loop
             self._reset()

@@ -27,14 +27,14 @@ class SlowLog:
         self._slow_applies = Repeated(log, "apply_slow", distinct_by=())
         self._slow_writes = Repeated(log, "disk_slow", distinct_by=())
 
-    def applied(self, seconds: float, applies: Sequence[Apply]) -> None:
-        """Log a slow apply. The caller has already checked that `seconds` exceeds `APPLY_SLOW_S`."""
+    def record_apply(self, seconds: float, applies: Sequence[Apply]) -> None:
+        """Log a slow apply of entries (one per `Apply`). Call this only if `seconds` exceeds `APPLY_SLOW_S`."""
         size = sum(len(apply.entry.data) for apply in applies)
         self._slow_applies.add(
             index=applies[-1].entry.index, entries=len(applies), bytes=size, took_ms=round(seconds * 1000)
         )
 
-    def wrote(self, seconds: float) -> None:
+    def record_write(self, seconds: float) -> None:
         """Log a slow write, if any. `seconds` is the duration of the longest write since the previous call."""
         if seconds > DISK_SLOW_S:
             self._slow_writes.add(took_ms=round(seconds * 1000))

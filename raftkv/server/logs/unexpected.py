@@ -1,7 +1,7 @@
 """Logs unexpected errors under an error id, which is also sent to the client.
 
-The id is a hash of the exception's type and source location, so all occurrences of an error share one id. The id
-therefore appears in the log even if rate limiting suppresses some occurrences.
+The id is a hash of the exception's type and source location, so all occurrences of an error share one id. Even if
+rate limiting suppresses the line for a client's error, that id can be found in the line for an earlier occurrence.
 """
 
 from __future__ import annotations
@@ -22,24 +22,24 @@ _log = structlog.get_logger()
 _repeated: dict[str, Repeated] = {}  # the rate-limited logger for each error id
 
 
-def log_error(fault: Exception, method: str, request_bytes: int | None) -> str:
+def log_error(error: Exception, method: str, request_bytes: int | None) -> str:
     """Log an error. If the same error occurs often, one line may stand for several occurrences.
 
     Args:
-        fault: the error.
+        error: the error.
         method: the RPC in which it occurred.
         request_bytes: the size of the request, if it is known.
     Returns:
         The error's id.
     """
     internal_errors[method] += 1
-    location = location_of(fault)
-    error_id = hashlib.blake2b(f"{type(fault).__name__} {location}".encode(), digest_size=4).hexdigest()
+    location = location_of(error)
+    error_id = hashlib.blake2b(f"{type(error).__name__} {location}".encode(), digest_size=4).hexdigest()
     if error_id not in _repeated:
         # The first occurrence in each method bypasses the rate limit.
         _repeated[error_id] = Repeated(_log, "internal_error", distinct_by=("method",), level=logging.ERROR)
     size_field = {} if request_bytes is None else {"request_bytes": request_bytes}
     _repeated[error_id].add(
-        error_id=error_id, method=method, error=type(fault).__name__, place=location, **size_field, exc_info=fault
+        error_id=error_id, method=method, error=type(error).__name__, place=location, **size_field, exc_info=error
     )
     return error_id

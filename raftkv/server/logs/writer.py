@@ -4,13 +4,16 @@
 
 Lines are human-readable on a terminal, and JSON objects otherwise. A logging call only appends to the queue, so a
 paused terminal or an unread pipe blocks only the writer thread. Lines that do not fit into the queue are dropped and
-counted, and the count is logged when writing resumes. In etcd, blocked logging has caused reads to hang.
+counted, and the count is logged when writing resumes. Blocking is a real risk: in etcd, a blocked log has made reads
+hang.
 
 These fields have the same meaning in every line: ts, level, event, node, term, index, peer, name, address, reason,
 since and count. Event names are short and in snake_case.
 
-Logs never contain clients' keys or values, because that data may be confidential. The `exceptions`
-module sanitizes exceptions, and `watch_loop` sanitizes asyncio's error reports. No line exceeds `LINE_BYTES_MAX`.
+Logs never contain clients' keys or values, because that data may be confidential. The `exceptions` module removes such
+data from exceptions, and `watch_loop` removes it from asyncio's error reports.
+
+No line exceeds `LINE_BYTES_MAX`.
 """
 
 from __future__ import annotations
@@ -99,8 +102,8 @@ class LogWriter:
     def _write(self, event: EventDict) -> None:
         try:
             line = self._encode_within_limit(event)
-        except Exception as fault:  # noqa: BLE001 - a value that cannot be encoded must not end the thread
-            line = f"log line lost: {type(fault).__name__} in event {event.get('event')!r}\n".encode()
+        except Exception as error:  # noqa: BLE001 - a value that cannot be encoded must not end the thread
+            line = f"log line lost: {type(error).__name__} in event {event.get('event')!r}\n".encode()
         try:
             while line:
                 try:
@@ -175,7 +178,7 @@ def setup(config: NodeConfig) -> LogWriter:
 
     def to_queue(logger: object, method: str, event: EventDict) -> tuple[tuple[EventDict], dict[str, Any]]:
         event.setdefault("node", config.name)
-        return (event,), {}
+        return (event,), {}  # the arguments with which structlog calls `_QueueLogger`
 
     level = getattr(logging, config.log_level.upper())
     structlog.configure(
@@ -200,13 +203,14 @@ def setup(config: NodeConfig) -> LogWriter:
 
     root = logging.getLogger()
     root.handlers[:] = [_StdlibHandler(writer, add_common_fields)]
+    # Libraries log only warnings and errors. At the debug level, their info lines are included too.
     root.setLevel(max(level, logging.WARNING) if level > logging.DEBUG else logging.INFO)
     logging.captureWarnings(True)
-    threading.excepthook = _on_thread_fault
+    threading.excepthook = _on_thread_exception
     return writer
 
 
-def _on_thread_fault(hook_args: threading.ExceptHookArgs) -> None:
+def _on_thread_exception(hook_args: threading.ExceptHookArgs) -> None:
     thread = hook_args.thread.name if hook_args.thread else None
     structlog.get_logger().error("internal_error", thread=thread, exc_info=hook_args.exc_value)
 
@@ -214,7 +218,7 @@ def _on_thread_fault(hook_args: threading.ExceptHookArgs) -> None:
 def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Log errors from the loop's callbacks and unawaited tasks, in the same form as other internal errors."""
 
-    def on_fault(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    def on_exception(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         task = context.get("task") or context.get("future")
         structlog.get_logger().error(
             "internal_error",
@@ -223,7 +227,7 @@ def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
             exc_info=context.get("exception"),
         )
 
-    loop.set_exception_handler(on_fault)
+    loop.set_exception_handler(on_exception)
 
 
 def flush() -> None:

@@ -60,10 +60,10 @@ LEARNERS_MAX: Final = 1
 The limit excludes *joining* members, which become voters automatically once they have caught up.
 """
 
-IN_SYNC_SHARE: Final = 0.9
+IN_SYNC_FRACTION: Final = 0.9
 """The fraction of the committed log that a learner must have before it can be promoted manually, as in etcd."""
 
-# The pattern forbids a path, user info and a query. `urlsplit` would miss the empty query in "http://host:2380?".
+# The pattern forbids a path, user info and a query. `urlsplit` alone would accept "http://host:2380?".
 _PEER_URL = re.compile(r"https?://[\w.:%\[\]-]+")
 
 ChangeHandler = Callable[[bytes, float | None], Awaitable[bytes]]
@@ -133,7 +133,7 @@ class MemberChanges:
         if request.name and any(member.name == request.name for member in members):
             raise InvalidField("name", f"a member named {request.name} already exists")
         if len(members) >= MEMBERS_MAX:
-            raise InvalidField("", f"a cluster can have at most {MEMBERS_MAX} members")
+            raise InvalidField(field="", problem=f"a cluster can have at most {MEMBERS_MAX} members")
         if request.isLearner and len(set(node.conf.learners) - set(node.conf.joining)) >= LEARNERS_MAX:
             raise TooManyLearners
         new_member_id = secrets.randbelow(NODE_ID_MAX) + 1
@@ -172,7 +172,7 @@ class MemberChanges:
             CommandKind.MEMBER_ATTR, attributes.SerializeToString(deterministic=True), deadline
         )
         if isinstance(result, Refusal):
-            raise Refused(result)
+            raise Refused(result)  # the state machine has rejected the command
         response = MemberUpdateResponse(members=members_to_wire(self._node))
         fill_header(self._node, response.header)
         return response.SerializeToString()
@@ -184,7 +184,7 @@ class MemberChanges:
         if not self._require_member(member_id).is_learner:
             raise NotALearner
         progress = node.peer_progress().get(member_id)
-        if progress is None or not progress.active or progress.match < node.status().commit * IN_SYNC_SHARE:
+        if progress is None or not progress.active or progress.match < node.status().commit * IN_SYNC_FRACTION:
             raise LearnerNotReady
         await self._propose(ConfChangeKind.ADD_VOTER, member_id, deadline)
         response = MemberPromoteResponse(members=members_to_wire(node))
@@ -207,8 +207,8 @@ class MemberChanges:
                     "wait until it becomes a voter, or remove it first"
                 )
             progress = node.peer_progress().get(member_id)
-            # Refuse to replace a healthy voter. An empty `standing` means that the member's votes count.
-            # `progress` is None for the leader itself.
+            # Refuse to replace a healthy voter. `standing` is the reason why a member's votes are ignored, so it is
+            # empty for a healthy voter. `progress` is None if the member is the leader itself.
             if not member.standing and (progress is None or (progress.active and progress.on_record)):
                 raise NotReplaceable(
                     f"{_name_of(member)} still uses the store on record, so there is nothing to replace"
@@ -222,12 +222,12 @@ class MemberChanges:
         """Make sure that this node leads and has applied all earlier changes."""
         try:
             await self._node.read_barrier(deadline)
-        except RequestTimeout as fault:
-            raise RequestTimeout(fault.kind, executed="no") from fault
+        except RequestTimeout as error:
+            raise RequestTimeout(error.kind, executed="no") from error
         if self._node.leader != self._node.node_id:
             raise NotLeader(self._node.leader)
-        # `founders` is empty once the cluster has formed. A formed cluster lacks store records only if a member's
-        # version is too old to support them.
+        # `conf.founders` is empty once the cluster has finished bootstrapping. By then `conf.stores` holds the voters'
+        # stores, unless a member's version is too old to support such records.
         if not self._node.conf.stores and not self._node.conf.founders:
             raise WrongVersion("a member runs an older version of raftkv: upgrade all nodes before changing members")
 
@@ -272,10 +272,10 @@ class MemberChanges:
             context = context_with_command(command, attributes.SerializeToString(deterministic=True))
         try:
             await self._node.change_conf(ConfChange(((kind, member_id),), context), deadline)
-        except InvalidConfChange as fault:
-            raise self._no_majority_error(fault) from fault
+        except InvalidConfChange as error:
+            raise self._no_majority_error(error) from error
 
-    def _no_majority_error(self, fault: InvalidConfChange) -> NoMajority:
+    def _no_majority_error(self, error: InvalidConfChange) -> NoMajority:
         """Return the error for a change that would lose the quorum, naming the voters that are unavailable."""
         progress = self._node.peer_progress()
         unavailable_voters = [
@@ -286,9 +286,9 @@ class MemberChanges:
             and not (follower.active and follower.on_record)
         ]
         if not unavailable_voters:
-            return NoMajority(str(fault))
+            return NoMajority(str(error))
         reason = f"no majority would answer: {', '.join(map(_name_of, unavailable_voters))} cannot be counted on"
-        # `Unhealthy` means that these voters went down. A voter without client URLs has never started.
+        # Return `Unhealthy` only if all these voters have run before. A voter has client URLs once it has started.
         return Unhealthy(reason) if all(member.client_urls for member in unavailable_voters) else NoMajority(reason)
 
 

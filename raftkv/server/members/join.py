@@ -29,7 +29,7 @@ from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial  # a function that takes (address, connect timeout) and opens a connection
 from raftkv.rpc.trailers import ERROR_TRAILER
 from raftkv.server.config import NodeConfig, address_of
-from raftkv.server.disk.node_storage import Joined
+from raftkv.server.disk.node_storage import JoinInfo
 from raftkv.server.errors import RequestError
 from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.logs.repeated import Repeated
@@ -42,7 +42,7 @@ MEMBERS_PATH: Final = "/raftkv.v1.Peer/Members"
 """A node that does not know its cluster id yet calls this peer-port method to list the members."""
 # Methods on the client port.
 _MEMBER_LIST_PATH, _MEMBER_ADD_PATH = "/raftkv.v1.Cluster/MemberList", "/raftkv.v1.Cluster/MemberAdd"
-ANSWER_MAX_S = 15.0
+CALL_TIMEOUT_S = 15.0
 """The timeout for one call to another node."""
 READ_BARRIER_TIMEOUT_S = 2.0
 """A member performs a linearizable read before it returns the member list. If the read takes longer than this, the
@@ -62,7 +62,7 @@ class JoinRefused(Exception):
     """The cluster has permanently rejected this node. The message gives the reason."""
 
 
-async def join(config: NodeConfig, tls: NodeTls) -> Joined:
+async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
     """Become a member of a running cluster, however long that takes.
 
     Raises:
@@ -82,9 +82,10 @@ async def join(config: NodeConfig, tls: NodeTls) -> Joined:
                 if config.join:
                     return await _ask_to_be_added(config, tls.dial_client_port, address)
                 return await _join_as_existing_member(config, tls.dial_peer, address)
-            except CallStatus as status:
+            except CallStatus as status:  # the call ended with a gRPC error
                 if status.code is grpc.StatusCode.UNIMPLEMENTED and config.join:
                     raise JoinRefused(f"{address} is not a node's client address; is it the peer port?") from status
+                # The cluster returns one of these errors if the caller has not authenticated as root.
                 if dict(status.trailers).get(ERROR_TRAILER) in ("USER_NAME_EMPTY", "PERMISSION_DENIED"):
                     raise JoinRefused(
                         f"the cluster at {address} has authentication enabled, so root must add this node: "
@@ -94,8 +95,8 @@ async def join(config: NodeConfig, tls: NodeTls) -> Joined:
                 if status.code in _PERMANENT_ERROR_CODES:
                     raise JoinRefused(f"{address} refused to let this node join: {status.reason}") from status
                 failures.add(address=address, reason=status.reason)
-            except OSError as fault:  # includes timeouts and failed DNS lookups
-                failures.add(address=address, reason=reason_of(fault))
+            except OSError as error:  # includes timeouts and failed DNS lookups
+                failures.add(address=address, reason=reason_of(error))
         await asyncio.sleep(RETRY_S)
 
 
@@ -104,7 +105,7 @@ def _contact_addresses(config: NodeConfig) -> Sequence[str]:
     return config.join.split(",") if config.join else tuple(config.peers.values())
 
 
-async def _ask_to_be_added(config: NodeConfig, dial: Dial, address: str) -> Joined:
+async def _ask_to_be_added(config: NodeConfig, dial: Dial, address: str) -> JoinInfo:
     request = MemberListRequest(linearizable=True)
     member_list = MemberListResponse.FromString(
         await call_node(dial, address, _MEMBER_LIST_PATH, request.SerializeToString())
@@ -119,7 +120,7 @@ async def _ask_to_be_added(config: NodeConfig, dial: Dial, address: str) -> Join
     return _join_result(config, member_list.header.cluster_id, own_entry.ID, member_list.members)
 
 
-async def _join_as_existing_member(config: NodeConfig, dial: Dial, address: str) -> Joined:
+async def _join_as_existing_member(config: NodeConfig, dial: Dial, address: str) -> JoinInfo:
     # The read must be linearizable. A lagging member might not list this node yet, or might still list a former member
     # that had the same address.
     request = MemberListRequest(linearizable=True)
@@ -155,13 +156,13 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
     return None
 
 
-def _join_result(config: NodeConfig, cluster_id: int, node_id: int, members: Sequence[Member]) -> Joined:
+def _join_result(config: NodeConfig, cluster_id: int, node_id: int, members: Sequence[Member]) -> JoinInfo:
     members_by_id = {  # member id -> (name, first peer address)
         member.ID: (member.name or (config.name if node_id == member.ID else ""), address_of(url))
         for member in members
         for url in member.peerURLs[:1]
     }
-    return Joined(cluster_id, node_id, members_by_id)
+    return JoinInfo(cluster_id, node_id, members_by_id)
 
 
 class MemberListService:
@@ -172,17 +173,17 @@ class MemberListService:
 
     async def members(self, call: Call) -> None:
         """Handle a call to `MEMBERS_PATH`."""
-        raw = await call.read()
+        request_bytes = await call.read()
         node = self._node
         # `conf.founders` is non-empty only during bootstrap.
         if not node.conf.members() or node.conf.founders:
             raise CallStatus(grpc.StatusCode.UNAVAILABLE, "the cluster is still being formed")
         try:
-            if MemberListRequest.FromString(raw or b"").linearizable:
+            if MemberListRequest.FromString(request_bytes or b"").linearizable:
                 await node.read_barrier(asyncio.get_running_loop().time() + READ_BARRIER_TIMEOUT_S)
-        except (DecodeError, RequestError) as fault:
-            error = status_for_error(fault, method="Members", mutates=False)
-            raise CallStatus(error.code, error.text, error.trailers) from None
+        except (DecodeError, RequestError) as error:
+            status = status_for_error(error, method="Members", mutates=False)
+            raise CallStatus(status.code, status.text, status.trailers) from None
         response = MemberListResponse(
             members=[
                 Member(ID=member.member_id, name=member.name, peerURLs=member.peer_urls) for member in node.members()
@@ -202,8 +203,8 @@ async def call_node(dial: Dial, address: str, path: str, request: bytes) -> byte
     """
     connection = await dial(address, DIAL_TIMEOUT_S)
     try:
-        async with asyncio.timeout(ANSWER_MAX_S):
-            call = connection.open(path, ())
+        async with asyncio.timeout(CALL_TIMEOUT_S):
+            call = connection.open(path, ())  # no metadata
             call.send(request)
             call.half_close()
             response = await call.read()

@@ -21,7 +21,7 @@ from raftkv.server.peers.link_log import reason_of
 
 RETRY_S = 1.0
 """The pause between two requests."""
-ANSWER_MAX_S = 10.0
+REQUEST_TIMEOUT_S = 10.0
 """The timeout for one request."""
 
 
@@ -37,15 +37,15 @@ async def rejoin(node: NodeApi, store_check: StoreCheck) -> None:
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
     failures = Repeated(log, "rejoin_refused")  # a rate-limited log event
-    while store_check.reason == NOT_ON_RECORD:
+    while store_check.reason == NOT_ON_RECORD:  # `reason` says why this node's votes are ignored
         if node.leader:
             try:
-                deadline = asyncio.get_running_loop().time() + ANSWER_MAX_S
+                deadline = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S
                 await node.ask_leader("MemberReplace", request, deadline)
             except Relayed as error:  # the leader has refused, or has not answered in time
                 failures.add(reason=error.answer.text)
-            except OSError as fault:
-                failures.add(reason=reason_of(fault))
+            except OSError as error:
+                failures.add(reason=reason_of(error))
             else:
                 log.info("rejoining")
         await asyncio.sleep(RETRY_S)

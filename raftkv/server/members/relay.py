@@ -24,7 +24,7 @@ from raftkv.server.peers.links import DIAL_TIMEOUT_S, Peers
 
 CHANGE_PATH: Final = "/raftkv.v1.Peer/ChangeMembers"
 _METHOD_HEADER, _TIMEOUT_HEADER = "raftkv-method", "raftkv-wait-ms"  # gRPC metadata keys
-WAIT_MS_MAX = 600_000
+TIMEOUT_MS_MAX = 600_000
 """The leader caps the timeout of a forwarded request at this value."""
 
 
@@ -53,22 +53,27 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
             call.send(request)
             call.half_close()
             response = await call.read()
-    except CallStatus as status:
+    except CallStatus as status:  # the call ended with a gRPC error
         raise Relayed(ErrorStatus.relayed(status.code, status.reason, status.trailers)) from status
-    except TimeoutError as fault:
-        raise Relayed(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", ())) from fault
+    except TimeoutError as error:
+        raise _timeout_error() from error
     finally:
         connection.abort("the call has ended")
     if response is None:  # the outcome is unknown, so report it as a timeout
-        raise Relayed(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", ()))
+        raise _timeout_error()
     return response
+
+
+def _timeout_error() -> Relayed:
+    return Relayed(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", trailers=()))
 
 
 async def cluster_at(dial: Dial, address: str) -> int:
     """Return the cluster id of the node at a peer address, or 0 if it is unreachable or has no cluster."""
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
-            return MemberListResponse.FromString(await call_node(dial, address, MEMBERS_PATH, b"")).header.cluster_id
+            response = await call_node(dial, address, MEMBERS_PATH, request=b"")
+            return MemberListResponse.FromString(response).header.cluster_id
     except (CallStatus, OSError, DecodeError):
         return 0
 
@@ -90,11 +95,11 @@ class MemberChangeService:
                 grpc.StatusCode.INVALID_ARGUMENT, f"{_METHOD_HEADER}, {_TIMEOUT_HEADER}: missing or invalid"
             )
         request = await call.read()
-        deadline = asyncio.get_running_loop().time() + min(int(timeout_ms_text), WAIT_MS_MAX) / 1000
+        deadline = asyncio.get_running_loop().time() + min(int(timeout_ms_text), TIMEOUT_MS_MAX) / 1000
         try:
             response = await handler(request or b"", deadline)
-        except Exception as fault:  # noqa: BLE001 - every error is relayed to the original client
-            error = status_for_error(fault, method=call.headers[_METHOD_HEADER], mutates=True)
-            raise CallStatus(error.code, error.text, error.trailers) from None
+        except Exception as error:  # noqa: BLE001 - every error is relayed to the original client
+            status = status_for_error(error, method=call.headers[_METHOD_HEADER], mutates=True)
+            raise CallStatus(status.code, status.text, status.trailers) from None
         call.accept()  # sends the response headers
         call.send(response)

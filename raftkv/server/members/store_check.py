@@ -4,8 +4,8 @@ A *store* is a data directory with a unique id. The Raft membership records each
 record* while it uses that store. A member whose disk was replaced or rolled back has a different store. It still
 replicates the log, but its votes are ignored until it is readmitted; see `raftkv.raft.stores`.
 
-Nodes learn each other's stores from the *greeting*, the handshake that opens every peer stream. Mismatches appear in
-log messages, the health service and the member list.
+Nodes learn each other's stores from the *greeting*, the handshake that opens every peer stream. A store that is not on
+record is reported in log messages, the health service and the member list.
 
 A greeting also states the sender's *feature level*: the newest log entry format it supports. Ours is `LEVEL`.
 """
@@ -56,8 +56,9 @@ class StoreCheck:
         self._peer_feature_levels: dict[NodeId, int] = {}  # the level in each peer's last greeting
         self._refused_by: set[NodeId] = set()  # peers that have rejected this node as a non-member
         self._conflicting_store_id: StoreId = 0
-        """A different store id that a peer has recorded for this node, or 0. A node with an empty disk has no records,
-        so it relies on its peers' records."""
+        """The store id that a peer has recorded for this node, if it differs from this node's actual id; otherwise 0.
+
+        A node with an empty disk has no records of its own, so only a peer can tell it that it is not on record."""
         self.reason = ""
         """The reason why this node's votes and acknowledgements are ignored, or "" if they count."""
         self.on_votes_ignored: Callable[[], object] = lambda: None
@@ -72,8 +73,8 @@ class StoreCheck:
             term=raft.term,
             last=raft.log.durable,  # the last log index on disk
             blank=not raft.conf.members(),  # true if this node has not received any membership yet
-            recorded=recorded_store_id,
-            recorded_last=recorded_last_index,
+            recorded=recorded_store_id,  # the store id that this node has on record for the peer
+            recorded_last=recorded_last_index,  # the index that the peer's log is known to have reached
             address=self._config.advertise_peer,
         )
 
@@ -81,7 +82,7 @@ class StoreCheck:
         """Process the greeting of a new stream from `sender`. Return a reason to reject the stream, or "" to accept."""
         raft = self._raft
         self._peer_feature_levels[sender] = greeting.level
-        # Users, roles and quotas (*restrictions*) in the state machine require at least `RESTRICTIONS_LEVEL`.
+        # *Restrictions* are users, roles and quotas. Once a cluster has had any, all nodes need `RESTRICTIONS_LEVEL`.
         if greeting.level < RESTRICTIONS_LEVEL and self._storage.machine.has_had_restrictions:
             return (
                 "this cluster has users, roles or quotas, which this node's version would ignore: start the node with "
@@ -102,7 +103,8 @@ class StoreCheck:
             # The sender's store has lost entries. Reconnect, so that the sender learns this from a new greeting.
             self._peers.redial(sender)
         self._on_address(sender, greeting.address)
-        # The store `recorded` once had entries up to `recorded_last`. If its log is shorter now, the store is lost.
+        # The sender knows that the store `greeting.recorded` once had entries up to `greeting.recorded_last`. If that
+        # is this node's store, and its log is shorter, then this node has lost entries.
         if greeting.recorded == raft.store.id and greeting.recorded_last > raft.log.durable:
             self._renew_store(sender)
         elif greeting.recorded and not raft.store_records:  # this node has no record yet, but the sender has one
@@ -122,7 +124,7 @@ class StoreCheck:
         raft = self._raft
         structlog.get_logger().error("store_lost", peer=f"{sender:x}", has=raft.log.durable)
         raft.adopt_store(self._storage.renew_store())
-        self._peers.redial()
+        self._peers.redial()  # reconnect to all peers, so that they learn the new id
 
     @property
     def feature_level(self) -> int:
@@ -130,11 +132,11 @@ class StoreCheck:
         peer_ids = set(self._raft.conf.members()) - {self._raft.node_id}
         return min([LEVEL, *(self._peer_feature_levels.get(member, 0) for member in peer_ids)])
 
-    def has_seen(self, member: NodeId) -> bool:
+    def has_started(self, member: NodeId) -> bool:
         """Return whether the member has been started, as far as this node knows."""
         return member in self._peer_stores or member == self._raft.node_id
 
-    def reason_of(self, member: NodeId) -> str:
+    def reason_votes_ignored(self, member: NodeId) -> str:
         """Return the reason why a member's votes and acknowledgements are ignored, or "" if they count."""
         raft = self._raft
         if member == raft.node_id:
@@ -154,8 +156,8 @@ class StoreCheck:
             votes_are_ignored = raft.conf.is_voter(raft.node_id) and not raft.on_record and not raft.reunion
         else:
             votes_are_ignored = self._conflicting_store_id != 0
-        # A rejection alone does not prove removal, because a lagging peer may not know about this node yet. This node
-        # is still a member as long as a leader is in contact with it.
+        # A peer that rejects this node's stream may merely be lagging, and not know about this node yet. So this node
+        # considers itself removed only if no leader is in contact with it either.
         is_removed = bool(self._refused_by) and not raft.leader
         reason = NOT_A_MEMBER if is_removed else NOT_ON_RECORD if votes_are_ignored else ""
         if reason == self.reason:

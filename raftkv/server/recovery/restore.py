@@ -4,7 +4,8 @@
 its majority. The operator runs the chosen operation once for each node of the new cluster. Given the same source,
 members and `bump_revision`, all nodes start with the same state.
 
-A state's *head* (`StateHeader`) holds its revision and the index and term of its last applied entry.
+The *state* is the state machine's database. Its *head* (`StateHeader`) holds its revision and the index and term of its
+last applied entry.
 """
 
 from __future__ import annotations
@@ -163,13 +164,13 @@ class BackupStatus:
     """The size of the file in bytes."""
 
 
-def restore(file: Path, config: RestoreConfig, show: ShowProgress | None = None) -> Restored:
+def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | None = None) -> Restored:
     """Create one node's data directory from a backup. The directory is durable on return.
 
     Args:
         file: the backup.
         config: describes the node that will use the directory.
-        show: a callback that reports the progress of reading the file.
+        show_progress: a callback that reports the progress of reading the file.
     Raises:
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
@@ -182,11 +183,11 @@ def restore(file: Path, config: RestoreConfig, show: ShowProgress | None = None)
             raise SnapshotFailed(
                 f"{file}: claims to be at index {backup.meta.index}, but its state is at {old_head.applied_index}"
             )
-        new_head = renew(state, config.bump_revision)
+        new_head = renew(state, config.bump_revision)  # adds `bump_revision` to the revision, index and term
         heads.extend((old_head, new_head))
         return new_head.applied_index, new_head.applied_term
 
-    with _as_restore_failed(file, config.data_dir), open_backup(file, show) as backup:
+    with _as_restore_failed(file, config.data_dir), open_backup(file, show_progress) as backup:
         restore_data_dir(config.data_dir, backup, config.identity, config.conf, renew_state)
     old_head, new_head = heads
     return Restored(config.identity.cluster_id, config.identity.node_id, new_head.revision, old_head.revision)
@@ -211,6 +212,7 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
                 f"{config.data_dir}: must be outside the surviving directories, which must remain unchanged"
             )
     with _as_restore_failed(directories[0], config.data_dir), new_data_dir(config.data_dir) as staging_dir:
+        # `new_data_dir` renames `staging_dir` to the data directory if this block succeeds.
         old_cluster = recover_state(directories, staging_dir, FIRST_STATE_NAME)
         if old_cluster.damage and not config.salvage:
             raise RestoreFailed(
@@ -226,7 +228,7 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
             return heads[0].applied_index, heads[0].applied_term
 
         create_log(staging_dir, restore_config.identity, restore_config.conf, renew_state)
-        # The node must be able to open the new directory even if root ran the recovery.
+        # Give the new directory the old one's owner, so that the node can open it even if root ran the recovery.
         copy_owner(staging_dir, old_cluster.path)
     restored = Restored(
         restore_config.identity.cluster_id, restore_config.identity.node_id, heads[0].revision, old_cluster.revision
@@ -248,17 +250,17 @@ def _as_restore_failed(source: Path, data_dir: Path) -> Iterator[None]:
         raise RestoreFailed(str(error)) from error
 
 
-def inspect(file: Path, show: ShowProgress | None = None) -> BackupStatus:
+def inspect(file: Path, show_progress: ShowProgress | None = None) -> BackupStatus:
     """Read all of a backup and verify it.
 
     Args:
         file: the backup.
-        show: a callback that reports the progress of reading the file.
+        show_progress: a callback that reports the progress of reading the file.
     Raises:
         RestoreFailed: the file is unreadable, damaged or not a backup.
     """
     try:
-        with open_backup(file, show) as backup:
+        with open_backup(file, show_progress) as backup:
             summary = summarize(chain.from_iterable(backup))
             hash_ = int.from_bytes(backup.digest[:4], "big")
             return BackupStatus(hash_, summary.head.revision, summary.keys, backup.size)

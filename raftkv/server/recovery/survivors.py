@@ -37,7 +37,7 @@ _REPLAY_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class LogPosition:
     """The position of a survivor's last log entry. For an unreadable log, the name is "" and the numbers are 0."""
 
     path: Path
@@ -68,14 +68,14 @@ class Found:
     leases: int
     sessions: int
     alarms: int
-    """How many leases, sessions and alarms exist."""
+    """How many leases, sessions and alarms exist. A session deduplicates a client's retried writes."""
     members: Mapping[str, MemberAttributes]
     """The last published attributes of each member, by name."""
     cluster_size: int
     """How many members the old cluster had, according to the state."""
     majority: bool
     """Whether the directories belong to a majority of the voters. If so, no acknowledged write is missing."""
-    others: Sequence[Position]
+    others: Sequence[LogPosition]
     """The directories that were not used."""
     damage: Sequence[str]
     """A message for each part that could not be read and is therefore missing from the result."""
@@ -92,12 +92,12 @@ class _Candidate:
     damage: list[str] = field(default_factory=list)
 
     @property
-    def position(self) -> Position:
+    def position(self) -> LogPosition:
         log = self.log
         if log is None:
-            return Position(self.survivor.path, "", 0, 0)
+            return LogPosition(self.survivor.path, name="", last_term=0, last_index=0)
         last = log.last_index()
-        return Position(self.survivor.path, log.identity.name, log.term(last), last)
+        return LogPosition(self.survivor.path, log.identity.name, log.term(last), last)
 
 
 def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: str) -> Found:
@@ -134,19 +134,19 @@ def _check_disk_space(survivors: Sequence[Survivor], staging_dir: Path) -> None:
     needed_bytes = 2 * log_bytes + max(survivor.state_bytes() for survivor in survivors) + DISK_RESERVE_BYTES
     free_bytes = shutil.disk_usage(staging_dir).free
     if free_bytes < needed_bytes:
-        fault = f"{free_bytes / 1e6:.0f} MB are free on this disk, but {needed_bytes / 1e6:.0f} MB are needed"
+        problem = f"{free_bytes / 1e6:.0f} MB are free on this disk, but {needed_bytes / 1e6:.0f} MB are needed"
         raise StoreUnusable(
-            staging_dir.parent, fault, "choose a --data-dir on a disk with more free space; nothing was changed"
+            staging_dir.parent, problem, "choose a --data-dir on a disk with more free space; nothing was changed"
         )
 
 
 def _open_candidate(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> _Candidate:
     """Open a survivor's log, or as much of it as can be read."""
-    candidate = _Candidate(survivor, None)
+    candidate = _Candidate(survivor, log=None)
     # The first attempt requires a provably complete log. The second attempt accepts a truncated log.
-    for proven in (True, False):
+    for must_be_complete in (True, False):
         try:
-            candidate.log = survivor.open_log(scratch_dir, proven=proven)
+            candidate.log = survivor.open_log(scratch_dir, proven=must_be_complete)
         except StoreDamaged as error:
             if (text := f"{error.path}: {error.fault}") not in candidate.damage:
                 candidate.damage.append(text)
@@ -163,19 +163,19 @@ def _check_comparable(candidates: Sequence[_Candidate]) -> None:
     path_by_cluster_id: dict[int, Path] = {}
     for candidate in candidates:
         path = candidate.survivor.path
-        # A damaged log cannot be ranked. Skipping it could lose data, because its node's state may contain entries that
-        # no other survivor has.
+        # A damaged log cannot be compared with the others. Skipping its survivor could lose data, because that
+        # survivor's state may contain writes that no other survivor has.
         if candidate.log is None or candidate.damage:
-            fault = f"cannot be compared with the others: {'; '.join(candidate.damage)}"
+            problem = f"cannot be compared with the others: {'; '.join(candidate.damage)}"
             raise StoreUnusable(
-                path, fault, "recover from it alone to see how much data it has, then from the others without it"
+                path, problem, "recover from it alone to see how much data it has, then from the others without it"
             )
         cluster = candidate.log.identity.cluster_id
         path_by_cluster_id.setdefault(cluster, path)
         if len(path_by_cluster_id) > 1:
             first_cluster, first_path = next(iter(path_by_cluster_id.items()))
-            fault = f"belongs to cluster {cluster:x}, but {first_path} belongs to {first_cluster:x}"
-            raise StoreForeign(path, fault, "specify directories from a single cluster")
+            problem = f"belongs to cluster {cluster:x}, but {first_path} belongs to {first_cluster:x}"
+            raise StoreForeign(path, problem, "specify directories from a single cluster")
 
 
 def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: Path) -> Found:
@@ -184,15 +184,15 @@ def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: P
     If the state is damaged but the log was never compacted, the state is rebuilt from the log alone.
     """
     log, survivor = best.log, best.survivor
-    name = survivor.newest_state() if log is None else log.state_name
+    state_name = survivor.newest_state() if log is None else log.state_name
     notes: list[str] = []
     if log is not None and log.last_index() == 0:
         raise StoreUnusable(survivor.path, "this node never had any log entries", "there is nothing to recover")
     try:
-        if name is None:
+        if state_name is None:
             raise StoreDamaged(survivor.path, "contains no state", RECOVERY_ADVICE)
-        survivor.copy_state(name, target)
-        return _replay(best, candidates, target, survivor.path / name, notes)
+        survivor.copy_state(state_name, target)
+        return _replay(best, candidates, target, survivor.path / state_name, notes)
     except StoreDamaged as error:
         if log is None:
             raise StoreDamaged(
@@ -224,12 +224,14 @@ def _replay(
             if first - 1 <= machine.applied_index <= last:
                 commit_index = max(commit_index, log.hard_state.commit)
                 conf_changed = _apply_missing_entries(log, machine)
-            # The state is behind the log or ahead of it. A damaged log may have lost its last entries, so a state that
-            # is ahead needs no second damage report.
+            # Otherwise the applied index is outside the log. If it is before the log's start, always report that. If it
+            # is past the log's end, report that only for an intact log. A damaged log is already listed in `damage`.
             elif machine.applied_index < first or not damage:
-                fault = f"the state is at log index {machine.applied_index}, but the log has entries {first} to {last}"
-                damage.append(f"{source_path}: {fault}")
-        summary = summarize(state.iterate(b"", None))
+                problem = (
+                    f"the state is at log index {machine.applied_index}, but the log has entries {first} to {last}"
+                )
+                damage.append(f"{source_path}: {problem}")
+        summary = summarize(state.iterate(b"", None))  # reads all records; `summary.head` is the state's header
         conf = _membership(machine, log)
         surviving_node_ids = {candidate.log.identity.node_id for candidate in candidates if candidate.log is not None}
         identity = None if log is None else log.identity
@@ -260,7 +262,8 @@ def _replay(
 @contextmanager
 def _opened_state(target: Path, source_path: Path) -> Iterator[StateStore]:
     try:
-        # `reading` makes errors name `source_path` instead of the copy. `filtered` speeds up lookups.
+        # `reading` rewrites errors to name `source_path` instead of the copy. `filtered=CURRENT` keeps a Bloom filter
+        # over the existing keys, which speeds up lookups.
         with reading(target, source_path), closing(StateStore.open(target, create=False, filtered=CURRENT)) as state:
             yield state
     except StateDamaged as error:

@@ -54,12 +54,12 @@ class SnapshotReceiver:
     async def snapshot(self, call: Call) -> None:
         """Receive one snapshot. Cancel any earlier transfer that is still receiving data."""
         sender = self._check_caller(call)
-        call.accept()
+        call.accept()  # sends the response headers
         message = await call.read()
         if message is None:
             return
         header = raft_pb2.SnapshotChunk.FromString(message)  # the first chunk describes the snapshot and has no data
-        # A sender without `lists_blocks` runs raftkv's first release, which would misinterpret keepalives.
+        # Only raftkv's first release omits the flag `lists_blocks`. That release would misinterpret keepalives.
         async with sending_keepalives(call) if header.lists_blocks else contextlib.nullcontext():
             if self._cancellable_transfer is not None:
                 self._cancellable_transfer.cancel()  # its sender has disconnected or is no longer the leader
@@ -67,15 +67,15 @@ class SnapshotReceiver:
             async with self._lock:
                 try:
                     await self._receive(sender, header, call)
-                except SnapshotFailed as fault:
-                    acknowledge(call, raft_pb2.SnapshotAck(error=str(fault)))
-                except NodeFatal as fault:  # this node can no longer trust its disk
-                    self._storage.exit_fatal(fault)
+                except SnapshotFailed as error:
+                    acknowledge(call, raft_pb2.SnapshotAck(error=str(error)))
+                except NodeFatal as error:  # this node can no longer trust its disk
+                    self._storage.exit_fatal(error)
 
     async def _receive(self, sender: NodeId, header: raft_pb2.SnapshotChunk, call: Call) -> None:
         storage = self._storage
-        # A corrupt node restarts with an empty state and keeps the old state as *evidence*. Most blocks of the evidence
-        # are still correct, so the leader need not send them.
+        # A corrupt node restarts with an empty state. It keeps the corrupt state as *evidence* for investigation. Most
+        # blocks of that state are still correct, so reuse them. `open_evidence` returns None if there is no evidence.
         corrupt_state = (
             None if storage.machine.applied_index else await to_thread_uncancellable(open_evidence, storage.directory)
         )
@@ -92,7 +92,8 @@ class SnapshotReceiver:
             # All data has arrived, so a new transfer must wait instead of cancelling this task.
             self._cancellable_transfer = None
         worker = WorkerProcess()
-        # Verify the data and build the state directory. A cancellation kills the worker process.
+        # `snapshot.finish` verifies the data, and calls `worker.build` to build the state directory in another process.
+        # If this task is cancelled, `worker.end` kills that process.
         state_name = await in_stoppable_thread(worker.end, snapshot.finish, worker.build)
         # Our term may have advanced during the transfer. The snapshot is still valid, since it holds only committed
         # state.

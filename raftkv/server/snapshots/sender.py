@@ -1,4 +1,4 @@
-"""Sends snapshots to followers that need compacted log entries.
+"""Sends snapshots to followers that need entries which have been compacted out of the log.
 
 The state is first written to a snapshot file in the *spool*, a directory that caches the latest snapshot. That file
 is reused for later transfers until the log has been compacted past its index.
@@ -70,8 +70,8 @@ class SnapshotSender:
         self._on_sent = on_sent
         self._peers_in_transfer: set[NodeId] = set()
         self._catch_up_indexes: dict[NodeId, Index] = {}
-        """Lists the followers that are receiving a snapshot or catching up afterwards. Each follower still needs the
-        log entries after its index."""
+        """Maps each follower that is receiving a snapshot, or catching up afterwards, to a log index. The follower
+        still needs the entries after that index."""
         self._spool = SnapshotSpool(storage.directory / "snapshots")
         self._spool_lock = asyncio.Lock()
 
@@ -115,8 +115,8 @@ class SnapshotSender:
                 return file
             try:
                 return await self._write_in_worker()
-            except WorkerFailed as fault:
-                structlog.get_logger().warning("snapshot_written_here", reason=str(fault))
+            except WorkerFailed as error:
+                structlog.get_logger().warning("snapshot_written_here", reason=str(error))
             meta, view = self._current_meta(), storage.state.view()  # a point-in-time view
             try:
                 return await to_thread_uncancellable(self._spool.create, view, meta)
@@ -126,11 +126,11 @@ class SnapshotSender:
     async def _write_in_worker(self) -> SnapshotFile:
         """Copy the current state, and let a worker process write a snapshot file from the copy."""
         state, meta = self._storage.state, self._current_meta()
-        # The record at `STATE_KEY` changes with every write, so the worker uses it to check that the copy is at
-        # `meta.index`.
+        # `STATE_KEY` is the key of the state's header record, which changes with every write. The worker uses that
+        # record to check that the copy is at `meta.index`.
         version_record = (STATE_KEY, state.get(STATE_KEY) or b"")
         try:
-            copy = StateCopy(state, self._storage.directory / COPY_NAME)
+            copy = StateCopy(state, self._storage.directory / COPY_NAME)  # a temporary subdirectory
         except OSError as error:
             raise WorkerFailed(str(error)) from error
         worker = WorkerProcess()
@@ -157,9 +157,9 @@ class SnapshotSender:
             ok = True
             seconds = round(time.monotonic() - started_at, 3)
             log.info("snapshot_sent", index=snapshot_index, bytes=file.size, sent_bytes=sent_bytes, seconds=seconds)
-        except (CallStatus, SnapshotFailed, OSError) as fault:  # `CallStatus` is a gRPC error
-            reason = fault.reason if isinstance(fault, CallStatus) else str(fault)
-            log.warning("snapshot_failed", index=snapshot_index, reason=reason or type(fault).__name__)
+        except (CallStatus, SnapshotFailed, OSError) as error:  # `CallStatus` is a gRPC error
+            reason = error.reason if isinstance(error, CallStatus) else str(error)
+            log.warning("snapshot_failed", index=snapshot_index, reason=reason or type(error).__name__)
         finally:
             self._peers_in_transfer.discard(peer)
             self._on_sent(peer, snapshot_index, ok)

@@ -2,7 +2,7 @@
 
 A *block* is a sequence of consecutive records in the snapshot. A transfer has these steps:
 
-1. The sender sends a header. Its flag `lists_blocks` offers a list of the snapshot's blocks.
+1. The sender sends a header. The header's flag `lists_blocks` says that the sender can list the snapshot's blocks.
 2. The receiver asks for that list with the flag `wants_list`, and checks which blocks it already has.
 3. The receiver sends *wants*, which are requests for the byte ranges that it lacks. The sender responds with the data.
    This step repeats until the receiver has every block.
@@ -123,7 +123,7 @@ class OutgoingTransfer:
             await self._read_ack()
             offset = end
         self._call.half_close()
-        if not (await self._read_ack(size / LEGACY_BUILD_BYTES_PER_S)).done:
+        if not (await self._read_ack(extra_s=size / LEGACY_BUILD_BYTES_PER_S)).done:
             raise SnapshotFailed("the receiver did not accept the snapshot")
 
     async def _send(self, chunk: raft_pb2.SnapshotChunk) -> None:
@@ -137,7 +137,7 @@ class OutgoingTransfer:
             raise SnapshotFailed(f"the receiver accepted no data for {SILENCE_S:g} s") from None
 
     async def _read_ack(self, extra_s: float = 0.0) -> raft_pb2.SnapshotAck:
-        """Return the next acknowledgement, skipping keepalives. The receiver may be silent for `extra_s` longer."""
+        """Return the next acknowledgement, skipping keepalives. `extra_s` is added to the timeout `SILENCE_S`."""
         timeout_s = SILENCE_S + extra_s
         while True:
             try:
@@ -150,7 +150,7 @@ class OutgoingTransfer:
             ack = raft_pb2.SnapshotAck.FromString(message)
             if ack.error:
                 raise SnapshotFailed(ack.error)
-            if not ack.working:
+            if not ack.working:  # `working` marks a keepalive
                 return ack
 
 
@@ -227,7 +227,8 @@ async def _receive_missing_blocks(
         AssembledSnapshot.open, data_dir, header.snapshot_id, meta, header.total_bytes, block_list, state
     )
     try:
-        while snapshot.has_more_wants or snapshot.requested_bytes:  # `requested_bytes` counts outstanding bytes
+        # `requested_bytes` counts the bytes that were requested but have not arrived yet.
+        while snapshot.has_more_wants or snapshot.requested_bytes:
             if snapshot.has_more_wants and snapshot.requested_bytes < REQUESTED_BYTES_MIN:
                 if wants := await to_thread_uncancellable(snapshot.next_wants):
                     acknowledge(call, raft_pb2.SnapshotAck(wants=[_want_to_wire(want) for want in wants]))
@@ -235,7 +236,7 @@ async def _receive_missing_blocks(
                 chunk = await _next_chunk(call)
                 await to_thread_uncancellable(snapshot.add, chunk.offset, chunk.data, chunk.crc32c, chunk.recipe)
     finally:
-        snapshot.release()  # the closed file stays on disk
+        snapshot.release()  # closes the snapshot's file, but leaves it on disk
     return snapshot
 
 

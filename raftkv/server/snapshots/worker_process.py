@@ -35,7 +35,7 @@ class WorkerFailed(Exception):
 
 
 class WorkerProcess:
-    """One job in a worker process. `write` and `build` block; another thread may call `end` to cancel the job."""
+    """One job in a worker process. `write` and `build` block, but another thread may call `end`."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -48,8 +48,8 @@ class WorkerProcess:
 
         Args:
             copy: the copy to read.
-            version_record: a (key, value) pair that changes with every database write. It must date from the moment of
-                the copy, because the worker uses it to verify the copy.
+            version_record: the key and value of a record that changes with every database write. Read the value at the
+                moment of the copy: the worker verifies the copy by checking that it contains this value.
             path: the file to write.
             meta: the index, term and membership of the state.
         Raises:
@@ -60,8 +60,8 @@ class WorkerProcess:
         result = self._run(
             "write",
             copy=str(copy.directory),
-            source=str(copy.source),
-            content=asdict(copy.content),
+            source=str(copy.source),  # the directory of the live database
+            content=asdict(copy.content),  # lists the database files that belong to the copy
             mark=[part.hex() for part in version_record],
             path=str(path),
             meta=pack_meta(meta).hex(),
@@ -82,10 +82,11 @@ class WorkerProcess:
         """
         try:
             result = self._run("build", part=str(snapshot_path), directory=str(directory))
-        except WorkerFailed as fault:
+        except WorkerFailed as error:
             if self._process is not None:
-                raise SnapshotFailed(str(fault)) from fault  # the process may have consumed part of the file already
-            structlog.get_logger().warning("snapshot_built_here", reason=str(fault))
+                # The worker has run, and may already have destroyed part of the file, so do not retry here.
+                raise SnapshotFailed(str(error)) from error
+            structlog.get_logger().warning("snapshot_built_here", reason=str(error))
             return build_state(snapshot_path, directory)
         return unpack_meta(bytes.fromhex(result["meta"])), bytes.fromhex(result["digest"])
 
