@@ -2,7 +2,8 @@
 
 Changes go through the Raft log and are applied by `raftkv.state.auth`. Queries and logins are linearizable reads.
 
-`node.machine` is the node's state machine. A *restriction* is a user, a role or a quota.
+`node.machine` is the node's state machine. *Restriction* is the collective term for users, roles and quotas. The *auth
+revision* counts changes to users and roles. Each handler receives its serialized request as `raw`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
-from raftkv.server.auth.access import Access, Caller, RequiredLogin, refused
+from raftkv.server.auth.access import Access, Caller, RequiredLogin, refusal_error
 from raftkv.server.auth.guess_limits import LoginAttempt
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, PermissionNotGiven, RoleNameEmpty
@@ -81,7 +82,8 @@ class AuthService:
         _, auth = await self._read_auth_state(context)
         if not auth.enabled:
             raise AuthNotEnabled
-        # Read the auth revision first, so that a password change during the check invalidates the token.
+        # Read the auth revision before checking the password. If the password changes during the check, the token will
+        # carry a revision from before that change, and will therefore be invalid.
         user, revision = _copy_user(auth, request.name), auth.revision
         if not await self._passwords.check(LoginAttempt(context.peer_name, user.password_hash), request.password):
             raise AuthFailed
@@ -100,7 +102,7 @@ class AuthService:
         rights = caller.rights()
         caller.require(rights.is_root or auth.users_by_id[rights.user_id].name == name)
         if name not in auth.users:
-            raise refused(self._node, RefusalCode.USER_NOT_FOUND)
+            raise refusal_error(self._node, RefusalCode.USER_NOT_FOUND)
         return encode_response(self._node, pb.AuthUserGetResponse(roles=auth.users[name].roles))
 
     async def role_get(self, raw: bytes, context: Context) -> bytes:
@@ -110,7 +112,7 @@ class AuthService:
         rights = caller.rights()
         caller.require(rights.is_root or name in auth.users_by_id[rights.user_id].roles)
         if name not in auth.roles:
-            raise refused(self._node, RefusalCode.ROLE_NOT_FOUND)
+            raise refusal_error(self._node, RefusalCode.ROLE_NOT_FOUND)
         root_permissions = [pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")]
         permissions = root_permissions if name == ROOT else auth.roles[name].keyPermission
         return encode_response(self._node, pb.AuthRoleGetResponse(perm=permissions))
@@ -132,8 +134,9 @@ class AuthService:
     async def _read_auth_state(self, context: Context) -> tuple[Caller, AuthState]:
         """Wait until this node has applied all committed entries, then return the caller and the auth state.
 
-        The wait is skipped if there is no leader and the cluster has never had a restriction. Serializable reads must
-        work without a leader, and a client with a password cannot read until its login returns.
+        The wait is skipped if there is no leader and the cluster has never had a restriction. A client that has a
+        password logs in before its first read. If that login waited for a leader, it would hold up the client's
+        serializable reads, which must work without a leader.
         """
         if self._node.leader or self._node.machine.has_had_restrictions:
             await self._node.read_barrier(deadline_of(context))
@@ -152,13 +155,14 @@ class AuthService:
                 request = await self._with_hashed_password(request)
             payload = AuthChange(**{field: request}).SerializeToString()
             await propose_restriction(self._node, caller, CommandKind.AUTH_CHANGE, payload, deadline_of(context))
-            return encode_response(self._node, pb.AuthEnableResponse())  # all these responses have only a header
+            # The response to every change has only a header, so one message type serves for all of them.
+            return encode_response(self._node, pb.AuthEnableResponse())
 
         return ServiceMethod(name, call, mutates=True, limited=False)
 
     def _validate(self, request: object) -> None:
         if isinstance(request, pb.AuthUserAddRequest) and not request.name:
-            raise refused(self._node, RefusalCode.USER_NAME_EMPTY)
+            raise refusal_error(self._node, RefusalCode.USER_NAME_EMPTY)
         if isinstance(request, pb.AuthRoleAddRequest) and not request.name:
             raise RoleNameEmpty
         if isinstance(request, pb.AuthUserAddRequest | pb.AuthRoleAddRequest):

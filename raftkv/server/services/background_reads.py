@@ -1,12 +1,12 @@
 """Serves reads of the state without blocking the event loop, which must keep sending heartbeats.
 
 A short range is read directly on the event loop. If the range has too many keys (`RangeTooLong`), the read is
-restarted in a thread, on a *view*: a read-only snapshot of the database. Such reads share `THREADS` threads, so a
-flood of long reads delays only other long reads.
+restarted in a thread, on a *view*: a read-only snapshot of the database. Threaded reads share a pool of `THREADS`
+threads, so a flood of long reads delays only other long reads.
 
 With LevelDB and 256-byte values, reading one key takes 3 to 4 µs, so `LOOP_KEYS_MAX` keys block the loop for a third of
-a millisecond. Using a thread adds about 90 µs. Larger values take longer, so the limit on the number of keys adapts to
-the size of recent responses.
+a millisecond. Using a thread adds about 90 µs. Keys with larger values take longer to read, so the number of keys
+allowed on the loop adapts to the size of recent responses.
 
 A `Reader` reads the state machine's keys as of one moment.
 """
@@ -60,8 +60,8 @@ class BackgroundReads:
     async def range(self, request: RangeRequest) -> bytes:
         """Serve a range from the current state.
 
-        `Freshness.resolve` has overwritten `request.max_staleness_us` with an upper bound on the age of this
-        node's state. The response reports that bound as `age_us`.
+        By this point, `request.max_staleness_us` no longer holds the client's limit. `KVService.parse_range` has
+        replaced it with an upper bound on the age of this node's state, which the response reports as `age_us`.
 
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
@@ -130,7 +130,7 @@ class BackgroundReads:
         """
 
         def read(reader: Reader) -> HashKVResult:
-            steps = hashing.hash_kv_steps(reader, revision)
+            steps = hashing.hash_kv_steps(reader, revision)  # a generator whose return value is the checksum
             while True:
                 try:
                     next(steps)
@@ -202,8 +202,8 @@ class BackgroundReads:
 
         try:
             return self._executor.submit(call_unless_closing)
-        except RuntimeError as fault:  # `close` has shut down the threads
-            raise Stopping from fault
+        except RuntimeError as error:  # `close` has shut down the threads
+            raise Stopping from error
 
     def _check_open(self) -> None:
         if self._closing:
@@ -256,6 +256,7 @@ def _chunk(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, bytes
 def _keys_in_range(reader: Reader, request: RangeRequest, revision: int) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over (key, encoded metadata) for the requested keys. Metadata holds revisions, version and lease."""
     if request.range_end:
-        return reader.walk(*span(request.key, request.range_end), revision)
+        start, stop = span(request.key, request.range_end)  # the half-open range [start, stop)
+        return reader.walk(start, stop, revision)
     key_meta = reader.find(request.key, revision)
     return iter(() if key_meta is None else ((request.key, key_meta),))

@@ -27,7 +27,7 @@ MemberList on this follower then shows the change."""
 _RETRYABLE_ERRORS = (raft.NotLeader, raft.ConfChangePending, raft.TransferInProgress)
 """The errors that cause a retry when this node is the leader."""
 _RETRYABLE_ERROR_NAMES = ("NOT_LEADER", "LEADER_CHANGED", "CONF_CHANGE_PENDING", "NO_LEADER")
-"""The errors that cause a retry when another node is the leader."""
+"""The names of the errors that cause a retry when they come from another node, to which the change was forwarded."""
 
 
 class ClusterService:
@@ -39,7 +39,7 @@ class ClusterService:
     def __init__(self, node: NodeApi, access: Access) -> None:
         self._access = access
         self._node = node
-        self._changes = MemberChanges(node)
+        self._changes = MemberChanges(node)  # has the handlers that execute the changes on the leader
 
     def service(self) -> Service:
         """Return the definition of the etcd-compatible methods, registered under raftkv's and etcd's service names."""
@@ -86,7 +86,8 @@ class ClusterService:
                     caller.check_root()
                     return await self._changes.by_name[method_name](raw, retry_deadline)
                 if node.leader:
-                    # The leader relies on this node's permission check, so bring the local state up to date first.
+                    # The leader does not check the permissions of a forwarded request. So this node checks them, after
+                    # `read_barrier` has brought its users and roles up to date.
                     await node.read_barrier(retry_deadline)
                     caller.check_root()
                     response = await node.ask_leader(method_name, raw, retry_deadline)
@@ -95,7 +96,7 @@ class ClusterService:
                     return response + self._encode_local_header()
             except _RETRYABLE_ERRORS as error:
                 last_error = error
-            except Relayed as error:  # an error returned by the leader
+            except Relayed as error:  # the leader returned an error, whose gRPC status is attached
                 # A retry is safe only if the change certainly did not take effect.
                 if error.answer.name not in _RETRYABLE_ERROR_NAMES or error.answer.executed != "no":
                     raise

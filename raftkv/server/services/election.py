@@ -1,9 +1,10 @@
 """The Election service: clients campaign for a name, and the winner leads until it resigns or its lease expires.
 
-In this module, "the leader" is the elected client, not the leader of the cluster.
+Each candidate has a key that is attached to its lease, and the candidate with the oldest key leads. In this module,
+"the leader" is that elected client, not the leader of the cluster.
 
 The API is etcd's v3 Election, with one difference. After waiting, `Campaign` verifies that the caller's key still
-exists, as the Lock service does. In etcd, a candidate whose lease has expired can still win.
+exists. In etcd, a candidate whose lease has expired can still win.
 """
 
 from __future__ import annotations
@@ -34,6 +35,8 @@ OBSERVERS_MAX = 10_000
 OBSERVER_BYTES_MAX = 16 * 1024 * 1024
 """Per-node limits on the number of `Observe` streams and the total size of their requests. These streams do not count
 toward the general limits on in-flight requests."""
+_NO_SUCH_REVISION = -1
+"""A create_revision that no key has."""
 
 
 class ElectionService:
@@ -95,10 +98,10 @@ class ElectionService:
             raise LeaderNotGiven
         leader = request.leader
         response = ProclaimResponse()
-        # `leader.rev` is the key's create_revision. An omitted revision becomes -1, which matches no key.
+        # `leader.rev` is the key's create_revision, or 0 if the client has omitted it.
         try:
             response.header.revision = await self._queue.proclaim(
-                caller, leader.key, leader.rev or -1, leader.lease, request.value, deadline_of(context)
+                caller, leader.key, leader.rev or _NO_SUCH_REVISION, leader.lease, request.value, deadline_of(context)
             )
         except KeyGone:
             raise NotElected from None
@@ -110,7 +113,7 @@ class ElectionService:
         request = LeaderRequest.FromString(raw)
         caller = self._access.caller(context)
         # The leader has the oldest of the candidates' keys.
-        leader_kv, revision = await self._queue.oldest(
+        leader_kv, revision = await self._queue.read_oldest(
             caller, request.name, deadline_of(context), wait_for_quorum=False
         )
         if leader_kv is None:
@@ -128,8 +131,8 @@ class ElectionService:
 
     async def _observe(self, caller: Caller, name: bytes, deadline: float | None) -> AsyncGenerator[bytes, None]:
         while True:
-            leader_kv, revision = await self._queue.oldest(caller, name, deadline, wait_for_quorum=True)
-            # The listener fails if the caller's read permission is revoked.
+            leader_kv, revision = await self._queue.read_oldest(caller, name, deadline, wait_for_quorum=True)
+            # The listener delivers key changes. It raises an error if the caller's read permission is revoked.
             with self._queue.listen(lambda: caller.check_read(*queue_key_range(name))) as listener:
                 try:
                     if leader_kv is None:  # wait until a client campaigns
@@ -152,7 +155,7 @@ class ElectionService:
             raise LeaderNotGiven
         leader = request.leader
         response = ResignResponse()
-        create_revision = leader.rev or -1  # 0 would delete unconditionally, whereas -1 matches no key
+        create_revision = leader.rev or _NO_SUCH_REVISION  # with 0, `release` would delete the key unconditionally
         _, response.header.revision = await self._queue.release(
             caller, leader.key, create_revision, deadline_of(context)
         )

@@ -1,9 +1,11 @@
 """The KV service, compatible with etcd v3's KV. Reads use ReadIndex, and writes go through the Raft log.
 
-Each handler receives its request as serialized bytes (`raw`), and first parses and validates (*admits*) it. Then:
+Each handler receives its request as serialized bytes (`raw`), and first parses and validates it. Then:
 
 - Put, DeleteRange, Txn and Compact propose these bytes to Raft, and fill in the header of the result.
 - Range and a read-only Txn wait for a read index (`read_barrier`), and then read. A serializable request does not wait.
+
+A `Caller` is the client behind a request. It checks the client's permissions and proposes commands on its behalf.
 """
 
 from __future__ import annotations
@@ -39,9 +41,9 @@ SWEEP_POLL_S = 0.02
 """The polling interval during a *sweep*, which removes compacted revisions from the disk."""
 
 _RESPONSES = (PutResponse, TxnResponse, DeleteRangeResponse, CompactionResponse)
-"""The possible results of a KV command, besides `Refusal` and `PutDone` (for a put without `prev_kv`).
+"""The possible results of a KV command, besides `Refusal` (an error) and `PutDone` (a put without `prev_kv`).
 
-The tuple is a constant because building it for each put would cost more than the rest of `KVService.reply`.
+The tuple is built only once, because building it would cost more than all the rest of `KVService.encode_result`.
 """
 
 
@@ -51,8 +53,8 @@ class KVService:
     def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads, quota: StorageQuota) -> None:
         self._node = node
         self._access = access
-        self._reads = reads
-        self._quota = quota
+        self._reads = reads  # reads this node's state, in a thread if necessary
+        self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
         self._limits = request_limits(node.config)
         self._put_response = PutResponse()  # reused for each put without `prev_kv`, to save an allocation
 
@@ -73,7 +75,7 @@ class KVService:
 
     async def range(self, raw: bytes, context: Context) -> bytes:
         """Read keys, linearizably unless the request is `serializable`."""
-        request = self.admit_range(raw)
+        request = self.parse_range(raw)
         await self._wait_until_readable(request, context)
         return await self._reads.range(request)
 
@@ -82,7 +84,7 @@ class KVService:
         if not request.serializable:
             await self._node.read_barrier(deadline_of(context))
         else:
-            self._node.local_readers.on_read()  # ask the leader to announce commits immediately
+            self._node.local_readers.on_read()  # asks the leader to announce each commit to this node at once
         caller.check_read(request.key, request.range_end)
 
     async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
@@ -90,8 +92,9 @@ class KVService:
         request = RangeRequest.FromString(raw)
         check_range(request, self._limits)
         is_key_order = request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
-        filters = (request.min_mod_revision, request.max_mod_revision)
-        if not is_key_order or any(filters) or request.min_create_revision or request.max_create_revision:
+        has_mod_filter = request.min_mod_revision or request.max_mod_revision
+        has_create_filter = request.min_create_revision or request.max_create_revision
+        if not is_key_order or has_mod_filter or has_create_filter:
             raise NotSupported("RangeStream supports only ascending key order and no revision filters; use Range")
         self._quota.check_not_corrupt()
         await self._wait_until_readable(request, context)
@@ -100,37 +103,41 @@ class KVService:
 
     async def put(self, raw: bytes, context: Context) -> bytes:
         """Write one key."""
-        self.admit_put(raw)
+        self.validate_put(raw)
         await self._quota.check_space(len(raw))
-        return self.reply(await self._access.caller(context).propose(CommandKind.PUT, raw, deadline_of(context)))
+        return self.encode_result(
+            await self._access.caller(context).propose(CommandKind.PUT, raw, deadline_of(context))
+        )
 
     async def delete_range(self, raw: bytes, context: Context) -> bytes:
         """Delete keys."""
-        self.admit_delete(raw)
-        return self.reply(
+        self.validate_delete(raw)
+        return self.encode_result(
             await self._access.caller(context).propose(CommandKind.DELETE_RANGE, raw, deadline_of(context))
         )
 
     async def txn(self, raw: bytes, context: Context) -> bytes:
         """Evaluate the comparisons, then run the success or the failure operations."""
-        request = self.admit_txn(raw)
+        request = self.parse_txn(raw)
         if is_read_only(request):
             return await self.read_txn(self._access.caller(context), request, deadline_of(context))
         if needs_space(request):
             await self._quota.check_space(len(raw))
-        return self.reply(await self._access.caller(context).propose(CommandKind.TXN, raw, deadline_of(context)))
+        return self.encode_result(
+            await self._access.caller(context).propose(CommandKind.TXN, raw, deadline_of(context))
+        )
 
     async def compact(self, raw: bytes, context: Context) -> bytes:
         """Compact old revisions; with `physical`, wait until this node has removed them from its disk."""
-        self.admit_compact(raw)
+        self.validate_compact(raw)
         deadline = deadline_of(context)
         result = await self._access.caller(context).propose(CommandKind.COMPACT, raw, deadline)
-        return await self.compact_reply(raw, result, deadline)
+        return await self.finish_compact(raw, result, deadline)
 
     # `SessionService` also uses the following methods.
-    # `admit_put` and `admit_txn` leave `StorageQuota.check_space` to their callers.
+    # After `validate_put` and `parse_txn`, the calling code must check for free space with `StorageQuota`.
 
-    def admit_range(self, raw: bytes) -> RangeRequest:
+    def parse_range(self, raw: bytes) -> RangeRequest:
         """Parse and validate a range request. If it has a staleness bound, decide whether a local read satisfies it.
 
         Raises:
@@ -144,7 +151,7 @@ class KVService:
             self._node.freshness.resolve(request, self._node.machine.revision)
         return request
 
-    def admit_put(self, raw: bytes) -> None:
+    def validate_put(self, raw: bytes) -> None:
         """Validate a put request, without checking for free space.
 
         Raises:
@@ -154,7 +161,7 @@ class KVService:
         check_size(len(raw), self._limits)
         check_put(request, self._limits)
 
-    def admit_delete(self, raw: bytes) -> None:
+    def validate_delete(self, raw: bytes) -> None:
         """Validate a delete request.
 
         Raises:
@@ -165,7 +172,7 @@ class KVService:
         check_delete(request, self._limits)
         self._quota.check_not_corrupt()
 
-    def admit_txn(self, raw: bytes) -> TxnRequest:
+    def parse_txn(self, raw: bytes) -> TxnRequest:
         """Parse and validate a transaction, without checking for free space.
 
         Raises:
@@ -178,7 +185,7 @@ class KVService:
         self._quota.check_not_corrupt()
         return request
 
-    def admit_compact(self, raw: bytes) -> None:
+    def validate_compact(self, raw: bytes) -> None:
         """Validate a compaction request.
 
         Raises:
@@ -197,14 +204,14 @@ class KVService:
         caller.check_txn(request)
         return await self._reads.txn(request)
 
-    async def compact_reply(self, raw: bytes, result: Result, deadline: float | None) -> bytes:
+    async def finish_compact(self, raw: bytes, result: Result, deadline: float | None) -> bytes:
         """Return the response to an applied compaction. With `physical`, first wait for the removal from disk."""
-        response = self.reply(result)
+        response = self.encode_result(result)
         if CompactionRequest.FromString(raw).physical:
-            await self._wait_swept(deadline)
+            await self._wait_for_sweep(deadline)
         return response
 
-    def reply(self, result: Result) -> bytes:
+    def encode_result(self, result: Result) -> bytes:
         """Encode the result of an applied KV command as its response.
 
         Raises:
@@ -222,7 +229,7 @@ class KVService:
         fill_header(self._node, result.header)
         return result.SerializeToString()
 
-    async def _wait_swept(self, deadline: float | None) -> None:
+    async def _wait_for_sweep(self, deadline: float | None) -> None:
         loop = asyncio.get_running_loop()
         wait_until = loop.time() + self._node.config.request_timeout_s if deadline is None else deadline
         while self._node.machine.sweeping:

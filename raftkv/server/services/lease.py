@@ -5,8 +5,9 @@
                                         `raftkv.replica.leases.manager`)
     LeaseLeases                         reads this node's state, linearizably
 
-The API is the same as etcd's v3 Lease. Some methods also serve the Session service, which carries the SDK's requests
-over one stream. In all methods, `raw` is the serialized request.
+The API is the same as etcd's v3 Lease. The Session service, which carries the requests of raftkv's SDK over one
+stream, reuses some methods of this service. In all methods, `raw` is the serialized request. A `Caller` is the client
+behind a request: it checks the client's permissions and proposes commands on its behalf.
 """
 
 from __future__ import annotations
@@ -43,11 +44,11 @@ from raftkv.state.mvcc import Reader
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.validate import check_lease_grant, check_size
 
-TTL_ELECTION_TIMEOUTS_MIN = 3
+MIN_TTL_IN_ELECTION_TIMEOUTS = 3
 """The minimum TTL in election timeouts, so that a failover alone never makes a lease expire."""
-NEGATIVE_IDS_LEVEL = 2
+NEGATIVE_IDS_FEATURE_LEVEL = 2
 """The first feature level (version of the log entry format) that allows negative lease ids."""
-KEEP_ALIVES_MAX = 4_096
+PENDING_KEEP_ALIVES_MAX = 4_096
 """The node stops reading from a stream while that stream has this many keepalives in flight."""
 
 
@@ -60,7 +61,7 @@ class LeaseService:
         self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
         self._reads = reads  # reads this node's state, in a thread if necessary
         self._limits = request_limits(node.config)
-        self._ttl_ms_min = max(TTL_MS_MIN, TTL_ELECTION_TIMEOUTS_MIN * node.config.election_ms)
+        self._ttl_ms_min = max(TTL_MS_MIN, MIN_TTL_IN_ELECTION_TIMEOUTS * node.config.election_ms)
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -78,20 +79,20 @@ class LeaseService:
     async def grant(self, raw: bytes, context: Context) -> bytes:
         """Create a lease."""
         deadline = deadline_of(context)
-        payload = self.admit_grant(raw)
+        payload = self.build_grant_command(raw)
         await self._quota.check_space(len(raw))
         while True:
             result = await self._access.caller(context).propose(CommandKind.LEASE_GRANT, payload, deadline)
             id_exists = isinstance(result, Refusal) and result.code is RefusalCode.LEASE_EXISTS
-            if not id_exists or LeaseGrantRequest.FromString(raw).ID:
-                return self.reply(result)
-            payload = self.admit_grant(raw)  # the random id is already in use, so retry with a new one
+            if not id_exists or LeaseGrantRequest.FromString(raw).ID:  # an id chosen by the client is never replaced
+                return self.encode_result(result)
+            payload = self.build_grant_command(raw)  # the random id is already in use, so retry with a new one
 
     async def revoke(self, raw: bytes, context: Context) -> bytes:
         """Revoke a lease and delete its keys."""
-        payload = self.admit_revoke(raw)
+        payload = self.build_revoke_command(raw)
         caller = self._access.caller(context)
-        return self.reply(await caller.propose(CommandKind.LEASE_REVOKE, payload, deadline_of(context)))
+        return self.encode_result(await caller.propose(CommandKind.LEASE_REVOKE, payload, deadline_of(context)))
 
     async def keep_alive(self, stream: Stream) -> None:
         """Renew one lease per request. Responses are sent in request order."""
@@ -106,7 +107,7 @@ class LeaseService:
                 while pending_renewals:
                     time_left = await pending_renewals[0]
                     pending_renewals.popleft()
-                    await stream.write(self.keep_alive_reply(time_left))
+                    await stream.write(self.encode_keep_alive_response(time_left))
                     state_changed.set()
                 if input_closed:
                     return
@@ -119,20 +120,20 @@ class LeaseService:
                 while (raw := await stream.read()) is not None:
                     self._quota.check_not_corrupt()
                     request = LeaseKeepAliveRequest.FromString(raw)
-                    # If the permission check fails, `confirm` retries it after a read barrier.
-                    await caller.confirm(partial(caller.check_renewal, request.ID), None)
+                    # A failed permission check is repeated once this node has caught up with the leader.
+                    await caller.check_with_catch_up(partial(caller.check_may_renew, request.ID), deadline=None)
                     pending_renewals.append(
                         node.ask_lease(request.ID, renew=True, deadline=deadline_of(stream.context))
                     )
                     state_changed.set()
-                    while len(pending_renewals) >= KEEP_ALIVES_MAX:
+                    while len(pending_renewals) >= PENDING_KEEP_ALIVES_MAX:
                         state_changed.clear()
                         await state_changed.wait()
                 input_closed = True
                 state_changed.set()
         finally:
             for future in pending_renewals:
-                node.abandon(future)
+                node.abandon(future)  # the leader's answer is no longer needed
 
     async def time_to_live(self, raw: bytes, context: Context) -> bytes:
         """Return a lease's remaining time and, if requested, its keys."""
@@ -148,7 +149,8 @@ class LeaseService:
                 await node.read_barrier(deadline)
             time_left = await future
         finally:
-            # This also retrieves the exception of a failed future, which asyncio would otherwise log.
+            # Make the node stop tracking the future. If it has failed, `abandon` also retrieves its exception, which
+            # asyncio would otherwise log.
             node.abandon(future)
         readable_ranges = caller.rights().read
         # Listing the keys requires read permission for all keys attached to the lease.
@@ -179,7 +181,7 @@ class LeaseService:
 
     # The methods below are shared with the Session service.
 
-    def admit_grant(self, raw: bytes) -> bytes:
+    def build_grant_command(self, raw: bytes) -> bytes:
         """Validate a grant request, and return the command to propose.
 
         A missing id is replaced with a random one, and a TTL below the minimum is raised to the minimum.
@@ -191,7 +193,7 @@ class LeaseService:
         check_size(len(raw), self._limits)
         request = LeaseGrantRequest.FromString(raw)
         check_lease_grant(request)
-        if request.ID < 0 and self._node.feature_level < NEGATIVE_IDS_LEVEL:
+        if request.ID < 0 and self._node.feature_level < NEGATIVE_IDS_FEATURE_LEVEL:
             # An older node would refuse to apply such a grant, so its state would differ from the other nodes'.
             raise WrongVersion(
                 "a member runs an older version of raftkv: upgrade all nodes before using negative lease ids"
@@ -203,7 +205,7 @@ class LeaseService:
             ttl_ms=granted_ttl_ms(request, self._ttl_ms_min),
         ).SerializeToString(deterministic=True)
 
-    def admit_revoke(self, raw: bytes) -> bytes:
+    def build_revoke_command(self, raw: bytes) -> bytes:
         """Check a revocation and return the command to propose.
 
         Raises:
@@ -215,7 +217,7 @@ class LeaseService:
         self._quota.check_not_corrupt()
         return LeaseRevokeRequest(ID=request.ID).SerializeToString()
 
-    def keep_alive_reply(self, time_left: LeaseTimeLeft) -> bytes:
+    def encode_keep_alive_response(self, time_left: LeaseTimeLeft) -> bytes:
         """Return the serialized keepalive response for the remaining time reported by the leader.
 
         A time to live of 0 means that the lease does not exist.
@@ -228,7 +230,7 @@ class LeaseService:
         fill_header(node, response.header)
         return response.SerializeToString()
 
-    def reply(self, result: Result) -> bytes:
+    def encode_result(self, result: Result) -> bytes:
         """Return the serialized response for the result of a grant or revoke command.
 
         Raises:

@@ -1,5 +1,7 @@
 """The Lock service: named mutexes, each held until it is unlocked or the holder's lease expires.
 
+Each client that wants a lock has a key in that lock's queue. The client with the oldest key holds the lock.
+
 The API is etcd's v3 Lock, with one addition: the response carries a fencing token (`fence`), which is the
 create_revision of the holder's key. An Unlock request that includes the token can never release a later holder's lock.
 """
@@ -46,16 +48,16 @@ class LockService:
             raise InvalidField("lease", "must not be 0 when fence is set")
         name, lease, deadline = request.name, request.lease, deadline_of(context)
         try:
-            with self._queue.waiters.during(len(raw)):  # waiting calls have their own limits
+            with self._queue.waiters.during(len(raw)):  # counts this call toward the limits on waiting calls
                 if request.fence:
                     held_key = await self._queue.wait_for_existing_key(caller, name, lease, request.fence, deadline)
                 else:
-                    # Pass None as the value, so that an existing key keeps its value.
-                    held_key = await self._queue.acquire(caller, name, lease, None, deadline)
+                    # With `value=None`, an existing key keeps its value.
+                    held_key = await self._queue.acquire(caller, name, lease, value=None, deadline=deadline)
         except KeyGone:  # the caller's key was deleted during the wait, for example because its lease expired
             raise WaiterExpired from None
         response = LockResponse(key=held_key.key, fence=held_key.create_revision)
-        response.header.revision = held_key.revision  # a revision at which the key held the lock
+        response.header.revision = held_key.revision  # a revision at which the caller's key was the oldest
         fill_header(self._node, response.header)
         return response.SerializeToString()
 

@@ -3,7 +3,7 @@
 Every lock or election has a name. A client queues for it by creating the key `<name>/<lease id in hex>`, and the client
 with the oldest such key holds the lock. Acquiring a lock takes these steps:
 
-    1. Create the key. If it is the oldest, the lock is held. (raftkv's SDK performs this step itself.)
+    1. Create the key. If it is the oldest, the lock is held. (raftkv's SDK does this step on the client side.)
     2. Otherwise, wait until this key or its *predecessor*, the next older key, is deleted.
     3. Read both keys again, linearizably. If the key exists and has no predecessor, the lock is held.
 
@@ -20,11 +20,11 @@ node. Three operations make this safe:
 - *Adopt*: a retry that finds the key already present rewrites it. That changes the mod_revision, so the withdrawal by
   the earlier call has no effect.
 - *Claim*: before a call reports success, it rewrites the key once more, so that a pending withdrawal by another node
-  has no effect. The call skips the claim when no other node can withdraw the key: either this node wrote the key last,
-  or the key is unchanged since the client itself created it.
+  has no effect. The call skips the claim when no other node can withdraw the key. That is the case if this node wrote
+  the key last, or if the client created the key in its own transaction and the key has not been written since.
 
-A key is *held* while it is the oldest in its queue and is attached to the caller's lease. There are two invariants (see
-L6 to L9 in docs/invariants.md):
+A key is *held* while it is the oldest in its queue and is attached to the caller's lease. There are two invariants
+(docs/invariants.md lists them among its entries L6 to L9):
 
 1. A call reports a key as held only if the key really was held at some revision after the call started.
 2. A withdrawal never deletes a key that another call has reported as held.
@@ -70,7 +70,7 @@ from raftkv.state.validate import check_size, check_txn
 
 LEASE_ID_MAX = (1 << 63) - 1
 
-ORPHAN_TTL_S = 60
+IMPLICIT_LEASE_TTL_S = 60
 """A request without a lease gets one with this TTL, as in etcd. The node never renews that lease."""
 
 WAITERS_MAX = 10_000
@@ -97,12 +97,11 @@ class HeldKey(NamedTuple):
 class _KeyCalls:
     """The state shared by this node's concurrent `acquire` calls and withdrawals for one key."""
 
-    calls: int = 0  # the number of running `acquire` calls
-    withdrawals: int = 0
-    """How many tasks are withdrawing the key."""
+    call_count: int = 0  # the number of running `acquire` calls
+    withdrawal_count: int = 0  # the number of tasks that are withdrawing the key
     written_revision: int = 0
-    """The revision at which this node last wrote the key, or 0 to forbid withdrawal. A call sets it to 0 before
-    reporting the key as held."""
+    """The revision at which this node last wrote the key, or 0 to forbid withdrawal. A call sets this field to 0
+    before reporting the key as held."""
     create_tasks: set[asyncio.Task[TxnResponse]] = field(default_factory=set)
     """Tasks that are creating or adopting the key."""
 
@@ -115,12 +114,12 @@ class _KeyCalls:
         own_kv = response.responses[0].response_range.kvs[0]
         oldest_kv = response.responses[-1].response_range.kvs[0]
         # The key already existed. If it is attached to this lease, the call has adopted it. Setting `written_revision`
-        # allows a later withdrawal, which is safe only if no call has reported the key as held.
+        # would allow a later withdrawal, so set it only if no call can have reported the key as held.
         #
-        # Either of these conditions rules out such a report:
+        # Either of these conditions proves that there was no such report:
         # - The key is not the oldest, so it has never been held.
-        # - The key's mod_revision still equals `written_revision`. A successful call on this node would have reset
-        #   `written_revision`. A successful call on another node would have changed the mod_revision.
+        # - Before the adoption, the key's mod_revision still equalled `written_revision`. A report by this node would
+        #   have reset `written_revision`, and a report by another node would have changed the mod_revision.
         if own_kv.lease == lease and (oldest_kv.key != own_kv.key or own_kv.mod_revision == self.written_revision):
             self.written_revision = revision
 
@@ -161,15 +160,15 @@ class LockQueue:
         Raises:
             KeyGone: the key was deleted while the call waited, for example because its lease expired.
             Refused: the state machine refuses the lease or the key, for example with LEASE_NOT_FOUND.
-            RequestError: the node abandoned the request. If a lease or key may have been created, the error's
-                `executed` attribute is "unknown".
+            RequestError: the node abandoned the request. The error's `executed` attribute tells the client whether the
+                request took effect. It is "unknown" if a lease or key may have been created.
         """
         # Validate before granting a lease. The placeholder `LEASE_ID_MAX` gives the longest possible key.
         request = _create_txn(name, lease or LEASE_ID_MAX, value)
         check_txn(request, self._limits)
         check_size(request.ByteSize(), self._limits)
-        # Before `confirm` denies permission, it catches up with the leader and checks again.
-        await caller.confirm(partial(caller.check_txn, request), deadline)
+        # A failed permission check is repeated once this node has caught up with the leader.
+        await caller.check_with_catch_up(partial(caller.check_txn, request), deadline)
         await self._quota.check_space()
         has_written = False  # whether this call has created a lease or written a key
         try:
@@ -183,9 +182,9 @@ class LockQueue:
                 held_key = await self._finish_acquire(caller, name, key, lease, response, key_calls, deadline)
                 key_calls.written_revision = 0  # the key is about to be reported as held, so forbid withdrawals
                 return held_key
-        except RequestError as fault:
+        except RequestError as error:
             if has_written:
-                fault.executed = "unknown"
+                error.executed = "unknown"
             raise
 
     async def _finish_acquire(
@@ -256,7 +255,7 @@ class LockQueue:
         deleted = response.succeeded and response.responses[0].response_delete_range.deleted > 0
         return deleted, response.header.revision
 
-    async def oldest(
+    async def read_oldest(
         self, caller: Caller, name: bytes, deadline: float | None, *, wait_for_quorum: bool
     ) -> tuple[KeyValue | None, int]:
         """Read the queue of `name` linearizably. Return its oldest key (None if it is empty) and the revision.
@@ -282,10 +281,10 @@ class LockQueue:
         def recheck() -> None:
             try:
                 check()
-            except Refused as fault:
-                listener.fail(fault)
+            except Refused as error:
+                listener.fail(error)
 
-        with Listener(self._hub) as listener, self._access.rechecking(recheck):
+        with Listener(self._hub) as listener, self._access.on_auth_change(recheck):
             yield listener
 
     def end(self) -> None:
@@ -302,7 +301,7 @@ class LockQueue:
     async def _grant_lease(self, caller: Caller, deadline: float | None) -> int:
         while True:
             lease = secrets.randbelow(LEASE_ID_MAX) + 1
-            payload = LeaseGrantRequest(ID=lease, TTL=ORPHAN_TTL_S).SerializeToString()
+            payload = LeaseGrantRequest(ID=lease, TTL=IMPLICIT_LEASE_TTL_S).SerializeToString()
             result = await caller.propose(CommandKind.LEASE_GRANT, payload, deadline)
             if not isinstance(result, Refusal):
                 return lease
@@ -313,20 +312,20 @@ class LockQueue:
     async def _track_call(self, key: bytes) -> AsyncIterator[_KeyCalls]:
         """Track a running call for `key`. If it fails and no other call is using the key, withdraw the key."""
         key_calls = self._calls_by_key.setdefault(key, _KeyCalls())
-        key_calls.calls += 1
+        key_calls.call_count += 1
         try:
             yield key_calls
-        except (asyncio.CancelledError, RequestError, Refused) as fault:
-            must_withdraw = key_calls.calls == 1 and (key_calls.written_revision or key_calls.create_tasks)
-            if must_withdraw and not isinstance(fault, Stopping):
+        except (asyncio.CancelledError, RequestError, Refused) as error:
+            must_withdraw = key_calls.call_count == 1 and (key_calls.written_revision or key_calls.create_tasks)
+            if must_withdraw and not isinstance(error, Stopping):
                 self._spawn_withdrawal(key, key_calls)
             raise
         finally:
-            key_calls.calls -= 1
+            key_calls.call_count -= 1
             self._drop_if_unused(key, key_calls)
 
     def _drop_if_unused(self, key: bytes, key_calls: _KeyCalls) -> None:
-        if not key_calls.calls and not key_calls.withdrawals:
+        if not key_calls.call_count and not key_calls.withdrawal_count:
             del self._calls_by_key[key]
 
     async def _create_key(
@@ -347,33 +346,34 @@ class LockQueue:
         return await asyncio.shield(task)
 
     def _spawn_withdrawal(self, key: bytes, key_calls: _KeyCalls) -> None:
-        key_calls.withdrawals += 1
+        key_calls.withdrawal_count += 1
         task = asyncio.ensure_future(self._withdraw(key, key_calls))
         self._withdrawal_tasks.add(task)
 
         def on_done(task: asyncio.Task[None]) -> None:
             self._withdrawal_tasks.discard(task)
-            key_calls.withdrawals -= 1
+            key_calls.withdrawal_count -= 1
             self._drop_if_unused(key, key_calls)
 
         task.add_done_callback(on_done)
 
     async def _withdraw(self, key: bytes, key_calls: _KeyCalls) -> None:
-        while key_calls.create_tasks and not key_calls.calls:
+        while key_calls.create_tasks and not key_calls.call_count:
             await asyncio.wait(key_calls.create_tasks)
-        # Try until the key is deleted or a new call uses it. This can take a while, because the call may have failed
-        # for lack of a leader. Proposing the transaction twice does no harm.
-        while (written_revision := key_calls.written_revision) and not key_calls.calls:
+        # Retry until the withdrawal has been applied or a new call uses the key. That can take a while, because the
+        # original call may have failed for lack of a leader. Proposing the withdrawal twice does no harm.
+        while (written_revision := key_calls.written_revision) and not key_calls.call_count:
             try:
-                await self._propose(Caller.of_node(self._node), _withdraw_txn(key, written_revision), None)
+                await self._propose(
+                    Caller.for_node_itself(self._node), _withdraw_txn(key, written_revision), deadline=None
+                )
             except (Refused, Stopping):
                 return  # the key will be deleted when its lease expires
             except RequestError:
                 await asyncio.sleep(RETRY_S)
             else:
-                key_calls.written_revision = (
-                    0 if key_calls.written_revision == written_revision else key_calls.written_revision
-                )
+                if key_calls.written_revision == written_revision:  # no new call has written the key meanwhile
+                    key_calls.written_revision = 0
 
     async def _claim(self, caller: Caller, held_key: HeldKey, deadline: float | None) -> HeldKey:
         """Rewrite the key, so that earlier calls can no longer withdraw it."""
@@ -397,7 +397,7 @@ class LockQueue:
             caller.check_read(*queue_key_range(name))
             caller.require(caller.rights().write.covers(key))
 
-        await caller.confirm(check_permissions, deadline)
+        await caller.check_with_catch_up(check_permissions, deadline)
         start_mark = self._node.mark()  # the end of the Raft log at the start of this call
         has_read = False
         while True:
@@ -406,9 +406,9 @@ class LockQueue:
             # The first read may be stale, because it only selects the predecessor to wait for. The read that decides
             # the result must be linearizable. That normally takes a round trip to a quorum.
             #
-            # The leader can skip the round trip once it has applied an entry that it appended after `start_mark`. Its
-            # state then contains every write committed before this call started. Typically, that entry is the release
-            # that woke this waiter.
+            # If this node is the leader, it can skip the round trip once it has applied an entry that it appended after
+            # `start_mark`. Its state then contains every write committed before this call started. Typically, that
+            # entry is the release that woke this waiter.
             linearizable = self._node.is_after(start_mark)
             if has_read and not linearizable:
                 linearizable = True
@@ -499,7 +499,7 @@ def _create_txn(name: bytes, lease: int, value: bytes | None) -> TxnRequest:
     adopt_put = PutRequest(key=key, value=value or b"", ignore_value=value is None, ignore_lease=True)
     adopt_txn = TxnRequest(compare=[_has_lease(key, lease)], success=[RequestOp(request_put=adopt_put)])
     return TxnRequest(
-        compare=[_created_at(key, 0)],  # true if the key does not exist
+        compare=[_created_at(key, revision=0)],  # true if the key does not exist
         success=[RequestOp(request_put=put), _get_oldest(name)],
         failure=[_get(key), RequestOp(request_txn=adopt_txn), _get_oldest(name)],
     )

@@ -1,7 +1,7 @@
 """The Maintenance service: administrative requests to a single node, as in etcd's v3 Maintenance API.
 
-Status, Hash and HashKV work without a quorum, because they use only the node's local state. Status also reads the
-alarms locally.
+Status, Hash and HashKV work without a quorum, because they use only the node's local state. That includes the alarms
+that Status reports.
 
 Each handler receives its serialized request as `raw`.
 """
@@ -40,10 +40,10 @@ from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal, Refused
 
 ETCD_VERSION = "3.6.0"
-"""raftkv behaves as this version of etcd. Clients parse it to decide which features to use."""
+"""The etcd version that raftkv imitates. Clients parse the version to decide which features to use."""
 
 NO_LEADER_REASONS = {"no leader", "starting"}
-"""Status reports "etcdserver: no leader" instead of these `NodeApi.not_serving_reasons`."""
+"""The entries of `NodeApi.not_serving_reasons` that Status omits. It reports "etcdserver: no leader" in their place."""
 
 BLOB_BYTES = 32 * 1024
 """How much of a snapshot one message carries."""
@@ -155,7 +155,7 @@ class MaintenanceService:
     async def hash(self, raw: bytes, context: Context) -> bytes:
         """Return the same checksum as `HashKV` does for the latest revision."""
         HashRequest.FromString(raw)
-        result = await self._reads.hash_kv(0)
+        result = await self._reads.hash_kv(revision=0)  # 0 means the latest revision
         response = HashResponse(hash=result.hash)
         response.header.revision = result.hash_revision
         fill_header(self._node, response.header)
@@ -191,7 +191,7 @@ class MaintenanceService:
                 digest.update(blob)
                 sent_bytes += len(blob)
                 yield self._blob_response(blob, padded_size - sent_bytes)
-            yield self._blob_response(digest.digest(), 0)
+            yield self._blob_response(digest.digest(), remaining_bytes=0)
         finally:
             snapshot_file.close()
 
@@ -207,7 +207,7 @@ class MaintenanceService:
         node = self._node
         if node.leader != node.node_id:
             raise NotLeader
-        if request.targetID != node.node_id:  # a transfer to itself succeeds at once, as in etcd
+        if request.targetID != node.node_id:  # a transfer to the current leader succeeds at once, as in etcd
             await node.transfer_leadership(request.targetID, deadline_of(context))
         return MoveLeaderResponse().SerializeToString()  # no header, as in etcd
 

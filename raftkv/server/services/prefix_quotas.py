@@ -1,4 +1,7 @@
-"""The service `raftkv.v1.Quota`: sets, deletes and lists quotas for prefixes. See `raftkv.state.prefix_quotas`."""
+"""The service `raftkv.v1.Quota`, which sets, deletes and lists quotas.
+
+A quota limits the number or the total size of the keys under a prefix. `raftkv.state.prefix_quotas` enforces it.
+"""
 
 from __future__ import annotations
 
@@ -43,17 +46,18 @@ class PrefixQuotaService:
             )
         request.DiscardUnknownFields()
         node, caller, deadline = self._node, self._access.caller(context), deadline_of(context)
-        # A *restriction* is a user, role or quota. Every member's version must support restrictions.
+        # *Restriction* is the collective term for users, roles and quotas. `propose_restriction` proposes the command
+        # only if all members run a raftkv version that supports restrictions.
         await propose_restriction(node, caller, CommandKind.QUOTA_SET, request.SerializeToString(), deadline)
         try:
-            # The node counts a few keys per applied entry, so propose no-ops until the count is done.
-            # `uncounted` is the next key to count, or empty when done.
+            # Each applied log entry counts a few more of the existing keys. QUOTA_COUNT entries do nothing else, so
+            # propose them until the count is done. `uncounted` is the next key to count, or empty when done.
             while (stored := node.machine.quotas.by_prefix.get(request.prefix)) is not None and stored.uncounted:
                 await node.propose(CommandKind.QUOTA_COUNT, b"", deadline)
-        except RequestError as fault:
-            # Do not tell the client that the request had no effect. The quota is set, and the count continues with
-            # later log entries.
-            fault.executed = "unknown"
+        except RequestError as error:
+            # The error may say `executed="no"`, meaning that the request had no effect. That would be wrong here: the
+            # quota is set, and the count continues with later log entries.
+            error.executed = "unknown"
             raise
         return encode_response(node, pb.QuotaSetResponse(quota=None if stored is None else stored.quota))
 

@@ -1,6 +1,6 @@
 """Enforces the storage quota and the NOSPACE and CORRUPT alarms before a write is proposed.
 
-The expected size of the state is its current size plus the size of this node's in-flight requests. A write *fits* if
+The *expected size* of the state is its current size plus the size of this node's in-flight requests. A write *fits* if
 the expected size is below the quota and the disk is not full. A write that fits is proposed immediately. Other writes
 wait, in arrival order, while old revisions are compacted.
 
@@ -20,9 +20,9 @@ from raftkv.state.commands import CommandKind
 
 OVERHEAD_BYTES = 128
 """The approximate space that a put needs in addition to its request size, for metadata and a second copy of the key."""
-LONG_CALLS_BYTES = 64 << 10
-"""`_fits` ignores this many bytes of in-flight requests. Otherwise a write might wait for long-running calls that write
-nothing."""
+IGNORED_INFLIGHT_BYTES = 64 << 10
+"""`_fits` ignores this many bytes of in-flight requests. They may belong to long-running calls that write nothing, and
+a write should not wait for such calls to finish."""
 APPLIED_POLL_S = 0.005
 """How often `_fits` checks whether earlier writes have been applied."""
 
@@ -42,7 +42,7 @@ class StorageQuota:
         """Refuse the request if nodes disagree about the data.
 
         Raises:
-            Corrupt: the CORRUPT alarm is active, or this node's state machine has diverged.
+            Corrupt: a cluster-wide CORRUPT alarm is active, or this node's state differs from the majority's.
         """
         machine = self._node.machine
         if machine.is_diverged or (machine.alarms and machine.corrupt):
@@ -57,11 +57,11 @@ class StorageQuota:
             Corrupt, NoSpace: the corresponding alarm is active, or this call has just activated NOSPACE.
             RequestTimeout: space could not be freed in time; nothing was done.
         """
-        if self.is_reached():
+        if self.may_lack_space():
             await self.wait_for_space(size)
 
     async def wait_for_space(self, size: int) -> None:
-        """Run the slow path of `check_space`. Call this only after `is_reached` has returned True."""
+        """Run the slow path of `check_space`. Call this only after `may_lack_space` has returned True."""
         needed_bytes = size + OVERHEAD_BYTES
         self._waiting_writes += 1
         self._waiting_bytes += size
@@ -77,7 +77,7 @@ class StorageQuota:
             self._waiting_writes -= 1
             self._waiting_bytes -= size
 
-    def is_reached(self) -> bool:
+    def may_lack_space(self) -> bool:
         """Return whether a write might not fit. If so, the caller must call `wait_for_space`.
 
         The write must already be counted in `inflight`.
@@ -89,9 +89,9 @@ class StorageQuota:
         machine = node.machine
         if machine.alarms or machine.is_diverged:
             self._check_alarms()
-        size = machine.size
+        state_size = machine.size
         # Until the size of the state has been measured, use the size on disk as an estimate.
-        used_bytes = size.bytes if size.known else node.used_bytes()
+        used_bytes = state_size.bytes if state_size.known else node.used_bytes()
         used_bytes += inflight.bytes + inflight.requests * OVERHEAD_BYTES
         return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.disk_is_full
 
@@ -101,10 +101,13 @@ class StorageQuota:
             raise NoSpace
 
     async def _fits(self, needed_bytes: int) -> bool:
-        """Return whether a write fits. If that depends on earlier in-flight writes, wait until they are applied."""
+        """Return whether a write fits.
+
+        If the write would fit without the other in-flight requests but not with them, first wait for them to finish.
+        """
         node, inflight = self._node, self._inflight
         while not node.disk_is_full and (used_bytes := node.used_bytes() + needed_bytes) < self._limit_bytes:
-            if used_bytes + inflight.bytes - self._waiting_bytes < self._limit_bytes + LONG_CALLS_BYTES:
+            if used_bytes + inflight.bytes - self._waiting_bytes < self._limit_bytes + IGNORED_INFLIGHT_BYTES:
                 return True
             await asyncio.sleep(APPLIED_POLL_S)
         return False

@@ -1,8 +1,8 @@
 """Proposes changes to *restrictions*: users, roles and quotas.
 
-Older raftkv versions cannot apply these commands. In the handshake between peers (the *greeting*), each member
-announces its *feature level*. The level says which commands the member supports. A cluster's first restriction must
-wait until every member's level is high enough.
+Older raftkv versions cannot apply the commands for these changes. In the handshake between peers (the *greeting*), each
+member announces its *feature level*, a number that says which commands the member supports. A cluster's first
+restriction is proposed only when every member's level is at least `RESTRICTIONS_LEVEL`.
 """
 
 from __future__ import annotations
@@ -54,17 +54,21 @@ async def _prepare_first_restriction(
 
     Return None if the command should be proposed. Otherwise return the result to send to the client.
 
-    An empty state machine has no restrictions either, so a trial run on one predicts the result. A no-op, such as
-    deleting an unknown user, is not proposed. It gets the same result as in older raftkv versions. Any other command
-    waits until all members support restrictions.
+    The command is first tried on an empty state machine. Like the cluster, that machine has no restrictions, so it
+    gives the same result. If the command creates no restriction (for example, it deletes an unknown user), it is not
+    proposed, and the client gets the trial's result. Older raftkv versions return the same result. Any other command is
+    proposed once all members support restrictions.
     """
     await node.read_barrier(deadline)
     scratch_machine = StateMachine(MemoryStore())
-    # The index, term and ids are placeholders.
-    [[result]] = scratch_machine.apply(1, 1, [Group(0, 0, ((0, kind, payload),))])
+    # Apply a log entry that holds just this command. All the numbers are placeholders.
+    entry_index = entry_term = 1
+    sequence_number = 0
+    command_group = Group(origin=0, incarnation=0, commands=((sequence_number, kind, payload),))
+    [[result]] = scratch_machine.apply(entry_index, entry_term, [command_group])
     if not scratch_machine.has_had_restrictions and not node.machine.has_had_restrictions:
-        # Keep the no-op out of the log, because a member may still be rolled back to an older version. That version
-        # would hash the entry differently, and the member's state would appear corrupt.
+        # Keep this no-op out of the log, because a member may still be downgraded. An older version would compute a
+        # different checksum after applying the entry, so the member's state would appear corrupt.
         return result
     for _ in range(GREETING_POLLS):
         if _all_members_support_restrictions(node):

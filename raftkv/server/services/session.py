@@ -1,10 +1,11 @@
-"""The Session service: one gRPC stream that carries the SDK's requests and responses in batches.
+"""The Session service: one gRPC stream that carries the requests of raftkv's SDK, and their responses, in batches.
 
-Batching matters because handling a gRPC message takes more CPU time than serving a request. `session_stream`
-implements the batching. This module has the handler for each request method.
+Batching matters because handling a gRPC message takes more CPU time than serving a request. The module
+`session_stream` implements the batching. This module has one handler for each kind of request, such as Put.
 
 A client can open a *session* and give each of its mutations a sequence number. Such a mutation enters the Raft log
-wrapped in a SESSION_CALL command, and is executed only once even if the client retries it.
+wrapped in a SESSION_CALL command, and is executed only once even if the client retries it. The state machine stores the
+result for such retries.
 """
 
 from __future__ import annotations
@@ -48,8 +49,9 @@ class SessionService:
     ) -> None:
         """
         Args:
-            access: identifies the user behind a stream (its `caller`).
+            access: identifies the user behind a stream. The resulting `caller` checks that user's permissions.
             reads: reads this node's state, in a thread if necessary.
+            quota: checks for free space, and for active NOSPACE and CORRUPT alarms.
             admission: holds the limits on in-flight requests and on request rates.
             counts: the request counters of each gRPC method, by method name.
         """
@@ -62,7 +64,7 @@ class SessionService:
         self._admission = admission
         self._counts = counts
         for name in ("Open", "Close"):
-            counts[f"raftkv.v1.Session/{name}"] = MethodCounts(("unary", "raftkv.v1.Session", name))
+            counts[f"raftkv.v1.Session/{name}"] = MethodCounts(labels=("unary", "raftkv.v1.Session", name))
 
     @cached_property
     def _routes(self) -> dict[int, Route]:
@@ -70,11 +72,14 @@ class SessionService:
 
         The routes are built lazily, after all services have registered their counters.
         """
+        # The in-flight limits for writes and for reads. Keepalives are exempt from all limits.
         writes, reads, rates = self._admission.inflight, self._admission.inflight_reads, self._admission.rates
 
         def route(name: str, handler: RequestHandler, inflight: Inflight | None) -> Route:
             counts = self._counts[f"raftkv.v1.{name}"]
-            return Route(handler, counts, inflight, rates) if inflight else Route(handler, counts, unlimited(), None)
+            if inflight is None:
+                return Route(handler, counts, inflight=unlimited(), rates=None)
+            return Route(handler, counts, inflight, rates)
 
         return {
             pb.SESSION_METHOD_PUT: route("KV/Put", self._put, writes),
@@ -84,7 +89,7 @@ class SessionService:
             pb.SESSION_METHOD_RANGE: route("KV/Range", self._range, reads),
             pb.SESSION_METHOD_LEASE_GRANT: route("Lease/LeaseGrant", self._lease_grant, writes),
             pb.SESSION_METHOD_LEASE_REVOKE: route("Lease/LeaseRevoke", self._lease_revoke, writes),
-            pb.SESSION_METHOD_LEASE_KEEP_ALIVE: route("Lease/LeaseKeepAlive", self._lease_keep_alive, None),
+            pb.SESSION_METHOD_LEASE_KEEP_ALIVE: route("Lease/LeaseKeepAlive", self._lease_keep_alive, inflight=None),
             pb.SESSION_METHOD_LEASE_TIME_TO_LIVE: route("Lease/LeaseTimeToLive", self._lease_time_to_live, reads),
             pb.SESSION_METHOD_OPEN: route("Session/Open", self._open, writes),
             pb.SESSION_METHOD_CLOSE: route("Session/Close", self._close, writes),
@@ -102,69 +107,74 @@ class SessionService:
         caller = self._access.caller(stream.context)
         await SessionStreamHandler(self._node, caller, self._reads, self._admission, stream, self._routes).run_to_end()
 
-    # Request handlers. `payload` is the serialized request, such as a PutRequest. `message` is the payload's envelope.
-    # `request` tracks the call until the response is sent. The `admit_*` methods validate payloads.
+    # Request handlers. `payload` is the serialized request, such as a PutRequest. `message` is the envelope in which
+    # the payload arrived. `request` tracks the call until the response is sent. The node's `submit_for` proposes a
+    # command and later passes the result to `request`, which responds with `request.encode_result(result)`.
 
     def _put(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        self._kv.admit_put(payload)
-        self._mutate(request, message, CommandKind.PUT, payload, self._kv.reply, grows=True)
+        self._kv.validate_put(payload)
+        self._mutate(request, message, CommandKind.PUT, payload, self._kv.encode_result, uses_space=True)
 
     def _delete_range(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        self._kv.admit_delete(payload)
-        self._mutate(request, message, CommandKind.DELETE_RANGE, payload, self._kv.reply)
+        self._kv.validate_delete(payload)
+        self._mutate(request, message, CommandKind.DELETE_RANGE, payload, self._kv.encode_result)
 
     def _txn(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        txn = self._kv.admit_txn(payload)
+        txn = self._kv.parse_txn(payload)
         if is_read_only(txn):
-            request.stream.run(request, self._kv.read_txn(request.stream.caller, txn, request.deadline))
+            request.stream.respond_in_task(request, self._kv.read_txn(request.stream.caller, txn, request.deadline))
         else:
-            self._mutate(request, message, CommandKind.TXN, payload, self._kv.reply, grows=needs_space(txn))
+            self._mutate(
+                request, message, CommandKind.TXN, payload, self._kv.encode_result, uses_space=needs_space(txn)
+            )
 
     def _compact(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         deadline = request.deadline
-        self._kv.admit_compact(payload)
+        self._kv.validate_compact(payload)
         kind, command = _session_command(message, CommandKind.COMPACT, payload)
 
         async def compact() -> bytes:
             result = await request.stream.caller.propose(kind, command, deadline)
-            return await self._kv.compact_reply(payload, result, deadline)
+            return await self._kv.finish_compact(payload, result, deadline)
 
-        request.stream.run(request, compact())
+        request.stream.respond_in_task(request, compact())
 
     def _range(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        request.stream.read(request, self._kv.admit_range(payload))
+        request.stream.respond_with_range(request, self._kv.parse_range(payload))
 
     def _lease_grant(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        # `admit_grant` may pick a random lease id. If that id is already in use, the grant is refused.
-        command = self._lease.admit_grant(payload)
-        self._mutate(request, message, CommandKind.LEASE_GRANT, command, self._lease.reply, grows=True)
+        # `build_grant_command` may pick a random lease id. If that id is already in use, the grant is refused.
+        command = self._lease.build_grant_command(payload)
+        self._mutate(request, message, CommandKind.LEASE_GRANT, command, self._lease.encode_result, uses_space=True)
 
     def _lease_revoke(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        command = self._lease.admit_revoke(payload)
-        self._mutate(request, message, CommandKind.LEASE_REVOKE, command, self._lease.reply)
+        command = self._lease.build_revoke_command(payload)
+        self._mutate(request, message, CommandKind.LEASE_REVOKE, command, self._lease.encode_result)
 
     def _lease_keep_alive(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._quota.check_not_corrupt()
         lease = LeaseKeepAliveRequest.FromString(payload).ID
-        request.stream.caller.check_renewal(lease)  # requires write permission for the lease's keys
+        request.stream.caller.check_may_renew(lease)  # requires write permission for the lease's keys
         renewal = self._node.ask_lease(lease, renew=True, deadline=request.deadline)
-        request.stream.wait(request, renewal, self._lease.keep_alive_reply)
+        request.stream.respond_when_done(request, renewal, self._lease.encode_keep_alive_response)
 
     def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        request.stream.run(request, self._lease.read_time_to_live(request.stream.caller, payload, request.deadline))
+        request.stream.respond_in_task(
+            request, self._lease.read_time_to_live(request.stream.caller, payload, request.deadline)
+        )
 
     def _open(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         check_session_open(SessionOpen.FromString(payload))
-        request.reply = _encode_open_response
-        kind, command = request.stream.caller.command(CommandKind.SESSION_OPEN, payload)
+        request.encode_result = _encode_open_response
+        kind, command = request.stream.caller.wrap_with_identity(CommandKind.SESSION_OPEN, payload)
         self._node.submit_for(request, kind, command, request.deadline)
 
     def _close(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         close_request = SessionExpire.FromString(payload)
-        # `proposer_term` stays 0. That field is set only when the leader expires sessions itself.
+        # Copy only `sessions`. A client must not set `proposer_term`, which marks an expiry proposed by the leader.
         command = SessionExpire(sessions=close_request.sessions).SerializeToString(deterministic=True)
-        request.reply = _encode_close_response
-        kind, command = request.stream.caller.command(CommandKind.SESSION_EXPIRE, command)
+        request.encode_result = _encode_close_response
+        kind, command = request.stream.caller.wrap_with_identity(CommandKind.SESSION_EXPIRE, command)
         self._node.submit_for(request, kind, command, request.deadline)
 
     def _mutate(
@@ -173,9 +183,9 @@ class SessionService:
         message: pb.SessionRequest,
         kind: CommandKind,
         payload: bytes,
-        reply: Callable[[Result], bytes],
+        encode_result: Callable[[Result], bytes],
         *,
-        grows: bool = False,
+        uses_space: bool = False,
     ) -> None:
         """Submit a command, and respond with its result.
 
@@ -185,29 +195,32 @@ class SessionService:
         rare, so a log entry for each is acceptable.
 
         Args:
-            reply: encodes the result as the response.
-            grows: whether the command needs space in the store.
+            encode_result: encodes the result as the response.
+            uses_space: whether the command needs space in the store.
         """
         kind, payload = _session_command(message, kind, payload)
         auth = self._node.machine.auth
-        # Authentication may be enabled before the command is applied, and a command without an identity is then
-        # rejected. A client with a password recovers by logging in and retrying. A client with only a certificate
-        # cannot log in, so its identity is attached even while authentication is disabled.
+        # Authentication may become enabled between now and the time the command is applied. The state machine would
+        # then reject a command that names no user. A client with a password recovers by logging in and retrying. A
+        # client that is known only by its certificate's common name cannot log in, so its identity is attached even
+        # while authentication is disabled.
         if auth.enabled or (auth.users and request.stream.caller.common_name):
-            kind, payload = request.stream.caller.command(kind, payload)
-        if grows:
+            kind, payload = request.stream.caller.wrap_with_identity(kind, payload)
+        if uses_space:
             perhaps_done = message.perhaps_done and message.session > 0
             try:
-                lacks_space = self._quota.is_reached()  # raises NoSpace if the alarm is already active
+                lacks_space = self._quota.may_lack_space()  # raises NoSpace if the alarm is already active
             except NoSpace:
                 if not perhaps_done:
                     raise
                 lacks_space = False
             if lacks_space:
-                call = self._wait_for_space_and_propose(request, kind, payload, reply, perhaps_done=perhaps_done)
-                request.stream.run(request, call)
+                call = self._wait_for_space_and_propose(
+                    request, kind, payload, encode_result, perhaps_done=perhaps_done
+                )
+                request.stream.respond_in_task(request, call)
                 return
-        request.reply = reply
+        request.encode_result = encode_result
         self._node.submit_for(request, kind, payload, request.deadline)
 
     async def _wait_for_space_and_propose(
@@ -215,7 +228,7 @@ class SessionService:
         request: StreamRequest,
         kind: CommandKind,
         payload: bytes,
-        reply: Callable[[Result], bytes],
+        encode_result: Callable[[Result], bytes],
         *,
         perhaps_done: bool,
     ) -> bytes:
@@ -224,7 +237,7 @@ class SessionService:
         except NoSpace:
             if not perhaps_done:
                 raise
-        return reply(await self._node.propose(kind, payload, request.deadline))
+        return encode_result(await self._node.propose(kind, payload, request.deadline))
 
 
 def _session_command(message: pb.SessionRequest, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:

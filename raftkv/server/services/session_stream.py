@@ -1,19 +1,20 @@
-"""Serves one session stream: the bidirectional gRPC stream over which the SDK sends batches of requests.
+"""Serves one session stream: the bidirectional gRPC stream over which raftkv's SDK sends batches of requests.
 
 Each request goes through these steps:
 
 1. `_admit` checks the node's limits, and rejects the request if it exceeds one.
 2. `_start` passes the request to its `RequestHandler`.
-3. `_send` sends the response. Responses that become ready in the same iteration share one message.
+3. `_send` sends the response. Responses that become ready in the same event-loop iteration share one message.
 
-A *budget* limits the node's work per event-loop iteration, and defers the rest. Step 1 uses the intake budget. Step 2
-uses the read or write budget. A batch costs one unit per request, plus `MESSAGE_COST`.
+A *budget* limits how much work the node starts per event-loop iteration. Excess work waits for a later iteration.
+Step 1 is charged to the *intake* budget, and step 2 to the read or write budget. A batch costs one unit per request,
+plus `MESSAGE_COST`.
 
 A request counts against the stream's capacity until its response is sent. So if a client stops reading responses, the
 node stops reading that client's requests.
 
 An asyncio task costs more than a typical request. So a request runs in its own task only if it might read many keys or
-must wait more than once.
+must wait more than once. For all other requests, the result is delivered by a callback.
 """
 
 from __future__ import annotations
@@ -53,10 +54,11 @@ MESSAGE_BYTES_MAX = 1 << 20
 ANSWERS_BYTES_MAX = 16 << 20
 """Reads pause when unsent responses reach this size, because a read's response may be large."""
 READS_PER_MESSAGE = 50
-"""Responses are sent after this many reads, so that the client processes them while the node serves more reads."""
+"""When this many responses are queued, they are sent before further reads run. The client can then process them while
+the node serves the remaining reads."""
 RANGE_READS_MAX = 16
 """The maximum number of concurrent multi-key reads per stream."""
-REQUESTS_AT_ONCE = 256
+REQUESTS_PER_BUDGET_CHECK = 256
 """The maximum number of requests that are admitted or started without checking the budget again."""
 
 MUTATIONS = frozenset(
@@ -67,7 +69,7 @@ MUTATIONS = frozenset(
         pb.SESSION_METHOD_COMPACT,
         pb.SESSION_METHOD_LEASE_GRANT,
         pb.SESSION_METHOD_LEASE_REVOKE,
-        pb.SESSION_METHOD_OPEN,  # a session deduplicates retried writes
+        pb.SESSION_METHOD_OPEN,  # opens a client session, within which retried writes are deduplicated
         pb.SESSION_METHOD_CLOSE,
     )
 )
@@ -77,7 +79,18 @@ MUTATIONS = frozenset(
 class StreamRequest:
     """An in-flight request. It has the methods of a future, so that the node can deliver a result to it directly."""
 
-    __slots__ = ("deadline", "future", "id", "method", "range_request", "reply", "route", "size", "stream", "trace")
+    __slots__ = (
+        "deadline",
+        "encode_result",
+        "future",
+        "id",
+        "method",
+        "range_request",
+        "route",
+        "size",
+        "stream",
+        "trace",
+    )
 
     def __init__(self, stream: SessionStreamHandler, message: pb.SessionRequest, size: int) -> None:
         self.stream = stream
@@ -87,32 +100,32 @@ class StreamRequest:
         self.trace: RequestTrace | None = None
         self.size = size  # the payload's length
         self.deadline: float | None = None  # in `loop.time()`; None if the client has set no timeout
-        self.reply: Callable[[Any], bytes] = bytes  # encodes the result as the response
+        self.encode_result: Callable[[Any], bytes] = bytes  # encodes the result as the response
         self.future: asyncio.Future[Any] | None = None  # None if the node delivers the result directly
         self.range_request: RangeRequest | None = None  # set for a linearizable read that waits without a future
 
     def done(self) -> bool:
-        """Return False. The node never sees a cancelled request, because `_drop` withdraws it from the node."""
+        """Return False. The node never asks a cancelled request, because `_drop` makes the node forget that request."""
         return False
 
     def set_result(self, result: Result, /) -> None:
-        """Complete the request after its command was applied, or a quorum has confirmed its read."""
+        """Complete the request. The node calls this when a write has been applied, or a linearizable read may run."""
         if self.range_request is None:
             self.stream.finish(self, result)
         else:
             self.stream.on_read_confirmed(self, self.range_request)
 
-    def set_exception(self, fault: Exception, /) -> None:
+    def set_exception(self, error: Exception, /) -> None:
         """Respond with an error."""
-        self.stream.fail(self, fault)
+        self.stream.fail(self, error)
 
     def cancel(self) -> None:
         """Do nothing. By the time the node calls this, the stream has already cleaned up."""
 
 
 RequestHandler = Callable[[StreamRequest, pb.SessionRequest, bytes], None]
-"""Starts a request, given its `SessionRequest` and payload. The handler submits a command to the node, or calls the
-stream's `wait`, `run` or `read`. An exception from the handler becomes an error response.
+"""Starts a request, given its `SessionRequest` and payload. The handler submits a command to the node, or calls one of
+the stream's `respond_*` methods. An exception from the handler becomes an error response.
 
 The payload is a separate argument because each access to `SessionRequest.payload` copies it. The handler must not
 retain the `SessionRequest`, because that would keep its whole batch in memory."""
@@ -132,9 +145,9 @@ def _refuse_unknown(request: StreamRequest, message: pb.SessionRequest, payload:
     raise NotSupported(f"the session stream has no method {request.method}")
 
 
-_UNKNOWN_ROUTE = Route(_refuse_unknown, MethodCounts(("", "", "")), unlimited(), None)
+_UNKNOWN_ROUTE = Route(_refuse_unknown, MethodCounts(labels=("", "", "")), inflight=unlimited(), rates=None)
 _METHOD_NAMES = {number: name for name, number in pb.SessionMethod.items()}
-_WITHOUT_HEADER = (pb.SESSION_METHOD_OPEN, pb.SESSION_METHOD_CLOSE)
+_METHODS_WITHOUT_HEADER = (pb.SESSION_METHOD_OPEN, pb.SESSION_METHOD_CLOSE)
 """The responses of these methods have no header that could carry trace data."""
 
 
@@ -166,13 +179,13 @@ class SessionStreamHandler:
         self._capacity_freed = asyncio.Event()  # set when `_pending_count` or `_pending_bytes` decreases
         # Reads that can now be served from this node's state.
         self._ready_reads: deque[tuple[StreamRequest, RangeRequest]] = deque()
-        self._range_reads = 0  # the number of running multi-key reads
+        self._running_range_reads = 0  # the number of running multi-key reads
         self._responses: deque[tuple[int, bytes, pb.SessionError | None]] = deque()  # (request id, payload, error)
         self._responses_bytes = 0
         self._has_unsent_rejections = False  # rejections are sent without waiting for the next event-loop iteration
         self._is_send_scheduled = False  # whether `_send` runs in the next event-loop iteration
-        self._wake_writer = asyncio.Event()  # set when `_write` has something to do
-        self._fault: Exception | None = None  # the error that an invalid message has caused
+        self._wake_writer = asyncio.Event()  # set when `_write_loop` has something to do
+        self._message_error: Exception | None = None  # the error that an invalid message has caused
         self._requests_ended = False  # whether the client has finished sending
         self._is_closed = False  # whether all responses are sent, or the client has disconnected
         self._tasks: asyncio.TaskGroup
@@ -186,15 +199,16 @@ class SessionStreamHandler:
         stopping: Stopping | None = None
         try:
             async with asyncio.TaskGroup() as self._tasks:
-                self._tasks.create_task(self._write())
+                self._tasks.create_task(self._write_loop())
                 try:
-                    # `feed` returns only the messages that `_admit_immediately` declines.
+                    # `feed` passes each arriving message to `_admit_immediately`, and returns the first message
+                    # for which that callback returns False.
                     while (raw := await self._stream.feed(self._admit_immediately)) is not None:
-                        if self._fault is not None:
-                            raise self._fault
+                        if self._message_error is not None:
+                            raise self._message_error
                         await self._admit_with_pauses(pb.SessionRequests.FromString(raw))
-                except Stopping as fault:
-                    stopping = fault
+                except Stopping as error:
+                    stopping = error
                 self._requests_ended = True
                 self._wake_writer.set()
         finally:
@@ -208,15 +222,17 @@ class SessionStreamHandler:
     def _admit_immediately(self, raw: bytes) -> bool:
         """Admit the requests of a message synchronously, and return whether the message was handled.
 
-        No request is admitted if the batch exceeds the stream's capacity or `REQUESTS_AT_ONCE`, or if the intake budget
-        is spent. `run_to_end` then falls back to `_admit_with_pauses`. An invalid message sets `_fault`.
+        No request is admitted if the batch exceeds the stream's capacity or `REQUESTS_PER_BUDGET_CHECK`, or if the
+        intake budget is spent. `run_to_end` then falls back to `_admit_with_pauses`.
+
+        An invalid message sets `_message_error`.
         """
         try:
             batch = pb.SessionRequests.FromString(raw)
             requests = batch.requests
             count = len(requests)
             if (
-                count > REQUESTS_AT_ONCE
+                count > REQUESTS_PER_BUDGET_CHECK
                 or self._pending_count + count > REQUESTS_MAX
                 or self._pending_bytes + len(raw) > BYTES_MAX
             ):
@@ -228,8 +244,8 @@ class SessionStreamHandler:
                 self._admit(message, has_budget)
             if self._has_unsent_rejections:
                 self._send()
-        except Exception as fault:  # noqa: BLE001 - `run_to_end` raises it
-            self._fault = fault
+        except Exception as error:  # noqa: BLE001 - `run_to_end` raises it
+            self._message_error = error
             return False
         for request_id in batch.cancelled:
             self._drop(request_id)
@@ -238,8 +254,8 @@ class SessionStreamHandler:
     async def _admit_with_pauses(self, batch: pb.SessionRequests) -> None:
         """Admit the requests of a message, waiting for the intake budget and the stream's capacity as needed."""
         for number, message in enumerate(batch.requests):
-            if number % REQUESTS_AT_ONCE == 0:
-                count = min(len(batch.requests) - number, REQUESTS_AT_ONCE)
+            if number % REQUESTS_PER_BUDGET_CHECK == 0:
+                count = min(len(batch.requests) - number, REQUESTS_PER_BUDGET_CHECK)
                 await self._admission.intake_budget.wait(count + MESSAGE_COST)
                 has_budget = self._take_budget(message, count)
             while self._pending_count >= REQUESTS_MAX or self._pending_bytes >= BYTES_MAX:
@@ -250,17 +266,20 @@ class SessionStreamHandler:
             self._drop(request_id)
 
     def _take_budget(self, first: pb.SessionRequest, count: int) -> bool:
-        """If `count` requests may start now, charge their budget and return True. Deferred requests go first."""
+        """If `count` requests may start now, charge their budget and return True.
+
+        `first` is the first of these requests. They may not start while older requests are still deferred.
+        """
         return not self._deferred and self._budget_of(first).take(count + MESSAGE_COST)
 
     async def _start_deferred(self) -> None:
         """Start the deferred requests in order, as the budgets allow."""
         while self._deferred:
             first_message = next(iter(self._deferred.values()))
-            budget, charged_count = self._budget_of(first_message), min(len(self._deferred), REQUESTS_AT_ONCE)
+            budget, charged_count = self._budget_of(first_message), min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
             await budget.wait(charged_count + MESSAGE_COST)
             # Requests that arrived during the wait join the batch, so that their responses share a message.
-            count = min(len(self._deferred), REQUESTS_AT_ONCE)
+            count = min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
             budget.overdraw(max(0, count - charged_count))
             now = self._loop.time()
             for _ in range(count):
@@ -284,21 +303,21 @@ class SessionStreamHandler:
         self._pending_count += 1
         route = request.route
         route.counts.started += 1
-        if message.traceparent and request.method not in _WITHOUT_HEADER:
-            # `labels[2]` is the method's name.
-            request.trace = RequestTrace(message.traceparent, route.counts.labels[2], self._node.config.name)
+        if message.traceparent and request.method not in _METHODS_WITHOUT_HEADER:
+            _rpc_type, _service_name, method_name = route.counts.labels
+            request.trace = RequestTrace(message.traceparent, method_name, self._node.config.name)
         try:
             route.inflight.enter(size)
-        except TooManyRequests as fault:
-            self._queue_error(request, fault)
+        except TooManyRequests as error:
+            self._queue_error(request, error)
             return
         self._pending_bytes += size
         self._in_flight[request.id] = request
         if route.rates is not None:
             try:
                 route.rates.admit(self.caller, size)
-            except TooManyRequests as fault:
-                self.fail(request, fault)
+            except TooManyRequests as error:
+                self.fail(request, error)
                 return
         if timeout_ms := message.timeout_ms:
             wait_s = timeout_ms / 1000
@@ -319,8 +338,8 @@ class SessionStreamHandler:
             else:
                 with request.trace:
                     route.handler(request, message, payload)
-        except Exception as fault:  # noqa: BLE001 - any exception becomes an error status, as in unary calls
-            self.fail(request, fault)
+        except Exception as error:  # noqa: BLE001 - any exception becomes an error status, as in unary calls
+            self.fail(request, error)
 
     def _drop(self, request_id: int) -> None:
         """Cancel a request that the client no longer waits for."""
@@ -337,6 +356,7 @@ class SessionStreamHandler:
         if isinstance(request.future, asyncio.Task):
             request.future.cancel()
         else:
+            # Tell the node that the result is no longer needed.
             self._node.abandon(request if request.future is None else request.future)
 
     def _remove(self, request: StreamRequest) -> None:
@@ -347,37 +367,39 @@ class SessionStreamHandler:
 
     # For request handlers.
 
-    def wait(self, request: StreamRequest, future: asyncio.Future[Any], reply: Callable[[Any], bytes]) -> None:
-        """Respond when the node completes `future`. `reply` encodes the result as the response."""
+    def respond_when_done(
+        self, request: StreamRequest, future: asyncio.Future[Any], encode_result: Callable[[Any], bytes]
+    ) -> None:
+        """Respond when the node completes `future`. `encode_result` encodes the result as the response."""
         request.future = future
-        request.reply = reply
+        request.encode_result = encode_result
 
         def on_done(future: asyncio.Future[Any]) -> None:
-            if self._needs_result(request, future):
+            if self._check_outcome(request, future):
                 self.finish(request, future.result())
 
         future.add_done_callback(on_done)
 
-    def run(self, request: StreamRequest, call: Coroutine[Any, Any, bytes]) -> asyncio.Task[None]:
+    def respond_in_task(self, request: StreamRequest, call: Coroutine[Any, Any, bytes]) -> asyncio.Task[None]:
         """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task."""
 
-        async def answer() -> None:
+        async def await_and_respond() -> None:
             try:
                 payload = await call
-            except Exception as fault:  # noqa: BLE001 - as in `_start`
-                self.fail(request, fault)
+            except Exception as error:  # noqa: BLE001 - as in `_start`
+                self.fail(request, error)
             else:
                 self._remove(request)
-                self._queue_response(request, payload, None)
+                self._queue_response(request, payload, error=None)
 
-        task = request.future = self._tasks.create_task(answer())
+        task = request.future = self._tasks.create_task(await_and_respond())
         task.add_done_callback(lambda _: call.close())  # a task that is cancelled at once never starts `call`
         return task
 
-    def read(self, request: StreamRequest, range_request: RangeRequest) -> None:
+    def respond_with_range(self, request: StreamRequest, range_request: RangeRequest) -> None:
         """Respond with a range of keys. The read is linearizable unless `serializable` is set."""
         if range_request.serializable:
-            self._node.local_readers.on_read()  # local reads need the leader to report commits promptly
+            self._node.local_readers.on_read()  # asks the leader to announce each commit to this node at once
             self._queue_read(request, range_request)
             return
         if request.trace is None:
@@ -385,43 +407,47 @@ class SessionStreamHandler:
             self._node.submit_read_for(request, request.deadline)  # the node will call `request.set_result`
             return
 
+        # A traced read waits on a future instead.
         def on_done(future: asyncio.Future[object]) -> None:
-            if self._needs_result(request, future):
+            if self._check_outcome(request, future):
                 self._queue_read(request, range_request)
 
         future = request.future = self._node.submit_read(request.deadline)
         future.add_done_callback(on_done)
 
     def finish(self, request: StreamRequest, result: Any) -> None:
-        """Respond with `result`, encoded by `request.reply`."""
+        """Respond with `result`, encoded by `request.encode_result`."""
         self._remove(request)
         try:
-            payload = request.reply(result)
-        except Exception as fault:  # noqa: BLE001 - as in `_start`
-            self._queue_error(request, fault)
+            payload = request.encode_result(result)
+        except Exception as error:  # noqa: BLE001 - as in `_start`
+            self._queue_error(request, error)
         else:
-            self._queue_response(request, payload, None)
+            self._queue_response(request, payload, error=None)
 
-    def fail(self, request: StreamRequest, fault: Exception) -> None:
+    def fail(self, request: StreamRequest, error: Exception) -> None:
         """Respond with an error."""
         self._remove(request)
-        self._queue_error(request, fault)
+        self._queue_error(request, error)
 
-    def _needs_result(self, request: StreamRequest, future: asyncio.Future[Any]) -> bool:
+    def _check_outcome(self, request: StreamRequest, future: asyncio.Future[Any]) -> bool:
         """Return whether `future` succeeded and the request is still in flight. If `future` failed, send its error."""
         if future.cancelled() or self._in_flight.get(request.id) is not request:
             return False
-        fault = future.exception()
-        if fault is None:
+        error = future.exception()
+        if error is None:
             return True
-        assert isinstance(fault, Exception), "the future failed with a BaseException that is not an Exception"
-        self.fail(request, fault)
+        assert isinstance(error, Exception), "the future failed with a BaseException that is not an Exception"
+        self.fail(request, error)
         return False
 
     # Reads.
 
     def on_read_confirmed(self, request: StreamRequest, range_request: RangeRequest) -> None:
-        """Queue a confirmed linearizable read for `_send`. Running the read here would delay consensus."""
+        """Queue a linearizable read that may now run, and leave it to `_send`.
+
+        The node calls this from its Raft processing, which would be delayed if the read ran here.
+        """
         self._ready_reads.append((request, range_request))
         if not self._is_send_scheduled:
             self._send_soon()
@@ -434,52 +460,57 @@ class SessionStreamHandler:
         """Run the reads in `_ready_reads`, as far as the limits allow."""
         if self._is_closed:
             return  # after a disconnect, cancelling one read must not start the next
-        while self._ready_reads and self._responses_bytes < ANSWERS_BYTES_MAX and self._range_reads < RANGE_READS_MAX:
+        while (
+            self._ready_reads
+            and self._responses_bytes < ANSWERS_BYTES_MAX
+            and self._running_range_reads < RANGE_READS_MAX
+        ):
             if len(self._responses) >= READS_PER_MESSAGE:
                 return  # this method is called again after the queued responses are sent
             request, range_request = self._ready_reads.popleft()
             if self._in_flight.get(request.id) is not request:
                 continue
             if range_request.range_end:
-                self._range_reads += 1
-                self.run(request, self._read_range(range_request)).add_done_callback(self._on_range_read)
+                self._running_range_reads += 1
+                self.respond_in_task(request, self._read_range(range_request)).add_done_callback(self._on_range_read)
                 continue
             try:
-                self.caller.check_read(range_request.key, b"")
+                self.caller.check_read(range_request.key, range_end=b"")
                 payload = self._reads.single_key(range_request)
-            except Exception as fault:  # noqa: BLE001 - as in `_start`
-                self.fail(request, fault)
+            except Exception as error:  # noqa: BLE001 - as in `_start`
+                self.fail(request, error)
             else:
                 self._remove(request)
-                self._queue_response(request, payload, None)
+                self._queue_response(request, payload, error=None)
 
     async def _read_range(self, request: RangeRequest) -> bytes:
         self.caller.check_read(request.key, request.range_end)
         return await self._reads.range(request)
 
     def _on_range_read(self, _: asyncio.Task[None]) -> None:
-        self._range_reads -= 1
+        self._running_range_reads -= 1
         self._send_soon()
 
     # Responses.
 
-    def _queue_error(self, request: StreamRequest, fault: Exception) -> None:
+    def _queue_error(self, request: StreamRequest, error: Exception) -> None:
         """Count the error and queue it as the response."""
-        if isinstance(fault, NodeFatal | StateDamaged):
-            self._node.fatal(fault)
-        if isinstance(fault, TooManyRequests) and fault.executed == "no":  # `executed` is "no" or "unknown"
-            answer, error = build_rejection(fault.limit, fault.retry_after_s)
+        if isinstance(error, NodeFatal | StateDamaged):
+            self._node.fatal(error)  # exits the process
+        # `executed` says whether the request took effect: "no" or "unknown".
+        if isinstance(error, TooManyRequests) and error.executed == "no":
+            status, session_error = build_rejection(error.limit, error.retry_after_s)
             self._has_unsent_rejections = True
         else:
             method = request.method
             name = _METHOD_NAMES.get(method) or str(method)
             with request.trace or contextlib.nullcontext():
-                answer = status_for_error(fault, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
-            error = to_session_error(answer)
-        request.route.counts.add_error(answer)
+                status = status_for_error(error, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
+            session_error = to_session_error(status)
+        request.route.counts.add_error(status)
         if request.trace is not None:
-            request.trace.finish(answer.name)
-        self._queue_response(request, b"", error)
+            request.trace.finish(status.name)
+        self._queue_response(request, payload=b"", error=session_error)
 
     def _queue_response(self, request: StreamRequest, payload: bytes, error: pb.SessionError | None) -> None:
         if error is None:
@@ -504,7 +535,7 @@ class SessionStreamHandler:
             self._loop.call_soon(self._send)
 
     def _send(self) -> None:
-        """Send responses until flow control blocks the stream. `_write` sends the remaining responses."""
+        """Send responses until flow control blocks the stream. `_write_loop` sends the remaining responses."""
         self._run_reads()
         self._is_send_scheduled = self._has_unsent_rejections = False
         while self._responses and not self._stream.blocked:
@@ -513,7 +544,7 @@ class SessionStreamHandler:
         if self._responses or self._requests_ended:
             self._wake_writer.set()
 
-    async def _write(self) -> None:
+    async def _write_loop(self) -> None:
         """Send responses as flow control allows, until the client has finished and every response is sent."""
         try:
             while self._responses or self._in_flight or not self._requests_ended:

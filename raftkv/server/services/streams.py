@@ -2,13 +2,13 @@
 
 As in etcd, a stream fails with `NoLeader` after three consecutive periodic checks have found no leader. This applies
 only if the client requires a leader (clientv3's `WithRequireLeader`). A stream fails with `Stopping` when the node
-shuts down. A handler that reads requests receives these errors from `Stream.read`. A send-only handler is
-interrupted at its current await.
+shuts down. A handler that reads requests receives these errors from `Stream.read`. In a handler that only sends
+responses, the error is raised at the current await.
 
 etcd's clientv3 abandons a watch on the first `NoLeader`, so a normal election must not cause that error. When a leader
 dies, its clients reopen their streams on a follower. An etcd follower accepts these streams, because it needs an
 election timeout to notice that the leader is dead. A raftkv follower notices within milliseconds. To behave like etcd,
-it keeps accepting new streams for at least 1 s, which is etcd's default election timeout.
+it still accepts new streams for at least 1 s after losing its leader. That is etcd's default election timeout.
 """
 
 from __future__ import annotations
@@ -32,31 +32,31 @@ class Interrupt:
     """Lets one task raise an exception inside another task's `async with interrupt.guard()` block."""
 
     def __init__(self) -> None:
-        self.fault: RequestError | None = None  # the exception to raise
+        self.error: RequestError | None = None  # the exception to raise
         self._timeout: asyncio.Timeout | None = None  # used to cancel the active block
 
-    def set(self, fault: RequestError) -> None:
-        """Raise `fault` in the active `guard` block and in all later ones.
+    def set(self, error: RequestError) -> None:
+        """Raise `error` in the active `guard` block and in all later ones.
 
         Only the first call has an effect.
         """
-        if self.fault is None:
-            self.fault = fault
+        if self.error is None:
+            self.error = error
             if self._timeout is not None:
                 self._timeout.reschedule(0.0)  # a deadline in the past fires immediately
 
     @contextlib.asynccontextmanager
     async def guard(self) -> AsyncIterator[None]:
         """Run a block that `set` can interrupt. Only one such block may be active at a time."""
-        if self.fault is not None:
-            raise self.fault
+        if self.error is not None:
+            raise self.error
         try:
             async with asyncio.timeout(None) as self._timeout:
                 yield
         except TimeoutError:
-            if self.fault is None:
+            if self.error is None:
                 raise
-            raise self.fault from None
+            raise self.error from None
         finally:
             self._timeout = None
 
@@ -78,14 +78,14 @@ class Stream:
         async with self._interrupt.guard():
             return await self.context.read()
 
-    async def feed(self, take: Callable[[bytes], bool]) -> bytes | None:
-        """Pass each arriving request to the callback `take`. Return the first unhandled request.
+    async def feed(self, try_handle: Callable[[bytes], bool]) -> bytes | None:
+        """Pass each arriving request to the callback `try_handle`. Return the first unhandled request.
 
-        `take` returns whether it has handled the request, and must not raise. Errors and the end of the stream are
-        reported as in `read`.
+        `try_handle` returns whether it has handled the request, and must not raise. Errors and the end of the stream
+        are reported as in `read`.
         """
         async with self._interrupt.guard():
-            return await self.context.feed(take)
+            return await self.context.feed(try_handle)
 
     async def wait_end(self) -> None:
         """Wait until the call terminates. This always raises one of the errors listed for `read` and `write`."""
@@ -118,7 +118,7 @@ class Streams:
         self._loop = asyncio.get_running_loop()
         self._interrupt_on_stop: set[Interrupt] = set()
         self._interrupt_without_leader: set[Interrupt] = set()
-        self._checks_without_leader = 0  # consecutive checks
+        self._checks_without_leader = 0  # how many consecutive checks have found no leader
         self._check_scheduled = False
         self._stopping = False
 

@@ -5,7 +5,8 @@ task that reads requests (create, cancel, progress) and one that writes the buff
 therefore costs only a bounded buffer and a waiting task.
 
 The API is etcd's v3 Watch, including the error messages. The one difference is that a lagging watch may receive many
-revisions in a single response.
+revisions in a single response. A *progress report* is a response without events, which tells the client up to which
+revision it has received all changes.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ WATCHES_MAX = 200_000
 KEY_BYTES_MAX = 256 * MIB
 """The node rejects new watches once the total length of all watched keys reaches this limit."""
 
-WRITE_BYTES = 4096
+WRITE_BATCH_BYTES = 4096
 """Small responses are batched into writes of about this size. One change produces a response per matching watch."""
 
 YIELD_AFTER_BYTES = 64 * 1024
@@ -63,8 +64,8 @@ class WatchService:
         self._hub = hub
         self._waker = StreamWaker(asyncio.get_running_loop().call_soon)  # wakes streams that have responses to write
         self._limits = request_limits(node.config)
-        self._header_cache: dict[tuple[int, int, int], bytes] = {}  # results of `_header`, by revision, term and leader
-        self.streams = 0  # the number of open streams
+        self._header_cache: dict[tuple[int, int, int], bytes] = {}  # encoded headers, by (revision, term, leader)
+        self.stream_count = 0  # the number of open streams
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -75,35 +76,34 @@ class WatchService:
 
     async def watch(self, stream: Stream) -> None:
         """Serve one stream until it is cancelled or fails. Its watches stay active after the client half-closes it."""
-        # `admit` identifies the user. `None` means no deadline.
-        caller = await self._access.admit(stream.context, RequiredLogin.NONE, None)
-        if self.streams >= STREAMS_MAX:
+        caller = await self._access.admit(stream.context, RequiredLogin.NONE, deadline=None)
+        if self.stream_count >= STREAMS_MAX:
             raise TooManyRequests("watch_streams_max")
-        self.streams += 1
+        self.stream_count += 1
         rate_limiter = self._admission.rates
-        buffer = StreamBuffer(self._hub, self._waker, self._header)
+        buffer = StreamBuffer(self._hub, self._waker, self._encode_header)
         watches = _Watches(self._hub, buffer, self._limits, self._node.config.watch_progress_notify_interval)
         try:
-            # `rechecking` runs the callback whenever users or roles change.
-            with self._access.rechecking(partial(watches.cancel_forbidden, caller)):
+            # During the block, the callback runs whenever users or roles change.
+            with self._access.on_auth_change(partial(watches.cancel_forbidden, caller)):
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(_write_responses(stream, buffer, caller, rate_limiter))
                     while (raw := await stream.read()) is not None:
                         if rate_limiter:
-                            await rate_limiter.pace(caller, len(raw), requests=1)
-                        # Each event-loop iteration has a limited budget for watch requests.
+                            await rate_limiter.pace(caller, len(raw), requests=1)  # sleeps if the caller is too fast
+                        # The node handles only a limited number of watch requests per event-loop iteration.
                         await self._admission.watch_budget.wait(CALL_COST)
-                        await watches.handle_for(caller, WatchRequest.FromString(raw))
+                        await watches.authorize_and_handle(caller, WatchRequest.FromString(raw))
                         await buffer.wait_for_capacity()
                     await stream.wait_end()
-        except BaseExceptionGroup as faults:
-            raise faults.exceptions[0] from None
+        except BaseExceptionGroup as errors:
+            raise errors.exceptions[0] from None
         finally:
-            self.streams -= 1
+            self.stream_count -= 1
             watches.close()
             buffer.close()
 
-    def _header(self, revision: int) -> bytes:
+    def _encode_header(self, revision: int) -> bytes:
         """Return a serialized response that contains only a header."""
         node = self._node
         cache_key = (revision, node.term, node.leader)
@@ -126,7 +126,7 @@ async def _write_responses(stream: Stream, buffer: StreamBuffer, caller: Caller,
     while True:
         batch: list[bytes] = []
         batch_bytes = 0
-        while batch_bytes < WRITE_BYTES and (fragments := tuple(buffer.pop())):
+        while batch_bytes < WRITE_BATCH_BYTES and (fragments := tuple(buffer.pop())):
             batch += fragments
             batch_bytes += sum(map(len, fragments))
         if batch:
@@ -135,15 +135,15 @@ async def _write_responses(stream: Stream, buffer: StreamBuffer, caller: Caller,
                 await rate_limiter.pace(caller, batch_bytes)
             bytes_since_yield += batch_bytes
             if bytes_since_yield >= YIELD_AFTER_BYTES:
-                buffer.yield_turn()
+                buffer.yield_to_other_streams()
         if not batch or bytes_since_yield >= YIELD_AFTER_BYTES:
             bytes_since_yield = 0
             await buffer.wait()
 
 
-def _status_text(fault: Refused) -> str:
+def _status_text(error: Refused) -> str:
     """Format an error as grpc-go does, because etcd clients compare `cancel_reason` with that exact text."""
-    status = REFUSALS[fault.refusal.code]  # the gRPC code and message for this error
+    status = REFUSALS[error.refusal.code]  # the gRPC code and message for this error
     return f"rpc error: code = {status.code.name.title().replace('_', '')} desc = {status.text}"
 
 
@@ -171,17 +171,17 @@ class _Watches:
         self._timer: asyncio.TimerHandle | None = None  # for the next progress report
         buffer.on_cancelled = self._on_cancelled
 
-    async def handle_for(self, caller: Caller, request: WatchRequest) -> None:
+    async def authorize_and_handle(self, caller: Caller, request: WatchRequest) -> None:
         """Like `handle`, but reject a new watch on keys that the caller may not read."""
         if request.HasField("create_request"):
             create_request = request.create_request
             try:
-                # `confirm` retries a failed check after this node has caught up with the leader.
-                await caller.confirm(
-                    partial(caller.check_read, create_request.key or b"\0", create_request.range_end), None
+                # A failed permission check is repeated once this node has caught up with the leader.
+                await caller.check_with_catch_up(
+                    partial(caller.check_read, create_request.key or b"\0", create_request.range_end), deadline=None
                 )
-            except Refused as fault:
-                self._refuse(_status_text(fault))
+            except Refused as error:
+                self._refuse(_status_text(error))
                 return
         self.handle(request)
 
@@ -190,8 +190,8 @@ class _Watches:
         for watch_id, watch in list(self._by_id.items()):
             try:
                 caller.require(caller.rights().read.covers_span(watch.key, watch.stop))
-            except Refused as fault:
-                self._cancel(watch_id, _status_text(fault))
+            except Refused as error:
+                self._cancel(watch_id, _status_text(error))
 
     def handle(self, request: WatchRequest) -> None:
         """Execute a create, cancel or progress request. Unknown kinds of request are ignored.
@@ -224,16 +224,18 @@ class _Watches:
         watch_id = request.watch_id or self._allocate_id()
         self._buffer.respond(revision, watch_id=watch_id, created=True)
         filters = request.filters
+        key, stop = span(request.key or b"\0", request.range_end)  # `stop` is the exclusive end, or None for no end
         watch = self._hub.add(
             self._buffer,
-            *span(request.key or b"\0", request.range_end),  # (first key, exclusive end or None)
+            key,
+            stop,
             start_revision=request.start_revision,
             prev_kv=request.prev_kv,
             no_put=WatchCreateRequest.NOPUT in filters,
             no_delete=WatchCreateRequest.NODELETE in filters,
         )
         self._by_id[watch_id] = watch
-        self._buffer.ids[watch] = (watch_id, request.fragment)
+        self._buffer.ids[watch] = (watch_id, request.fragment)  # the buffer needs both to encode the responses
         if request.progress_notify:
             self._with_progress_notify.add(watch_id)
             self._schedule_progress_report()
@@ -245,8 +247,8 @@ class _Watches:
         """Return the reason why the watch cannot be created, or "" if it can."""
         try:
             check_watch(request, self._limits)
-        except InvalidRequest as fault:
-            return fault.text
+        except InvalidRequest as error:
+            return error.text
         range_end = request.range_end
         if range_end not in (b"", b"\0") and (request.key or b"\0") >= range_end:
             return EMPTY_RANGE
@@ -292,6 +294,6 @@ class _Watches:
             watch = self._by_id[watch_id]
             if self._buffer.free_bytes() <= 0:
                 break  # the client is not reading, and its queued responses will show the progress anyway
-            if self._hub.is_up_to_date(watch) and not self._buffer.has_pending(watch):
+            if self._hub.is_up_to_date(watch) and not self._buffer.has_open_response(watch):
                 self._buffer.respond(self._revision(), watch_id=watch_id)
         self._schedule_progress_report()
