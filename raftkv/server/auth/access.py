@@ -3,10 +3,12 @@
 The caller is identified by its token or, without a token, by the common name in its client certificate.
 
 The *auth revision* counts changes to users and roles. A caller's *identity* packs the user id and the auth revision at
-login into bytes. A certificate needs no login, so its identity has the placeholder revision `WITHOUT_LOGIN`.
+login into bytes. A caller with a certificate does not log in, so its identity has the placeholder revision
+`WITHOUT_LOGIN`.
 
-This module checks each read against the state being read. A write carries the identity through the Raft log, and the
-state machine checks permissions at apply time. An open stream stays logged in even after its token has expired.
+For a read, this module checks the permissions, using the same state that serves the read. For a write, the identity
+goes into the Raft log with the command, and the state machine checks the permissions when it applies the command.
+An open stream stays logged in even after its token has expired.
 
 A *read barrier* waits until this node has applied everything that the cluster has committed so far.
 """
@@ -30,8 +32,9 @@ from raftkv.state.rights import ALL_RIGHTS, Rights
 
 _AS_USER = CommandKind.AS_USER
 _KINDS_ALLOWED_WITHOUT_USER = (CommandKind.COMPACT, CommandKind.ALARM)
-"""Nodes propose these commands themselves, so the state machine accepts them without a user. An anonymous client could
-exploit that on a lagging node. `Caller.propose` therefore uses a read barrier to confirm that authentication is off."""
+"""Nodes propose these commands themselves, so the state machine accepts them without a user. A lagging node may not
+know yet that authentication is enabled, and would then let an anonymous client propose them. `Caller.propose` prevents
+that with a read barrier."""
 
 
 class RequiredLogin(enum.Enum):
@@ -42,7 +45,7 @@ class RequiredLogin(enum.Enum):
     ROOT = enum.auto()
 
 
-def refused(node: NodeApi, code: RefusalCode) -> Refused:
+def refusal_error(node: NodeApi, code: RefusalCode) -> Refused:
     """Return the same error that the state machine (`node.machine`) produces for `code`."""
     return Refused(Refusal(code, node.machine.revision, node.machine.compact_revision))
 
@@ -67,14 +70,14 @@ class Caller:
     ) -> None:
         self._node = node
         self.host = host  # the client's IP address
-        self._identity = identity  # from a valid token
-        self.common_name = common_name
+        self._identity = identity  # from a valid token; None if there is no such token
+        self.common_name = common_name  # from the client's certificate
         self._has_token = has_token
         self.has_newer_token = False
         """Whether the token names an auth revision that this node has not applied yet."""
 
     @classmethod
-    def of_node(cls, node: NodeApi) -> Caller:
+    def for_node_itself(cls, node: NodeApi) -> Caller:
         """Return a caller that represents the node itself and has all permissions."""
         return cls(node, identity=NODE_IDENTITY)
 
@@ -86,8 +89,10 @@ class Caller:
 
     def _unidentified_error(self) -> Refused:
         if self._has_token:
-            return refused(self._node, RefusalCode.INVALID_AUTH_TOKEN)
-        return refused(self._node, RefusalCode.PERMISSION_DENIED if self.common_name else RefusalCode.USER_NAME_EMPTY)
+            return refusal_error(self._node, RefusalCode.INVALID_AUTH_TOKEN)
+        return refusal_error(
+            self._node, RefusalCode.PERMISSION_DENIED if self.common_name else RefusalCode.USER_NAME_EMPTY
+        )
 
     def rights(self) -> Rights:
         """Return the caller's current permissions."""
@@ -104,11 +109,11 @@ class Caller:
     def account(self) -> int | str:
         """The key for rate limits: the user id, or the IP address if there is no user."""
         identity = self._find_identity() if self._node.machine.auth.enabled else None
-        return int(IDENTITY.unpack(identity)[0]) if identity else self.host
+        return int(IDENTITY.unpack(identity)[0]) if identity else self.host  # field 0 is the user id
 
     def require(self, is_allowed: bool) -> None:
         if not is_allowed:
-            raise refused(self._node, RefusalCode.PERMISSION_DENIED)
+            raise refusal_error(self._node, RefusalCode.PERMISSION_DENIED)
 
     def check_root(self) -> None:
         self.require(self.rights().is_root)
@@ -120,26 +125,29 @@ class Caller:
     def check_txn(self, request: TxnRequest) -> None:
         self.require(self.rights().allow_txn(request, self._node.machine.lease_is_within))
 
-    def check_renewal(self, lease: int) -> None:
+    def check_may_renew(self, lease: int) -> None:
         """Require write permission for all keys that are attached to the lease."""
         self.require(self._node.machine.lease_is_within(lease, self.rights().write))
 
-    async def confirm(self, check: Callable[[], object], deadline: float | None) -> None:
-        """Run `check`. If it fails, this node may lack a recent grant, so retry after a read barrier."""
+    async def check_with_catch_up(self, check: Callable[[], object], deadline: float | None) -> None:
+        """Run the permission check `check`, and repeat it after a read barrier if it fails.
+
+        The first attempt may fail merely because this node has not yet applied a recently granted permission.
+        """
         try:
             check()
         except Refused:
-            with contextlib.suppress(RequestError):  # without a quorum, this node's state decides
+            with contextlib.suppress(RequestError):  # if the barrier fails, use the state that this node has
                 await self._node.read_barrier(deadline)
             check()
 
-    def command(self, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:
+    def wrap_with_identity(self, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:
         """Wrap a command with the caller's identity, so that the state machine checks the caller's permissions."""
         machine = self._node.machine
         identity = self._identity or self._find_identity()
-        # Wrap the command even while authentication is disabled, because it may be enabled before the command is
-        # applied. Skip the wrapper if the cluster has never had restrictions (users, roles or quotas). Such a cluster
-        # may have members whose raftkv version cannot decode the wrapper.
+        # Wrap the command even while authentication is disabled, because authentication may be enabled before the
+        # command is applied. Skip the wrapper if the cluster has never had restrictions (users, roles or quotas). Such
+        # a cluster may have members whose raftkv version cannot decode the wrapper.
         if identity and machine.has_had_restrictions:
             return _AS_USER, encode_as_user(identity, kind, payload)
         if machine.auth.enabled:
@@ -150,7 +158,7 @@ class Caller:
         """Propose a command with the caller's permissions, and return its result."""
         if kind in _KINDS_ALLOWED_WITHOUT_USER and not self._node.machine.auth.enabled:
             await self._node.read_barrier(deadline)
-        return await self._node.propose(*self.command(kind, payload), deadline)
+        return await self._node.propose(*self.wrap_with_identity(kind, payload), deadline)
 
 
 class Access:
@@ -159,15 +167,16 @@ class Access:
     def __init__(self, node: NodeApi) -> None:
         self._node = node
         self.tokens = Tokens(node.cluster_id, node.config.auth_token_ttl, load_jwt_settings(node.config.auth_token))
-        self._revision = node.machine.auth.revision  # as of the last `on_applied`
-        self._rechecks: dict[Callable[[], None], None] = {}  # an ordered set
+        self._auth_revision = node.machine.auth.revision  # as of the last `on_applied`
+        self._auth_change_callbacks: dict[Callable[[], None], None] = {}  # an ordered set
 
     def caller(self, context: Context) -> Caller:
         """Identify the caller from this node's state. An invalid token yields a caller that fails every check."""
         node = self._node
         token = token_of(context)
         if not token:
-            return Caller(node, context.peer_host, None, context.common_name if node.config.client_cert_auth else "")
+            common_name = context.common_name if node.config.client_cert_auth else ""
+            return Caller(node, context.peer_host, common_name=common_name)
         try:
             identity = self.tokens.identity_of(token.removeprefix("Bearer "), node.machine.auth)
         except NewerThanState:
@@ -188,22 +197,27 @@ class Access:
             await self._node.read_barrier(deadline)
             caller = self.caller(context)
         if needs is not RequiredLogin.NONE:
-            await caller.confirm(caller.check_root if needs is RequiredLogin.ROOT else caller.rights, deadline)
+            await caller.check_with_catch_up(
+                caller.check_root if needs is RequiredLogin.ROOT else caller.rights, deadline
+            )
         return caller
 
     @contextlib.contextmanager
-    def rechecking(self, recheck: Callable[[], None]) -> Iterator[None]:
-        """During the block, call `recheck` whenever users or roles have changed. `recheck` must not raise."""
-        self._rechecks[recheck] = None
+    def on_auth_change(self, callback: Callable[[], None]) -> Iterator[None]:
+        """During the block, call `callback` whenever users or roles have changed. `callback` must not raise."""
+        self._auth_change_callbacks[callback] = None
         try:
             yield
         finally:
-            del self._rechecks[recheck]
+            del self._auth_change_callbacks[callback]
 
     def on_applied(self) -> None:
-        """Run the rechecks if permissions have changed. Call this after each apply, before watches receive events."""
+        """Run the `on_auth_change` callbacks if users or roles have changed.
+
+        Call this after the node has applied log entries, before watches receive the resulting events.
+        """
         revision = self._node.machine.auth.revision
-        if revision != self._revision:
-            self._revision = revision
-            for recheck in list(self._rechecks):
-                recheck()
+        if revision != self._auth_revision:
+            self._auth_revision = revision
+            for callback in list(self._auth_change_callbacks):
+                callback()

@@ -1,16 +1,16 @@
 """Rate limits on wrong passwords, designed so that a guessing client does not lock out other clients.
 
-Three token buckets apply, from the narrowest to the widest:
+Three token buckets apply, and a wrong password costs one token. From the narrowest to the widest, they are:
 
 1. Per connection and user. This bucket is smaller and refills more slowly than bucket 2. So one guessing connection
    cannot empty bucket 2, and other connections from the same IP address can still log in as that user.
 2. Per IP address and user. This bucket stops a client that reconnects for each guess. A connection that has logged in
-   as the user before may overdraw the bucket by one token, so running clients can still renew their logins.
-3. Per IP address, for all users. This bucket bounds the CPU time for bcrypt. Some of its tokens form a reserve. A
-   login may use the reserve only if the address has not recently sent a wrong password for the same user.
+   as the user before may overdraw the bucket by one token, so that an established client can still renew its login.
+3. Per IP address, for all users. This bucket bounds the CPU time for bcrypt. Some of its tokens form a reserve. If
+   the address has recently sent a wrong password for a user, its logins as that user cannot use the reserve.
 
-When bucket 1 or 2 allows no more guesses, even the correct password is rejected. Otherwise each rejection would reveal
-a wrong guess, and the client could keep guessing without limit.
+When bucket 1 or 2 allows no more guesses, even the correct password is rejected. If the correct password were still
+accepted, a rejection would tell the client that its guess was wrong, so the client could keep guessing without limit.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ GUESSES_PER_S = 0.1
 """The refill rate of buckets 2 and 3. Bucket 1 refills at a third of this rate."""
 RECENT_FAILURE_S = 600.0
 """How long a wrong password counts as recent."""
-LOGINS_MAX = 10_000
+REMEMBERED_LOGINS_MAX = 10_000
 """How many successful logins are remembered, so that their connections may overdraw bucket 2."""
 
 
@@ -53,30 +53,34 @@ class LoginAttempt(NamedTuple):
 
 
 class GuessLimits:
-    """The buckets of one node."""
+    """The buckets of one node.
+
+    A `TokenBuckets(refill rate, size)` holds one bucket per key. Its `wait_s(key, tokens=1)` returns the time until
+    that bucket holds this many tokens, or 0 if it already does.
+    """
 
     def __init__(self) -> None:
         self._by_connection = TokenBuckets(GUESSES_PER_S / 3, CONNECTION_GUESSES)
-        self._by_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES)
+        self._by_address_and_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES)
         self._by_address = TokenBuckets(GUESSES_PER_S, ADDRESS_GUESSES)
         self._recent_failures = TokenBuckets(1 / RECENT_FAILURE_S, 1)  # an empty bucket marks a recent wrong password
         self._successful_logins: dict[LoginAttempt, None] = {}  # an ordered set, oldest first
 
-    def admit_guess(self, attempt: LoginAttempt) -> None:
+    def check_guess_allowed(self, attempt: LoginAttempt) -> None:
         """Raise `TooManyRequests` unless buckets 1 and 2 allow another guess."""
         required_tokens = 0 if attempt in self._successful_logins else 1
-        user_wait_s = self._by_user.wait_s(attempt.host_and_user, required_tokens)
-        reject_if_delayed(max(self._by_connection.wait_s(attempt), user_wait_s))
+        user_wait_s = self._by_address_and_user.wait_s(attempt.host_and_user, required_tokens)
+        reject_if_must_wait(max(self._by_connection.wait_s(attempt), user_wait_s))
 
-    def admit_bcrypt(self, attempt: LoginAttempt) -> None:
+    def check_bcrypt_allowed(self, attempt: LoginAttempt) -> None:
         """Raise `TooManyRequests` unless bucket 3 allows another bcrypt check."""
         reserved_tokens = ADDRESS_RESERVE if self._recent_failures.wait_s(attempt.host_and_user) else 0
-        reject_if_delayed(self._by_address.wait_s(attempt.host, reserved_tokens + 1))
+        reject_if_must_wait(self._by_address.wait_s(attempt.host, reserved_tokens + 1))
 
     def charge_guess(self, attempt: LoginAttempt, tokens: int = 1) -> None:
         """Take tokens from buckets 1 and 2. A negative number refunds them."""
         self._by_connection.take(attempt, tokens)
-        self._by_user.take(attempt.host_and_user, tokens)
+        self._by_address_and_user.take(attempt.host_and_user, tokens)
 
     def record_failure(self, attempt: LoginAttempt) -> None:
         """Charge bucket 3 for a password that bcrypt has found to be wrong."""
@@ -88,11 +92,11 @@ class GuessLimits:
         """Remember that the connection knows the user's password."""
         self._successful_logins.pop(attempt, None)
         self._successful_logins[attempt] = None
-        if len(self._successful_logins) > LOGINS_MAX:
+        if len(self._successful_logins) > REMEMBERED_LOGINS_MAX:
             del self._successful_logins[next(iter(self._successful_logins))]
 
 
-def reject_if_delayed(wait_s: float) -> None:
+def reject_if_must_wait(wait_s: float) -> None:
     """If `wait_s` is not 0, reject the login. The client is told to wait that long, but at least `RETRY_AFTER_S`."""
     if wait_s:
         raise TooManyRequests("logins", max(wait_s, RETRY_AFTER_S))

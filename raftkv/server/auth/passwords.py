@@ -17,7 +17,7 @@ import secrets
 
 import bcrypt
 
-from raftkv.server.auth.guess_limits import GuessLimits, LoginAttempt, reject_if_delayed
+from raftkv.server.auth.guess_limits import GuessLimits, LoginAttempt, reject_if_must_wait
 from raftkv.server.errors import InvalidField
 
 PASSWORD_BYTES_MAX = 72
@@ -26,7 +26,7 @@ PENDING_CHECKS_MAX = 1_000
 """How many checks may wait for the worker thread."""
 CACHED_RESULTS_MAX = 10_000
 REPEATED_FAILURE_BATCH_S = 0.25
-"""Logins that repeat a wrong password proceed in batches, at this interval."""
+"""Logins that repeat a known wrong password are delayed, and then continue together at multiples of this interval."""
 _BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 
 
@@ -34,7 +34,7 @@ class Passwords:
     """The password checks of one node. Token buckets limit the guesses and the failed bcrypt checks."""
 
     def __init__(self, cost: int) -> None:
-        self._cost = cost
+        self._cost = cost  # bcrypt's cost factor for new hashes
         self._thread = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-passwords")
         self._bcrypt_lock = asyncio.Lock()  # held while the thread checks a password
         self._limits = GuessLimits()
@@ -49,7 +49,7 @@ class Passwords:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def hash(self, password: str, hashed: str) -> bytes:
-        """Return the hash to store for `password`. Instead of a password, `hashed` may supply a hash in base64.
+        """Return the hash to store for `password`. If `password` is empty, `hashed` may supply the hash, in base64.
 
         Raises:
             InvalidField: the password is too long, or `hashed` is not a bcrypt hash.
@@ -71,7 +71,7 @@ class Passwords:
         Raises:
             TooManyRequests: the client has no guesses left for this user.
         """
-        self._limits.admit_guess(attempt)
+        self._limits.check_guess_allowed(attempt)
         if self._cached_results.get(self._digest(attempt, password.encode())) is False:
             elapsed_s = asyncio.get_running_loop().time() % REPEATED_FAILURE_BATCH_S
             await asyncio.sleep(REPEATED_FAILURE_BATCH_S - elapsed_s)
@@ -82,7 +82,7 @@ class Passwords:
         Raises:
             TooManyRequests: the password was not checked.
         """
-        self._limits.admit_guess(attempt)
+        self._limits.check_guess_allowed(attempt)
         raw = password.encode()
         if not attempt.password_hash or len(raw) > PASSWORD_BYTES_MAX:
             self._limits.charge_guess(attempt)
@@ -91,7 +91,8 @@ class Passwords:
         is_correct = self._cached_results.get(digest)
         if is_correct is None:
             task = self._pending_checks.get(digest) or self._start_check(attempt, raw, digest)
-            # Without the shield, clients that cancel their calls could keep the thread busy without being charged.
+            # The shield lets the check finish even if the client cancels its call. Otherwise such a client could keep
+            # the thread busy, and its failed checks would never count against the limits.
             is_correct = await asyncio.shield(task)
         if is_correct:
             self._limits.record_success(attempt)
@@ -102,12 +103,12 @@ class Passwords:
         return hmac.digest(self._digest_key, attempt.password_hash + password, "sha256")
 
     def _start_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> asyncio.Task[bool]:
-        # Charge the guess even if it is rejected below. The cache accepts a known correct password immediately, so even
-        # a rejection or a delay reveals a wrong guess.
+        # Count the guess even if the login is rejected below, before bcrypt runs. A cached correct password would have
+        # been accepted at once, so a rejection or a delay already tells the client that its guess was wrong.
         self._limits.charge_guess(attempt)
-        self._limits.admit_bcrypt(attempt)
+        self._limits.check_bcrypt_allowed(attempt)
         # If too many checks are waiting, raise TooManyRequests with a retry delay of 1 s.
-        reject_if_delayed(1.0 if len(self._pending_checks) >= PENDING_CHECKS_MAX else 0.0)
+        reject_if_must_wait(1.0 if len(self._pending_checks) >= PENDING_CHECKS_MAX else 0.0)
         task = self._pending_checks[digest] = asyncio.create_task(self._run_check(attempt, password, digest))
         # Retrieve the exception, or asyncio would log it when all callers have been cancelled.
         task.add_done_callback(lambda _: task.cancelled() or task.exception())
@@ -116,7 +117,7 @@ class Passwords:
     async def _run_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> bool:
         try:
             async with self._bcrypt_lock:
-                self._limits.admit_bcrypt(attempt)  # other checks may have used up the tokens meanwhile
+                self._limits.check_bcrypt_allowed(attempt)  # other checks may have used up the tokens meanwhile
                 future = self._thread.submit(bcrypt.checkpw, password, attempt.password_hash)
                 is_correct = await asyncio.wrap_future(future)
         finally:

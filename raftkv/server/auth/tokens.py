@@ -6,8 +6,8 @@ A token contains the *auth revision*, which counts changes to users and roles. T
              As in etcd, each use restarts the token's TTL, but only at the node that receives the token.
     JWT      etcd's claims `username`, `revision` and `exp`, and the cluster as `aud`. It expires at `exp`.
 
-Verifying a token yields an *identity*: the user id and the auth revision at login. `AuthState.rights_of` checks
-whether the identity was revoked later.
+Verifying a token yields an *identity*: the user id and the auth revision at login, packed with the struct `IDENTITY`.
+This module does not check whether the identity has been revoked since the login. `AuthState.rights_of` does that.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from raftkv.server.jwt_settings import JwtSettings
 from raftkv.state.auth import IDENTITY, AuthState
 
 CACHED_TOKENS_MAX = 20_000
-"""The size of the cache of verified tokens. After eviction, a token's TTL counts from the login, not the last use."""
+"""The size of the cache of verified tokens. The cache records each simple token's last use. So if such a token is
+evicted, its TTL counts from the login again."""
 _SIMPLE_TOKEN = re.compile(r"([0-9a-f]{1,16}\.){4}[0-9a-f]{32}")
 
 
