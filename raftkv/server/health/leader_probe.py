@@ -20,8 +20,9 @@ from raftkv.server.peers.links import Peers
 from raftkv.server.tasks import Spawn
 
 RETRY_PAUSES_S = (0.0, 0.005, 0.01, 0.0)
-"""The pause after each connection that was reset. A reset usually means that the listening socket has just closed, so
-the first retry is immediate. The last pause is 0 because no attempt follows it."""
+"""The pause after each connection attempt that ends in a reset. A reset usually means that the listening socket has
+just closed, so the first retry is immediate.
+The last pause is 0 because no attempt follows it."""
 CONNECTIONS_MAX = len(RETRY_PAUSES_S)
 """A probe opens at most this many connections, one after another."""
 PROBE_MAX_S = 0.1
@@ -63,10 +64,12 @@ class LeaderProbe:
         self._is_probing = False
 
     def suspect(self, peer: NodeId) -> None:
-        """Probe `peer` if it is the leader. Call this when a stream breaks or another node loses contact with `peer`.
+        """Probe `peer` if it is the leader.
 
-        The probe is skipped while this node's own stream to the leader is connected. A firewall that rate-limits new
-        connections might refuse the unnecessary probe, which would make a live leader appear dead.
+        Call this when a stream to or from `peer` breaks, or when another node has lost contact with `peer`.
+
+        While this node's own stream to the leader is connected, a probe is unnecessary and is skipped. It could even do
+        harm: a firewall that rate-limits new connections might refuse it, which would make a live leader appear dead.
         """
         leader = self._raft.leader
         if peer != leader or leader in (0, self._raft.node_id) or self._peers.is_connected(leader):
@@ -126,8 +129,8 @@ async def _is_refused(host: str, port: int) -> bool:
                 await _connect_and_wait_for_close(ip, port)
             except ConnectionRefusedError:
                 is_refused = True
-            except OSError as fault:
-                if fault.errno not in _NO_ROUTE_ERRNOS:
+            except OSError as error:
+                if error.errno not in _NO_ROUTE_ERRNOS:
                     raise
             else:
                 return False

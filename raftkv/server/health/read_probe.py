@@ -25,10 +25,11 @@ PAUSE_S: Final = 1.0
 """The pause between two reads."""
 SILENCE_S: Final = 2.0
 SILENCE_ELECTIONS: Final = 5
-"""The probe reports a problem after max(SILENCE_S, SILENCE_ELECTIONS * election timeout) seconds without progress."""
+"""The probe reports a problem after max(SILENCE_S, SILENCE_ELECTIONS * election timeout) seconds
+without progress."""
 UPDATE_GAP_MAX_S: Final = 0.2
-"""A long gap between two `update` calls means that the process was not running. So each gap counts as at most
-max(UPDATE_GAP_MAX_S, 2 * update interval) seconds of waiting."""
+"""A long gap between two `update` calls means that the process was not running. To exclude that time, a gap
+adds at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds to the measured duration of a read or pause."""
 
 # The values of `ReadProbe.reason`.
 UNREACHABLE: Final = "leader unreachable"
@@ -37,7 +38,7 @@ BEHIND: Final = "not catching up"
 
 
 class ReadProbe:
-    """Issues the probe reads. The probe is also their `Waiter`, a future-like object that receives the result."""
+    """Issues the probe reads, and receives their results through the future-like `Waiter` interface."""
 
     def __init__(
         self, config: NodeConfig, node_id: NodeId, read: Callable[[Waiter], None], update_interval_s: float
@@ -54,24 +55,24 @@ class ReadProbe:
         self._update_gap_max_s = max(UPDATE_GAP_MAX_S, 2 * update_interval_s)
         self._stall_timeout_s = max(SILENCE_S, SILENCE_ELECTIONS * config.election_ms / 1000)
         # A read that takes longer than this is reported as a problem, even if it makes progress.
-        self._read_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
+        self._total_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
         self._updated_at = time.monotonic()
         self._is_reading = False
         self._elapsed_s = 0.0  # the duration of the current read or pause
         self._stalled_s = 0.0  # since the read last made progress
-        # (leader, applied index). A change of either counts as progress. The tuple holds index -1 until the read
-        # index is known, because applying entries cannot help the read before then.
+        # (leader, applied index). A change of either counts as progress. Until the leader has returned the read index,
+        # applying entries does not advance the read, so -1 stands in for the applied index.
         self._progress: tuple[NodeId, Index] = (0, 0)
         self.reason = ""
         """The reason why requests are not completing, or "" if they are."""
 
-    def update(self, leader: NodeId, applied: Index, awaited: Index) -> None:
+    def update(self, leader: NodeId, applied: Index, read_index: Index) -> None:
         """Start a read if one is due, or set `reason` if the read in flight is taking too long.
 
         Args:
             leader: the leader that this node knows, or 0.
             applied: the index up to which this node has applied the log.
-            awaited: the read index of the read in flight, or 0 if the leader has not returned it yet.
+            read_index: the read index of the read in flight, or 0 if the leader has not returned it yet.
         """
         now = time.monotonic()
         waited_s = min(now - self._updated_at, self._update_gap_max_s)
@@ -87,13 +88,13 @@ class ReadProbe:
         if not leader:
             self._elapsed_s = self._stalled_s = 0.0  # a missing leader is reported separately, by `ServingStatus`
             return
-        progress = (leader, applied if awaited else -1)
+        progress = (leader, applied if read_index else -1)
         if progress != self._progress:
             self._progress = progress
             self._stalled_s = 0.0
-        if awaited and (self._stalled_s >= self._stall_timeout_s or self._elapsed_s >= self._read_timeout_s):
+        if read_index and (self._stalled_s >= self._stall_timeout_s or self._elapsed_s >= self._total_timeout_s):
             self.reason = BEHIND
-        elif not awaited and self._stalled_s >= self._stall_timeout_s:
+        elif not read_index and self._stalled_s >= self._stall_timeout_s:
             self.reason = NO_QUORUM if leader == self._node_id else UNREACHABLE
 
     # The methods of a `Waiter`.

@@ -26,7 +26,7 @@ from raftkv.rpc.methods import Context, MethodServer
 
 STOPPING = "stopping"  # the reason for NOT_SERVING during shutdown
 LIVENESS = ""  # the service name that stands for the whole process
-NEEDS_A_HEALTHY_NODE = (
+SERVICES_NEEDING_HEALTHY_NODE = (
     *("raftkv.v1.KV", "etcdserverpb.KV"),
     *("raftkv.v1.Lease", "etcdserverpb.Lease"),
     *("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
@@ -36,7 +36,7 @@ NEEDS_A_HEALTHY_NODE = (
     "raftkv.v1.Session",
     "raftkv.v1.Quota",
 )
-NEEDS_A_PROCESS = (
+SERVICES_UP_UNTIL_SHUTDOWN = (
     *("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
     *("raftkv.v1.Auth", "etcdserverpb.Auth"),
 )
@@ -62,7 +62,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
         health_pb2_grpc.add_HealthServicer_to_server(self, cast("grpc.aio.Server", server))
 
     def update(self, reasons: frozenset[str]) -> None:
-        """Set the reasons for not serving, and notify the watchers. Updates after "stopping" are ignored."""
+        """Set the reasons for not serving, and notify the watchers. Once `STOPPING` is set, do nothing."""
         if reasons == self._reasons or STOPPING in self._reasons:
             return
         self._reasons = reasons
@@ -71,9 +71,9 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     def status(self, service: str) -> int | None:
         """Return the status of a service, or None if there is no such service."""
-        if service in NEEDS_A_HEALTHY_NODE:
+        if service in SERVICES_NEEDING_HEALTHY_NODE:
             is_serving = not self._reasons
-        elif service in NEEDS_A_PROCESS or service == LIVENESS:
+        elif service in SERVICES_UP_UNTIL_SHUTDOWN or service == LIVENESS:
             is_serving = STOPPING not in self._reasons
         else:
             return None

@@ -12,10 +12,11 @@ from raftkv.raft.types import NodeId
 from raftkv.server.health.service import STOPPING
 
 DISK_STALLED_S = 1.0
-"""A node reports "disk stalled" when a disk write overruns its allowed time by this much. The allowed time is several
-times the average write duration; see `RaftLogWriter.late_since`."""
+"""A node reports "disk stalled" when a disk write overruns its allowed time by this much. A write is allowed to take
+several times as long as the average write; see `RaftLogWriter.late_since`."""
 NO_LEADER_GRACE_FRACTION = 0.5
-"""A node reports "no leader" after this fraction of the election timeout. A normal election finishes sooner."""
+"""A node reports "no leader" once it has had no leader for this fraction of the election timeout. A normal election
+finishes sooner."""
 
 
 class ServingStatus:
@@ -51,9 +52,9 @@ class ServingStatus:
             disk_late_since: the monotonic time at which the current disk write overruns its allowed time, or None if
                 the disk is idle.
             stopping: whether the node is stopping.
-            restoring: whether the state lags far behind the log, or is being replaced.
-            not_counted: the reason to report if this node's votes do not count or its state is corrupt, otherwise "".
-            unanswered: the reason to report if the periodic test read is failing (see `read_probe`), otherwise "".
+            restoring: whether the state machine lags far behind the log, or is being replaced.
+            not_counted: the reason to report if this node's votes are ignored or its state is corrupt, else "".
+            unanswered: the reason to report if the node's periodic test read fails (see `read_probe`), else "".
         """
         reasons = {reason for reason in (not_counted, unanswered) if reason}
         if stopping:
