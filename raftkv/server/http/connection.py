@@ -1,8 +1,8 @@
 """One HTTP/1.1 connection: an asyncio protocol that serves one request at a time, using the h11 library.
 
-Timeouts keep a slow or dead client from holding resources. They cover receiving the request head, receiving the body
-(enforced by the handler), and writing the response. Streaming responses may stay open indefinitely, and rely on TCP
-keepalive to detect a dead client.
+Timeouts keep a slow or dead client from holding resources. This module limits the time for receiving the request *head*
+(the request line and headers) and for writing the response. The request handler limits the time for receiving the body.
+Streaming responses may stay open indefinitely, and rely on TCP keepalive to detect a dead client.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftkv.rpc.tls import common_name_of
 
 Headers = Sequence[tuple[str, str]]
 
-TEXT: Final = "text/plain; charset=utf-8"
+TEXT_CONTENT_TYPE: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 IDLE_S: Final = 120.0
 """An idle connection is closed after this time. Load balancers usually time out first, after 60 s."""
@@ -37,7 +37,7 @@ reset the connection, and the client might lose the response."""
 READ_AHEAD_BYTES: Final = 1 << 16
 """Reading from the socket is paused while more than this much input is waiting to be processed."""
 # TCP keepalive detects a dead client after 60 + 2 * 10 = 80 s. gRPC connections have the same limit.
-_KEEPALIVE: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 2}
+_TCP_KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 2}
 
 
 class ResponseListener(Protocol):
@@ -78,12 +78,13 @@ class HttpConnection(asyncio.Protocol):
         self.common_name = ""  # from the client's TLS certificate, if any
         self.fault = ""  # why the connection failed, if it did
         self.before_read: Callable[[], None] | None = None  # runs before each chunk of received data is handled
-        self.is_paused = False
+        self.is_writing_paused = False
         """True while the transport's write buffer is full."""
         self.listener: ResponseListener | None = None
         self.abort_on_half_close = False
-        """Whether to abort the current request when the client closes its sending side. A disconnect looks like such a
-        half-close. Without this flag, an open-ended request such as a watch could outlive its client forever."""
+        """Whether to abort the current request when the client closes its sending side. The server cannot tell such a
+        half-close from a disconnect. Without this flag, an open-ended request such as a watch could keep running
+        forever after its client has gone."""
         self.extra_headers: Headers = ()
         """Headers to add to the response to the current request."""
         self._handler = handler
@@ -98,8 +99,8 @@ class HttpConnection(asyncio.Protocol):
         self._send_buffer = bytearray()  # output that has not been passed to the transport yet
         self._write_timer: asyncio.TimerHandle | None = None
         self._close_when_flushed = False
-        self._has_partial_head = False
-        self._input_ended = False
+        self._has_partial_head = False  # whether the next request's head has begun to arrive
+        self._input_ended = False  # whether the client has closed its sending side
         self._close_after_response = False
         self._is_closing = False
 
@@ -113,7 +114,7 @@ class HttpConnection(asyncio.Protocol):
         with contextlib.suppress(OSError, AttributeError):  # not every system has these options
             sock = transport.get_extra_info("socket")
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for name, value in _KEEPALIVE.items():
+            for name, value in _TCP_KEEPALIVE_OPTIONS.items():
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
     def data_received(self, data: bytes) -> None:
@@ -138,16 +139,17 @@ class HttpConnection(asyncio.Protocol):
         return supports_half_close
 
     def pause_writing(self) -> None:
-        self.is_paused = True
+        self.is_writing_paused = True
         self._reset_write_timer(enabled=True)
 
     def resume_writing(self) -> None:
+        # A closing transport must still finish writing in time, so it keeps a write timeout.
         self._reset_write_timer(enabled=self._transport.is_closing())
-        # `_on_writable` may close the transport. Closing is not allowed inside `resume_writing`.
+        # Defer `_on_writable`, because it may close the transport, which is not allowed inside `resume_writing`.
         asyncio.get_running_loop().call_soon(self._on_writable)
 
     def _on_writable(self) -> None:
-        self.is_paused = False
+        self.is_writing_paused = False
         self._flush_send_buffer()
         if self.listener is not None:
             self.listener.on_writable()
@@ -192,7 +194,7 @@ class HttpConnection(asyncio.Protocol):
                 self._input_waiter = None
         return b""
 
-    def respond(self, status: int, body: bytes, content_type: str = TEXT, headers: Headers = ()) -> None:
+    def respond(self, status: int, body: bytes, content_type: str = TEXT_CONTENT_TYPE, headers: Headers = ()) -> None:
         """Send a complete response."""
         if self._h11.their_state is h11.SEND_BODY:
             with contextlib.suppress(h11.RemoteProtocolError):
@@ -239,6 +241,10 @@ class HttpConnection(asyncio.Protocol):
             self._resume_reading()
         return event
 
+    def _has_unparsed_input(self) -> bool:
+        unparsed, _ = self._h11.trailing_data
+        return bool(unparsed)
+
     def _resume_reading(self) -> None:
         if self._read_ahead_bytes > READ_AHEAD_BYTES and not self._transport.is_closing():
             self._transport.resume_reading()
@@ -246,7 +252,7 @@ class HttpConnection(asyncio.Protocol):
 
     def _begin_request(self) -> None:
         """Start the handler if a complete request head has arrived and writing is not paused."""
-        if self.is_paused:
+        if self.is_writing_paused:
             return
         try:
             event = self._next_event()
@@ -257,27 +263,27 @@ class HttpConnection(asyncio.Protocol):
                 self._handler_task = asyncio.get_running_loop().create_task(self._serve(request))
             elif event is not h11.NEED_DATA:
                 self._close()
-            elif not self._has_partial_head and self._h11.trailing_data[0]:  # h11 holds input that it has not parsed
+            elif not self._has_partial_head and self._has_unparsed_input():
                 self._has_partial_head = True
                 reason = f"the request headers took more than {HEAD_TIMEOUT_S:g} s to arrive"
                 self._set_timer(HEAD_TIMEOUT_S, self._refuse, HTTPStatus.REQUEST_TIMEOUT, reason)
-        except h11.RemoteProtocolError as fault:
-            self._refuse_malformed(fault)
+        except h11.RemoteProtocolError as error:
+            self._refuse_malformed(error)
 
     async def _serve(self, request: HttpRequest) -> None:
         try:
             await self._handler(self, request)
-        except h11.RemoteProtocolError as fault:
-            self._refuse_malformed(fault)
+        except h11.RemoteProtocolError as error:
+            self._refuse_malformed(error)
         except Exception:  # noqa: BLE001 - a failing handler must only affect its own connection
             LOG.exception("raftkv: an HTTP request from %s failed", self.peer_name)
             self._refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "an internal error")
-        # `_handler_task` is still this task only if the response is unfinished. `listener` will then finish it.
+        # A finished response has reset `_handler_task`. If it is still this task, `listener` will finish the response.
         if self._handler_task is asyncio.current_task():
             self._handler_task = None
             if self._input_ended and self.abort_on_half_close:
                 self._close()
-            elif not self._h11.trailing_data[0]:
+            elif not self._has_unparsed_input():
                 self._resume_reading()  # keep reading in order to notice a disconnect
 
     def _end_request(self) -> None:
@@ -309,10 +315,10 @@ class HttpConnection(asyncio.Protocol):
         """Pass buffered output to the transport in slices, until the transport is full.
 
         The write timeout restarts whenever a slice has been sent, so a slow client that makes progress stays connected.
-        A TLS transport may drop its own buffer on close, and slices keep that buffer small.
+        Slices also keep the transport's own buffer small. That matters with TLS, where closing may discard that buffer.
         """
         transport = self._transport
-        while self._send_buffer and not self.is_paused and not transport.is_closing():
+        while self._send_buffer and not self.is_writing_paused and not transport.is_closing():
             transport.write(self._send_buffer[:WRITE_BUFFER_BYTES])
             del self._send_buffer[:WRITE_BUFFER_BYTES]
         if self._close_when_flushed and not self._send_buffer and not transport.is_closing():
@@ -321,15 +327,15 @@ class HttpConnection(asyncio.Protocol):
 
     # Closing the connection.
 
-    def _refuse_malformed(self, fault: h11.RemoteProtocolError) -> None:
+    def _refuse_malformed(self, error: h11.RemoteProtocolError) -> None:
         # Do not use h11's error message. It quotes the input, which may contain an auth token or user data.
-        headers_too_large = fault.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
+        headers_too_large = error.error_status_hint == HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE
         reason = (
             f"has more than {HEADERS_BYTES_MAX} bytes of headers"
             if headers_too_large
             else "is incomplete or is not valid HTTP/1.1"
         )
-        self._refuse(fault.error_status_hint, f"the request {reason}")
+        self._refuse(error.error_status_hint, f"the request {reason}")
 
     def _refuse(self, status: int, reason: str) -> None:
         self.fault, self._close_after_response = reason, True

@@ -27,20 +27,21 @@ from raftkv.server.http.connection import JSON, HttpConnection, HttpRequest
 from raftkv.server.http.json_codec import IncompleteJson, InvalidJson
 from raftkv.server.http.routes import GatewayRoute  # a gRPC method, with its request and response classes
 
-SMALL_BYTES: Final = 16 << 10
-"""Larger messages are converted in a thread. Converting many keys takes seconds, and would block the event loop."""
-BULK_BYTES: Final = 256 << 10
+SMALL_MESSAGE_BYTES: Final = 16 << 10
+"""Messages above this size are converted to or from JSON in a thread. A message with many keys can take seconds to
+convert, which would block the event loop."""
+BULK_RESPONSE_BYTES: Final = 256 << 10
 """Responses above this size use a second thread, so that they do not delay the conversion of smaller responses."""
-VALUES_MAX: Final = 20_000
-"""The maximum number of JSON values in a request. A large `txn_ops_max` raises this limit.
+JSON_VALUES_MAX: Final = 20_000
+"""The maximum number of JSON values in a request. `Gateway` allows more if the largest permitted transaction needs it.
 
 Parsing holds the GIL, and happens before permissions and rate limits are checked. Without this limit, any client could
 stall the node.
 """
 VALUES_PER_OPERATION: Final = 32  # the JSON values allowed for each operation of a transaction
-ATTEMPTS_MAX: Final = 16
-"""The maximum number of failed attempts to parse a partly received stream message. Only a new closing brace triggers
-an attempt, and a legitimate message has few braces."""
+PARSE_ATTEMPTS_MAX: Final = 16
+"""The maximum number of failed attempts to parse one message of a request stream while it is still arriving. An attempt
+is made only when another closing brace has arrived, and a legitimate message has few braces."""
 BODY_TIMEOUT_S: Final = 30.0
 """The timeout for receiving one request message, counted from its first byte."""
 _METADATA_PREFIX: Final = "grpc-metadata-"  # a header with this prefix is gRPC metadata
@@ -78,7 +79,7 @@ class Gateway:
         self.message_bytes_max = message_bytes_max
         self._json_bytes_max = 2 * message_bytes_max
         self._free_buffer_bytes = max(buffered_bytes_max, self._json_bytes_max)
-        self._values_max = max(VALUES_MAX, VALUES_PER_OPERATION * txn_ops_max)
+        self._values_max = max(JSON_VALUES_MAX, VALUES_PER_OPERATION * txn_ops_max)
         self._parse_executor, self._render_executor, self._bulk_render_executor = (
             ThreadPoolExecutor(1, "raftkv-json") for _ in range(3)
         )
@@ -90,33 +91,33 @@ class Gateway:
 
     def render_in_thread(self, message: bytes, route: GatewayRoute) -> asyncio.Future[bytes]:
         """Convert a serialized response to JSON in a thread."""
-        executor = self._bulk_render_executor if len(message) > BULK_BYTES else self._render_executor
+        executor = self._bulk_render_executor if len(message) > BULK_RESPONSE_BYTES else self._render_executor
         return asyncio.wrap_future(executor.submit(json_codec.render, message, route.response))
 
-    async def answer(self, connection: HttpConnection, request: HttpRequest, route: GatewayRoute) -> None:
+    async def handle_request(self, connection: HttpConnection, request: HttpRequest, route: GatewayRoute) -> None:
         """Start the gRPC call and feed it the request body. The call may continue after this method returns."""
         # If the call might never finish by itself, abort it when the client closes its sending side.
         connection.abort_on_half_close = route.may_wait_forever
-        carrier = connection.listener = _HttpCarrier(self, connection, route, _metadata(route, request.headers))
+        transport = connection.listener = _HttpCallTransport(self, connection, route, _metadata(route, request.headers))
         try:
             if route.client_streaming:
-                self._serve(carrier.call)
-                await self._forward_request_stream(connection, carrier, route)
+                self._serve(transport.call)
+                await self._forward_request_stream(connection, transport, route)
             else:
                 self._check_size(int(request.headers.get("content-length", 0)))
-                carrier.deliver_request(await self._read_unary_request(connection, route))
-                self._serve(carrier.call)
-        except InvalidJson as fault:
-            carrier.refuse(CallStatus(StatusCode.INVALID_ARGUMENT, str(fault)))
+                transport.deliver_request(await self._read_unary_request(connection, route))
+                self._serve(transport.call)
+        except InvalidJson as error:
+            transport.end_with_status(CallStatus(StatusCode.INVALID_ARGUMENT, str(error)))
         except TimeoutError:
-            carrier.refuse(
+            transport.end_with_status(
                 CallStatus(StatusCode.CANCELLED, f"raftkv: a request took more than {BODY_TIMEOUT_S:g} s to arrive")
             )
         except CallStatus as error_status:
-            carrier.refuse(error_status)
+            transport.end_with_status(error_status)
         else:
-            carrier.call.remote_closed = True  # the client will send no more requests
-            carrier.call.wake()
+            transport.call.remote_closed = True  # the client will send no more requests
+            transport.call.wake()
 
     async def _read_unary_request(self, connection: HttpConnection, route: GatewayRoute) -> bytes:
         body = bytearray()
@@ -131,12 +132,15 @@ class Gateway:
             self._free_buffer_bytes += len(body)
 
     async def _forward_request_stream(
-        self, connection: HttpConnection, carrier: _HttpCarrier, route: GatewayRoute
+        self, connection: HttpConnection, transport: _HttpCallTransport, route: GatewayRoute
     ) -> None:
         """Deliver each complete request message once the handler has consumed the previous one."""
         # Replacing invalid UTF-8 cannot corrupt any data, because streaming requests have no string fields.
         decoder = codecs.getincrementaldecoder("utf-8-sig")("replace")
-        text, pending_bytes, has_more, attempts = "", b"", True, 0
+        pending_bytes = b""  # received, but not decoded yet
+        text = ""  # decoded, but not parsed yet
+        has_more = True  # false once the request body has ended
+        attempts = 0  # failed attempts to parse the first message in `text`
         incomplete_length = 0  # `text[:incomplete_length]` contains no complete message
         deadline = None  # set while a message is partly received
         try:
@@ -144,25 +148,26 @@ class Gateway:
                 async with asyncio.timeout_at(deadline):
                     pending_bytes = pending_bytes or await connection.read()
                 # Decode in small slices, so that `text` never holds many messages.
-                part, pending_bytes = pending_bytes[: SMALL_BYTES // 2], pending_bytes[SMALL_BYTES // 2 :]
+                slice_bytes = SMALL_MESSAGE_BYTES // 2
+                part, pending_bytes = pending_bytes[:slice_bytes], pending_bytes[slice_bytes:]
                 has_more, new_text = bool(part), decoder.decode(part)
                 new_text = new_text if text else new_text.lstrip()
                 self._reserve_buffer(len(text), len(new_text))
                 text += new_text
-                # Only try to parse after a new closing brace. Base64 contains no braces, so a long value does not cause
-                # a new attempt for every slice.
+                # Only try to parse after a new closing brace. Long values are base64, which has no braces, so they do
+                # not cause a new attempt for every slice.
                 while text and (not has_more or "}" in text[incomplete_length:]):
                     try:
                         message, remaining_text = await self._parse(text, route)
                     except IncompleteJson:
                         attempts += 1
-                        if not has_more or attempts > ATTEMPTS_MAX:
+                        if not has_more or attempts > PARSE_ATTEMPTS_MAX:
                             raise
                         break
                     self._free_buffer_bytes += len(text) - len(remaining_text)
                     text, incomplete_length, attempts, deadline = remaining_text, 0, 0, None
-                    carrier.deliver_request(message)
-                    await carrier.wait_until_consumed()
+                    transport.deliver_request(message)
+                    await transport.wait_until_consumed()
                 incomplete_length = len(text)
                 if text and deadline is None:
                     deadline = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
@@ -177,14 +182,14 @@ class Gateway:
     def _reserve_buffer(self, reserved_bytes: int, additional_bytes: int) -> None:
         """Reserve more of the buffer budget for a request, or raise CallStatus. Small requests always succeed."""
         self._check_size(reserved_bytes + additional_bytes)
-        if additional_bytes > self._free_buffer_bytes and reserved_bytes + additional_bytes > SMALL_BYTES:
+        if additional_bytes > self._free_buffer_bytes and reserved_bytes + additional_bytes > SMALL_MESSAGE_BYTES:
             text = "etcdserver: too many requests"
             raise CallStatus(StatusCode.RESOURCE_EXHAUSTED, text, ((RETRY_AFTER_TRAILER, "1000"),))  # milliseconds
         self._free_buffer_bytes -= additional_bytes
 
     async def _parse(self, text: str, route: GatewayRoute) -> tuple[bytes, str]:
         """Return the first JSON value in `text` as a serialized request, and the remaining text."""
-        if len(text) <= SMALL_BYTES:
+        if len(text) <= SMALL_MESSAGE_BYTES:
             return json_codec.parse(text, route.request)
         # Estimate the number of values without parsing, by counting commas and opening brackets.
         if sum(map(text.count, ",{[")) > self._values_max:
@@ -205,10 +210,10 @@ def _metadata(route: GatewayRoute, headers: Mapping[str, str]) -> dict[str, str]
     return metadata
 
 
-class _HttpCarrier:
+class _HttpCallTransport:
     """Transports one gRPC `Call` over an HTTP/1.1 connection.
 
-    This class is both the call's `Carrier` and the connection's `ResponseListener`.
+    This class is both the call's `CallTransport` and the connection's `ResponseListener`.
     `call.unsent` buffers the handler's responses as length-prefixed protobuf messages.
     """
 
@@ -231,7 +236,7 @@ class _HttpCarrier:
         self, gateway: Gateway, connection: HttpConnection, route: GatewayRoute, metadata: Mapping[str, str]
     ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
-        self.arrivals = 0  # a counter that the `Carrier` interface requires; unused for HTTP/1.1
+        self.arrivals = 0  # a counter that `CallTransport` requires; unused for HTTP/1.1
         self.peer_name, self.common_name = connection.peer_name, connection.common_name
         self.call = Call(self, 0, metadata, 0)  # HTTP/1.1 has no stream id and no flow-control window
         self._gateway = gateway
@@ -262,15 +267,15 @@ class _HttpCarrier:
         if self._consumed_waiter is not None and not self._consumed_waiter.done():
             self._consumed_waiter.set_result(None)
 
-    def refuse(self, ended: CallStatus) -> None:
-        """Terminate the call with the status `ended`, and send that status to the client."""
-        self._end_call(ended)
+    def end_with_status(self, call_status: CallStatus) -> None:
+        """Terminate the call with `call_status`, and send that status to the client."""
+        self._end_call(call_status)
         self.send_pending(self.call)
 
     # Responses.
 
     def send_response(self, call: Call, response: bytes) -> bool:
-        """Decline to send headers, message and status in one step. The call then sends them separately."""
+        """Return False, so that the call sends its headers, message and status separately instead of in one step."""
         return False
 
     def send_headers(self, call: Call) -> None:
@@ -280,12 +285,12 @@ class _HttpCarrier:
         """Do nothing, because writes are not batched."""
 
     def send_status(self, call: Call, ended: CallStatus) -> None:
-        self.refuse(ended)
+        self.end_with_status(ended)
 
     def send_pending(self, call: Call) -> None:
         """Send as many buffered responses as possible, followed by the final status if the call has finished."""
-        # The connection is paused while its write buffer is full.
-        while call.unsent and not (self._response_finished or self._connection.is_paused):
+        # Writing is paused while the connection's write buffer is full.
+        while call.unsent and not (self._response_finished or self._connection.is_writing_paused):
             message_end = PREFIX_BYTES + int.from_bytes(call.unsent[:PREFIX_BYTES])
             if (text := self._render_next_message(message_end)) is None:
                 return
@@ -302,7 +307,7 @@ class _HttpCarrier:
         """Return the first message in `call.unsent` as JSON, or None while a thread is still converting it."""
         if self._render_future is None:
             message = bytes(self.call.unsent[PREFIX_BYTES:message_end])
-            if message_end <= SMALL_BYTES:
+            if message_end <= SMALL_MESSAGE_BYTES:
                 return json_codec.render(message, self._route.response)
             self._render_future = self._gateway.render_in_thread(message, self._route)
             self._render_future.add_done_callback(lambda _: self.on_writable())
@@ -354,21 +359,24 @@ class _HttpCarrier:
                 call.on_end()
 
 
-def respond_with_status(connection: HttpConnection, ended: CallStatus, *, is_stream: bool = False) -> None:
-    """Send the HTTP response for a call that finished with the status `ended` before producing any message."""
-    if ended.code is StatusCode.OK:
+def respond_with_status(connection: HttpConnection, call_status: CallStatus, *, is_stream: bool = False) -> None:
+    """Send the HTTP response for a call that finished with `call_status` before producing any message."""
+    if call_status.code is StatusCode.OK:
         connection.respond(HTTPStatus.OK, b"", JSON)
         return
-    # An error without trailers is a parse error. As in etcd, it uses the unary format even on a stream.
-    if is_stream and ended.trailers:
-        body = _stream_error(ended)
+    # An error without trailers is a parse error. As in etcd, such an error has the JSON format of a unary call's error,
+    # even if the method is streaming.
+    if is_stream and call_status.trailers:
+        body = _stream_error(call_status)
     else:
-        body = orjson.dumps({"error": ended.reason, "message": ended.reason, "code": ended.code.value[0]})
-    trailers = dict(ended.trailers)
+        body = orjson.dumps(
+            {"error": call_status.reason, "message": call_status.reason, "code": call_status.code.value[0]}
+        )
+    trailers = dict(call_status.trailers)
     headers = [(f"Grpc-Trailer-{name}", percent_encoded(value).strip()) for name, value in trailers.items()]
     if RETRY_AFTER_TRAILER in trailers:
         headers.append(("Retry-After", str(math.ceil(int(trailers[RETRY_AFTER_TRAILER]) / 1000))))
-    connection.respond(_http_status(ended), body, JSON, headers)
+    connection.respond(_http_status(call_status), body, JSON, headers)
 
 
 def _stream_error(call_status: CallStatus) -> bytes:

@@ -48,8 +48,8 @@ def text_of(body: bytes) -> str:
         raise InvalidJson("the body is not UTF-8") from None
 
 
-def parse(text: str, kind: type[Message]) -> tuple[bytes, str]:
-    """Parse the first JSON value in `text` as a message of type `kind`. Return (serialized message, remaining text).
+def parse(text: str, message_class: type[Message]) -> tuple[bytes, str]:
+    """Parse the first JSON value in `text` as a `message_class`. Return (serialized message, remaining text).
 
     Raises:
         IncompleteJson: the value is truncated.
@@ -58,32 +58,35 @@ def parse(text: str, kind: type[Message]) -> tuple[bytes, str]:
     text = text.lstrip()
     try:
         value, end = _DECODER.raw_decode(text)
-    except json.JSONDecodeError as fault:
-        if fault.pos == len(text) or fault.msg.startswith("Unterminated"):
+    except json.JSONDecodeError as error:
+        if error.pos == len(text) or error.msg.startswith("Unterminated"):
             raise IncompleteJson("unexpected EOF") from None
         # If no closing brace follows the error, the text may merely be incomplete, as in `{"prev_kv": tr`.
-        error_class = InvalidJson if "}" in text[fault.pos :] else IncompleteJson
-        raise error_class(f"invalid JSON at character {fault.pos}: {fault.msg}") from None
+        error_class = InvalidJson if "}" in text[error.pos :] else IncompleteJson
+        raise error_class(f"invalid JSON at character {error.pos}: {error.msg}") from None
     except (ValueError, RecursionError):
         raise InvalidJson("invalid JSON: a number is too long, or values are nested too deeply") from None
-    valid_fields = {} if value is None else _validate_message(value, kind.DESCRIPTOR, "", 0)
+    valid_fields = {} if value is None else _validate_message(value, message_class.DESCRIPTOR, path="", depth=0)
     try:
-        return json_format.ParseDict(valid_fields, kind()).SerializeToString(), text[end:].lstrip()
-    except json_format.ParseError as fault:  # for example, two fields of the same oneof are set
-        raise InvalidJson(str(fault)) from None
+        return json_format.ParseDict(valid_fields, message_class()).SerializeToString(), text[end:].lstrip()
+    except json_format.ParseError as error:  # for example, two fields of the same oneof are set
+        raise InvalidJson(str(error)) from None
 
 
-def render(raw: bytes, kind: type[Message]) -> bytes:
-    """Convert a serialized response of type `kind` to JSON."""
-    fields = json_format.MessageToDict(kind.FromString(raw), preserving_proto_field_name=True)
-    # etcd lacks these header fields, and only raftkv's SDK uses them.
+def render(raw: bytes, message_class: type[Message]) -> bytes:
+    """Convert a serialized response of type `message_class` to JSON."""
+    fields = json_format.MessageToDict(message_class.FromString(raw), preserving_proto_field_name=True)
+    # Drop the header fields that etcd lacks: the leader's id and the steps of a trace. Only raftkv's SDK uses them.
     for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
     return orjson.dumps(fields)
 
 
 def _validate_message(value: object, descriptor: Any, path: str, depth: int) -> dict[str, object]:
-    """Validate and return the fields of `value`. Unknown fields are ignored, as in etcd."""
+    """Validate and return the fields of `value`. Unknown fields are ignored, as in etcd.
+
+    `path` locates `value` within the request, for error messages. It is empty for the request itself.
+    """
     if not isinstance(value, dict):
         raise InvalidJson(f"{path or 'the request'} must be a JSON object")
     if depth > DEPTH_MAX:

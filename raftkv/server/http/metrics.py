@@ -1,6 +1,7 @@
 """The Prometheus endpoint, /metrics. It uses etcd's metric names where they exist. docs/metrics.md lists all metrics.
 
-Values are collected at scrape time. Between scrapes, the node only updates its plain counters (`Measures`).
+Values are collected at scrape time. Between scrapes, the node only updates plain counters and histograms (`measures`).
+`runtime` is the running node, and `runtime.machine` is its state machine.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ _ALERTING_CODES: Final = (
     StatusCode.RESOURCE_EXHAUSTED,
     StatusCode.INTERNAL,
 )
-"""Codes that alerts depend on. Their series start at 0, because Prometheus sees no increase when a new series
-appears with the value 1."""
+"""Codes that alerts depend on. Their series are exported with the value 0 until the first error. If a series first
+appeared with the value 1, Prometheus would see no increase."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,15 +71,23 @@ class Metrics:
         self._tls = tls
         self._encode_lock = asyncio.Lock()  # scrapes run one at a time, so they occupy at most one thread
 
-    async def answer(self, connection: HttpConnection, request: HttpRequest) -> None:
+    async def handle_scrape(self, connection: HttpConnection, request: HttpRequest) -> None:
         """Respond to a scrape. The values are collected on the event loop and encoded in a thread."""
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
         async with self._encode_lock:
-            scrape = _Scrape([*self._consensus(), *self._state(), *self._network(), *self._calls(), *self._process()])
+            scrape = _Scrape(
+                [
+                    *self._consensus_metrics(),
+                    *self._state_metrics(),
+                    *self._network_metrics(),
+                    *self._call_metrics(),
+                    *self._process_metrics(),
+                ]
+            )
             text = await asyncio.to_thread(encode, scrape)
         connection.respond(HTTPStatus.OK, text, content_type)
 
-    def _consensus(self) -> Iterator[Metric]:
+    def _consensus_metrics(self) -> Iterator[Metric]:
         runtime, measures, raft = self._runtime, self._runtime.measures, self._runtime.replica.raft
         status, tick_s = raft.status(), runtime.config.tick_ms / 1000
         yield _gauge("etcd_server_has_leader", "1 if this node knows a leader.", bool(runtime.leader))
@@ -115,7 +124,7 @@ class Metrics:
         snapshots = {outcome: measures.snapshots[outcome] for outcome in ("sent", "failed", "installed")}
         yield _counter("raftkv_snapshots", "Snapshot transfers between nodes.", snapshots, "outcome")
 
-    def _state(self) -> Iterator[Metric]:
+    def _state_metrics(self) -> Iterator[Metric]:
         runtime, machine, status = self._runtime, self._runtime.machine, self._runtime.status()
         measures, watches = runtime.measures, self._services.watches
         yield _gauge("etcd_server_quota_backend_bytes", "The storage quota.", runtime.config.quota_backend_bytes)
@@ -147,7 +156,7 @@ class Metrics:
         alarms = {AlarmType.Name(kind): kind in active_alarms for kind in (NOSPACE, CORRUPT)}
         yield _gauge("raftkv_alarm", "1 while the alarm is active.", alarms, "alarm")
 
-    def _network(self) -> Iterator[Metric]:
+    def _network_metrics(self) -> Iterator[Metric]:
         runtime, server = self._runtime, self._server
         links = {f"{link.peer:x}": link for link in runtime.peers.links()}
         active = {(f"{runtime.node_id:x}", peer): link.is_connected for peer, link in links.items()}
@@ -169,7 +178,7 @@ class Metrics:
             "raftkv_client_connections_refused", "Connections rejected because of the connection limit.", server.refused
         )
 
-    def _calls(self) -> Iterator[Metric]:
+    def _call_metrics(self) -> Iterator[Metric]:
         methods = {counts.labels: counts for counts in self._services.counts.values()}
         started = {labels: counts.started for labels, counts in methods.items()}
         yield _counter("grpc_server_started", "Calls that have begun.", started, *_METHOD_LABELS)
@@ -187,13 +196,14 @@ class Metrics:
         )
         reasons: Counter[str] = sum((counts.reasons for counts in methods.values()), Counter())
         yield _counter("raftkv_request_errors", "Errors returned to clients.", reasons, "reason")
+        # GUARD_FAILED refuses a write that was conditional on holding a lock. `REFUSALS` gives its error name.
         lock_lost_count = reasons[REFUSALS[RefusalCode.GUARD_FAILED].name]
         yield _counter(
             "raftkv_fence_refusals", "Writes rejected because the client had lost its lock.", lock_lost_count
         )
         yield _gauge("raftkv_lock_waiters", "Waiting Lock and Campaign calls.", self._services.waiters.requests)
 
-    def _process(self) -> Iterator[Metric]:
+    def _process_metrics(self) -> Iterator[Metric]:
         runtime = self._runtime
         yield _gauge(
             "etcd_server_version",

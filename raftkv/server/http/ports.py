@@ -38,15 +38,18 @@ class HttpPorts:
         # The client port always serves /version, because gateway clients begin by requesting it.
         version_page: dict[str, Handler] = {"/version": probes.version}  # a "page" is a GET endpoint
         metrics = Metrics(runtime, services, client_server, tls)
-        pages: dict[str, Handler] = {**version_page, **probes.Probes(runtime).pages(), "/metrics": metrics.answer}
+        pages: dict[str, Handler] = {
+            **version_page,
+            **probes.Probes(runtime).pages(),
+            "/metrics": metrics.handle_scrape,
+        }
+        client_pages = version_page if config.listen_metrics else pages
         # A gRPC server calls its `http1` factory for each connection that speaks HTTP/1.1.
-        client_server.http1 = HttpRouter(
-            version_page if config.listen_metrics else pages, self._gateway, origins
-        ).connection
+        client_server.http1 = HttpRouter(client_pages, self._gateway, origins).connection
         self._metrics_server = Server({}, limits)  # a gRPC server without methods
         self._metrics_server.unknown_path_hint = f": this port is for metrics; clients use {config.advertise_client}"
         self._metrics_server.connections_max = METRICS_CONNECTIONS_MAX
-        self._metrics_server.http1 = HttpRouter(pages, None, origins).connection
+        self._metrics_server.http1 = HttpRouter(pages, gateway=None, origins=origins).connection
 
     async def start(self) -> None:
         """Start listening on the metrics port, if one is configured. Raise `BindError` on failure."""

@@ -74,21 +74,27 @@ class Probes:
         return failure and f"RANGE ERROR:{failure}"
 
     def _alarms(self) -> list[int]:
-        """Return the types of the active alarms, ignoring CORRUPT alarms that affect only another replica."""
+        """Return the types of the active alarms, except CORRUPT alarms that concern only another member."""
         machine = self._node.machine
-        # `differing` holds the members whose state has diverged from the majority's.
+        # A member has *diverged* if its state differs from the majority's.
         corrupt_peers = machine.diverged_members - {self._node.node_id}
-        return sorted({kind for member, kind in machine.alarms if kind != CORRUPT or member not in corrupt_peers})
+        return sorted(
+            {
+                alarm_type
+                for member, alarm_type in machine.alarms
+                if alarm_type != CORRUPT or member not in corrupt_peers
+            }
+        )
 
     async def _data_corruption(self) -> str:
-        # `differs` is true if this node's own state has diverged, even before an alarm is raised.
+        # This node may know that its own state has diverged before an alarm is raised.
         return "alarm activated: CORRUPT" if CORRUPT in self._alarms() or self._node.machine.is_diverged else ""
 
     async def _serializable_read(self) -> str:
         try:
             self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
-        except (NodeFatal, StateDamaged) as fault:
-            self._node.fatal(fault)  # exits the process
+        except (NodeFatal, StateDamaged) as error:
+            self._node.fatal(error)  # exits the process
             return "the state cannot be read"
         return ""
 

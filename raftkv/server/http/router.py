@@ -35,24 +35,25 @@ class HttpRouter:
         self._gateway = gateway
         self._origins = origins
 
-    def connection(self, on_lost: Callable[[HttpConnection], None], excess_reason: str) -> HttpConnection:
+    def connection(self, on_lost: Callable[[HttpConnection], None], over_limit_error: str) -> HttpConnection:
         """Create the protocol object for a new HTTP/1 connection.
 
         Args:
             on_lost: called when the connection has closed.
-            excess_reason: an error message if the connection exceeds the server's connection limit, and "" otherwise.
+            over_limit_error: an error message if the connection exceeds the server's connection limit, otherwise "".
                 A connection over the limit serves only one request and cannot use the gateway.
         """
         return HttpConnection(
-            partial(self._route, excess_reason=excess_reason) if excess_reason else self._route, on_lost
+            partial(self._route, over_limit_error=over_limit_error) if over_limit_error else self._route, on_lost
         )
 
-    async def _route(self, connection: HttpConnection, request: HttpRequest, excess_reason: str = "") -> None:
-        if excess_reason:
+    async def _route(self, connection: HttpConnection, request: HttpRequest, over_limit_error: str = "") -> None:
+        if over_limit_error:
             connection.go_away()  # closes the connection after this request
         if (origin := request.headers.get("origin")) is not None:
-            # Browsers send a simple POST without a preflight request, and merely hide the response from the script.
-            # Unless the request is rejected here, any web page could write to a node on its visitor's machine.
+            # A browser sends a simple cross-origin POST without a preflight request. If the origin is not allowed, the
+            # browser merely hides the response. So the request must be rejected here, or any web page could write to a
+            # node on its visitor's machine.
             allowed_origin = next((entry for entry in self._origins if entry in ("*", origin.lower())), None)
             if allowed_origin is None:
                 connection.respond(HTTPStatus.FORBIDDEN, b"Pages from this origin may not call this node; see --cors\n")
@@ -65,12 +66,12 @@ class HttpRouter:
                 await page_handler(connection, request)
         elif self._gateway is None or not request.path.startswith(PREFIXES):  # "/v3/" or "/v3beta/"
             connection.respond(HTTPStatus.NOT_FOUND, b"404 page not found\n")
-        elif (route := ROUTES.get(request.path.split("/", 2)[2])) is None:
+        elif (route := ROUTES.get(request.path.split("/", 2)[2])) is None:  # the path without that prefix
             connection.respond(HTTPStatus.NOT_FOUND, b"Not Found\n")
-        elif excess_reason:
-            respond_with_status(connection, CallStatus(StatusCode.UNAVAILABLE, excess_reason))
+        elif over_limit_error:
+            respond_with_status(connection, CallStatus(StatusCode.UNAVAILABLE, over_limit_error))
         elif _require_method(connection, request, "POST"):
-            await self._gateway.answer(connection, request, route)
+            await self._gateway.handle_request(connection, request, route)
 
 
 def _require_method(connection: HttpConnection, request: HttpRequest, method: str) -> bool:

@@ -27,7 +27,7 @@ class GatewayRoute:
 
 
 def _routes(file: FileDescriptor, prefix: str, method_by_suffix: dict[str, str]) -> dict[str, GatewayRoute]:
-    """Return the routes of the service in `file`. Each key is `prefix` plus a suffix."""
+    """Return the routes of the service in `file`. Each key is `prefix` plus a key of `method_by_suffix`."""
     (service,) = file.services_by_name.values()
     return {
         prefix + suffix: GatewayRoute(
@@ -42,36 +42,52 @@ def _routes(file: FileDescriptor, prefix: str, method_by_suffix: dict[str, str])
     }
 
 
-def _by_suffix(method_prefix: str, *words: str) -> dict[str, str]:
+def _methods_by_suffix(method_prefix: str, *words: str) -> dict[str, str]:
     """Return method names by path suffix. For example, ("Lease", "Grant") gives {"grant": "LeaseGrant"}."""
     return {word.lower(): method_prefix + word for word in words}
 
 
 _USER_METHODS: Final = {"changepw": "UserChangePassword", "grant": "UserGrantRole", "revoke": "UserRevokeRole"}
 _ROLE_METHODS: Final = {"grant": "RoleGrantPermission", "revoke": "RoleRevokePermission"}
-_MAINTENANCE: Final = _by_suffix("", "Alarm", "Status", "Defragment", "Hash", "HashKV", "Snapshot", "Downgrade")
+_MAINTENANCE_METHODS: Final = _methods_by_suffix(
+    "", "Alarm", "Status", "Defragment", "Hash", "HashKV", "Snapshot", "Downgrade"
+)
 
 ROUTES: Final = {
     **_routes(
-        kv_pb2.DESCRIPTOR, "kv/", _by_suffix("", "Range", "Put", "DeleteRange", "Txn") | {"compaction": "Compact"}
+        kv_pb2.DESCRIPTOR,
+        "kv/",
+        _methods_by_suffix("", "Range", "Put", "DeleteRange", "Txn") | {"compaction": "Compact"},
     ),
-    **_routes(watch_pb2.DESCRIPTOR, "", _by_suffix("", "Watch")),
+    **_routes(watch_pb2.DESCRIPTOR, "", _methods_by_suffix("", "Watch")),
     **_routes(
-        lease_pb2.DESCRIPTOR, "lease/", _by_suffix("Lease", "Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases")
+        lease_pb2.DESCRIPTOR,
+        "lease/",
+        _methods_by_suffix("Lease", "Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases"),
     ),
-    **_routes(lease_pb2.DESCRIPTOR, "kv/lease/", _by_suffix("Lease", "Revoke", "TimeToLive", "Leases")),
+    **_routes(lease_pb2.DESCRIPTOR, "kv/lease/", _methods_by_suffix("Lease", "Revoke", "TimeToLive", "Leases")),
     **_routes(
-        cluster_pb2.DESCRIPTOR, "cluster/member/", _by_suffix("Member", "Add", "Remove", "Update", "List", "Promote")
+        cluster_pb2.DESCRIPTOR,
+        "cluster/member/",
+        _methods_by_suffix("Member", "Add", "Remove", "Update", "List", "Promote"),
     ),
-    **_routes(maintenance_pb2.DESCRIPTOR, "maintenance/", _MAINTENANCE | {"transfer-leadership": "MoveLeader"}),
+    **_routes(maintenance_pb2.DESCRIPTOR, "maintenance/", _MAINTENANCE_METHODS | {"transfer-leadership": "MoveLeader"}),
     **_routes(
-        auth_pb2.DESCRIPTOR, "auth/", _by_suffix("Auth", "Enable", "Disable", "Status") | _by_suffix("", "Authenticate")
+        auth_pb2.DESCRIPTOR,
+        "auth/",
+        _methods_by_suffix("Auth", "Enable", "Disable", "Status") | _methods_by_suffix("", "Authenticate"),
     ),
-    **_routes(auth_pb2.DESCRIPTOR, "auth/user/", _by_suffix("User", "Add", "Get", "List", "Delete") | _USER_METHODS),
-    **_routes(auth_pb2.DESCRIPTOR, "auth/role/", _by_suffix("Role", "Add", "Get", "List", "Delete") | _ROLE_METHODS),
-    **_routes(lock_pb2.DESCRIPTOR, "lock/", _by_suffix("", "Lock", "Unlock")),
     **_routes(
-        election_pb2.DESCRIPTOR, "election/", _by_suffix("", "Campaign", "Proclaim", "Leader", "Observe", "Resign")
+        auth_pb2.DESCRIPTOR, "auth/user/", _methods_by_suffix("User", "Add", "Get", "List", "Delete") | _USER_METHODS
+    ),
+    **_routes(
+        auth_pb2.DESCRIPTOR, "auth/role/", _methods_by_suffix("Role", "Add", "Get", "List", "Delete") | _ROLE_METHODS
+    ),
+    **_routes(lock_pb2.DESCRIPTOR, "lock/", _methods_by_suffix("", "Lock", "Unlock")),
+    **_routes(
+        election_pb2.DESCRIPTOR,
+        "election/",
+        _methods_by_suffix("", "Campaign", "Proclaim", "Leader", "Observe", "Resign"),
     ),
 }
 """All routes, keyed by the path after "/v3/" or "/v3beta/"."""
