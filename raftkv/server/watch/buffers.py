@@ -1,4 +1,4 @@
-"""The two kinds of *sink*. A sink buffers the key changes that `WatchHub` delivers.
+"""The two kinds of *sink*. A sink buffers the key changes that the *hub* (`WatchHub`) delivers.
 
     StreamBuffer   batches the changes into WatchResponse messages for one client's stream
     Listener       queues single changes for code inside the node, such as a call that is waiting for a lock
@@ -30,7 +30,7 @@ LISTENER_BYTES_MAX = 256 * 1024
 RESPONSE_BYTES_MAX = 16 * 1024
 """A response is full at this size. It can grow larger, because the changes of one revision stay together.
 
-Small responses save memory, because this buffer and the gRPC layer both hold a slow client's current response.
+Small responses save memory: for a slow client, the gRPC layer holds a response in addition to those in the buffer.
 """
 RESPONSE_CHANGES_MAX = 1000
 """A response is also considered full once it contains this many changes."""
@@ -40,7 +40,7 @@ FRAGMENT_BYTES = 2 * 1024 * 1024
 request, plus 512 KiB."""
 
 STREAMS_AT_ONCE = 4
-"""The number of streams woken per event-loop iteration. Writing that many full responses takes half a millisecond."""
+"""The number of streams woken per event-loop iteration. Writing one full response to each takes 0.5 ms in total."""
 
 _WATCH_ID_TAG = b"\x10"  # the protobuf tag of `watch_id`; its value follows
 _FRAGMENT_FIELD = b"\x38\x01"  # `fragment: true`, as protobuf encodes it
@@ -81,12 +81,12 @@ class StreamWaker:
 class _PendingResponse:
     """Unsent changes for one watch."""
 
-    __slots__ = ("events", "fragment", "size", "through_revision", "watch", "watch_id")
+    __slots__ = ("accepts_fragments", "events", "size", "through_revision", "watch", "watch_id")
 
-    def __init__(self, watch: Watcher, watch_id: int, fragment: bool) -> None:
+    def __init__(self, watch: Watcher, watch_id: int, accepts_fragments: bool) -> None:
         self.watch = watch
         self.watch_id = watch_id
-        self.fragment = fragment  # whether the client accepts fragments
+        self.accepts_fragments = accepts_fragments  # whether the client lets a large response be split
         self.events: list[bytes] = []  # encoded
         self.size = 0
         self.through_revision = 0  # this response brings the watch up to date through this revision
@@ -131,12 +131,12 @@ class StreamBuffer:
             shared_free_bytes = max(shared_free_bytes, RESPONSE_BYTES_MAX)
         return min(self._bytes_max - self.bytes, shared_free_bytes)
 
-    def take(self, watch: Watcher, changes: Sequence[WatchChange], through: int) -> None:
-        """Queue `changes`, which bring `watch` up to date through the revision `through`."""
+    def add_changes(self, watch: Watcher, changes: Sequence[WatchChange], through_revision: int) -> None:
+        """Queue `changes`, which bring `watch` up to date through `through_revision`."""
         prev_kv = watch.prev_kv
         events = [change.encoded(prev_kv) for change in changes]
         begin = 0
-        for end in self._response_ends(watch, changes, events):
+        for end in self._split_points(watch, changes, events):
             response = self._open_responses.get(watch)
             if response is None:
                 response = self._open_responses[watch] = _PendingResponse(watch, *self.ids[watch])
@@ -145,15 +145,15 @@ class StreamBuffer:
             size = sum(map(len, new_events))
             response.events += new_events
             response.size += size
-            response.through_revision = through if end == len(changes) else changes[end].revision - 1
+            response.through_revision = through_revision if end == len(changes) else changes[end].revision - 1
             self._add_bytes(size)
             if response.size >= RESPONSE_BYTES_MAX or len(response.events) >= RESPONSE_CHANGES_MAX:
                 del self._open_responses[watch]
             begin = end
         self._waker.wake(self._changed)
 
-    def _response_ends(self, watch: Watcher, changes: Sequence[WatchChange], events: Sequence[bytes]) -> Iterator[int]:
-        """Yield the indexes at which to split `changes` into responses. A revision is never split."""
+    def _split_points(self, watch: Watcher, changes: Sequence[WatchChange], events: Sequence[bytes]) -> Iterator[int]:
+        """Split `changes` into responses, and yield the end index of each response. A revision is never split."""
         response = self._open_responses.get(watch)
         size, count = (response.size, len(response.events)) if response is not None else (0, 0)
         for index in range(1, len(changes)):
@@ -205,9 +205,10 @@ class StreamBuffer:
     def forget(self, watch: Watcher) -> int:
         """Stop tracking a cancelled watch, and return its id. Its queued responses are still sent."""
         self._open_responses.pop(watch, None)
-        return self.ids.pop(watch)[0]
+        watch_id, _ = self.ids.pop(watch)
+        return watch_id
 
-    def has_pending(self, watch: Watcher) -> bool:
+    def has_open_response(self, watch: Watcher) -> bool:
         """Return whether the watch has a queued response that is not full yet."""
         return watch in self._open_responses
 
@@ -230,8 +231,8 @@ class StreamBuffer:
         """Wait until there is something to send."""
         await self._changed.wait()
 
-    def yield_turn(self) -> None:
-        """Let other streams write first: the next `wait` returns when it is this stream's turn again."""
+    def yield_to_other_streams(self) -> None:
+        """Let other streams write first: `wait` will return after the streams already queued have been woken."""
         self._changed.clear()
         self._waker.wake(self._changed)
 
@@ -254,8 +255,8 @@ class StreamBuffer:
     def _add_bytes(self, size: int) -> None:
         self.bytes += size
         self._hub.buffered_bytes += size
-        # The hub skips a full buffer, and later reads the missed changes from the database. That read is expensive, so
-        # notify the hub only when half of the buffer is free.
+        # While a buffer is full, the hub delivers nothing to it. Once notified, the hub reads the missed changes from
+        # the database. That read is expensive, so notify the hub only when half of the buffer is free.
         if size < 0 and self.bytes <= self._bytes_max // 2:
             if self._drained is not None:
                 self._drained.set()
@@ -266,7 +267,7 @@ class StreamBuffer:
         if response.watch_id:
             prefix += _WATCH_ID_TAG + varint(response.watch_id)
         events = response.events
-        if not response.fragment or len(events) < 2 or len(prefix) + response.size < FRAGMENT_BYTES:
+        if not response.accepts_fragments or len(events) < 2 or len(prefix) + response.size < FRAGMENT_BYTES:
             yield prefix + b"".join(events)
             return
         begin = 0
@@ -291,21 +292,21 @@ class Listener:
         self._watches: list[Watcher] = []
         self._changes: deque[WatchChange] = deque()
         self._bytes = 0
-        self._fault: Exception | None = None  # raised by `next` once the queue is empty
+        self._error: Exception | None = None  # raised by `next` once the queue is empty
         self._changed = asyncio.Event()  # set when `next` has something to return or to raise
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, fault: BaseException | None, trace: TracebackType | None
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._remove_watches()
 
-    def fail(self, fault: Exception) -> None:
-        """Stop listening, and make `next` raise `fault` after it has returned the changes already queued."""
+    def fail(self, error: Exception) -> None:
+        """Stop listening, and make `next` raise `error` after it has returned the changes already queued."""
         self._remove_watches()
-        self._fault = fault
+        self._error = error
         self._changed.set()
 
     def _remove_watches(self) -> None:
@@ -322,7 +323,7 @@ class Listener:
         Raises:
             Stopping: the node is shutting down.
         """
-        if self._fault is None:
+        if self._error is None:
             self._watches.append(self._hub.add(self, key, stop, start_revision=start_revision, no_put=no_put))
 
     async def next(self) -> WatchChange:
@@ -335,8 +336,8 @@ class Listener:
             Stopping: the node is shutting down.
         """
         while not self._changes:
-            if self._fault is not None:
-                raise self._fault
+            if self._error is not None:
+                raise self._error
             self._changed.clear()
             await self._changed.wait()
         change = self._changes.popleft()
@@ -350,15 +351,15 @@ class Listener:
     def free_bytes(self) -> int:
         return LISTENER_BYTES_MAX - self._bytes
 
-    def take(self, watch: Watcher, changes: Sequence[WatchChange], through: int) -> None:
+    def add_changes(self, watch: Watcher, changes: Sequence[WatchChange], through_revision: int) -> None:
         self._changes.extend(changes)
         self._bytes += sum(len(change.encoded(prev_kv=False)) for change in changes)
         self._changed.set()
 
     def cancelled(self, watch: Watcher, compact_revision: int) -> None:
-        self._fault = HistoryGone(compact_revision)
+        self._error = HistoryGone(compact_revision)
         self._changed.set()
 
     def closed(self) -> None:
-        self._fault = Stopping()
+        self._error = Stopping()
         self._changed.set()

@@ -27,7 +27,7 @@ class WatchChange:
         if self._without_prev_kv is None:
             event = self.event
             if event.HasField("prev_kv"):
-                # Copy all fields except `prev_kv`.
+                # Copy all fields except `prev_kv`. `expired` marks a deletion that a lease's expiry has caused.
                 event = Event(type=event.type, kv=event.kv, expired=event.expired)
             self._without_prev_kv = _encode_events_field(event)
         return self._without_prev_kv

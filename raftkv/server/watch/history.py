@@ -7,8 +7,8 @@ A *chunk* is the unit of reading: a run of consecutive revisions, read once for 
 A *slice* is the unit of rate limiting: about `SLICE_BYTES` of delivered changes.
 
 Sending a thousand clients their whole backlog at once would delay puts. So while the node is receiving writes, it
-pauses after each slice. The hub serves unsynced watches round-robin, but gives every second turn to a watch that has
-nearly caught up. A short backlog thus clears quickly, even if many other watches are far behind.
+pauses after each slice. The hub serves unsynced watches round-robin, but for every second chunk it prefers a watch
+that has nearly caught up. A short backlog thus clears quickly, even if many other watches are far behind.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CHUNK_WATCHES_MAX = 1_024
 """The maximum number of watches that share one chunk."""
 
 READ_COST_BYTES = 8 * 1024
-"""Reading a chunk counts as delivering this many bytes, so even reads without matches are rate-limited."""
+"""Reading a chunk counts as delivering this many bytes, so a read is rate-limited even if it finds no changes."""
 
 SLICE_BYTES = 64 * 1024
 """The size of a slice. It equals four full watch responses, which take about a millisecond to build and send."""
@@ -45,8 +45,8 @@ SLICE_BYTES = 64 * 1024
 PAUSE_S = 0.010
 """The pause after each slice while writes are arriving. It caps the total catch-up rate at 6.5 MB/s."""
 PAUSE_HALVES_EVERY_S = 120.0
-"""While any watch remains unsynced, the pause shrinks by half in each period of this length. A fixed pause would cap
-the catch-up rate forever. If writes arrived faster than that cap, even a fast client would never catch up."""
+"""While any watch remains unsynced, the pause halves each time this many seconds pass. With a fixed pause, the
+catch-up rate would stay capped, and even a fast client would never catch up if writes arrived faster than that cap."""
 
 BUSY_S = 0.25
 """Rate limiting stays in effect for this long after the last write."""
@@ -82,9 +82,10 @@ class HistoryPacer:
         """Start a pause if the current slice is full. The hub calls this after each batch of deliveries."""
         if self.slice_is_full():
             now = self._time()
-            # After two days with unsynced watches, `0.5 ** x` harmlessly underflows to 0. The equivalent `1 / 2.0 ** x`
-            # would raise OverflowError.
-            factor = 0.5 ** (max(0.0, now - self._unsynced_since) / PAUSE_HALVES_EVERY_S)
+            halvings = max(0.0, now - self._unsynced_since) / PAUSE_HALVES_EVERY_S
+            # After two days with unsynced watches, this harmlessly underflows to 0. Do not write `1 / 2.0**halvings`,
+            # which would raise OverflowError.
+            factor = 0.5**halvings
             self._paused_until = now + self._slice_bytes / SLICE_BYTES * PAUSE_S * factor
             self._slice_bytes = 0
 
@@ -97,7 +98,7 @@ class HistoryPacer:
 class HistoryChunk(NamedTuple):
     """The changes to watched keys within a run of consecutive revisions."""
 
-    last: int  # the last revision that was read, whether or not it had matching changes
+    last_revision: int  # the last revision that was read, whether or not it had matching changes
     changes: dict[tuple[bytes, bytes | None], list[WatchChange]]
     """The changes for each watched (key, stop) range, in revision order. `stop` is the exclusive end, or None."""
 
@@ -113,12 +114,13 @@ class ChunkPlan:
     `read` may run in a thread, so it uses no data that the event loop changes.
     """
 
-    __slots__ = ("_matcher", "_prev_kv", "_revisions_max", "first", "watches")
+    __slots__ = ("_matcher", "_prev_kv", "_revisions_max", "first_revision", "watches")
 
     def __init__(self, watches: Sequence[Watcher], revisions_max: int) -> None:
-        self.first = min(watch.next_revision for watch in watches)  # the first revision to read
+        self.first_revision = min(watch.next_revision for watch in watches)  # the first revision to read
         self.watches = watches
-        self._matcher = Matcher({(watch.key, watch.stop): watch for watch in watches}.values())  # one watch per range
+        one_watch_per_range = {(watch.key, watch.stop): watch for watch in watches}
+        self._matcher = Matcher(one_watch_per_range.values())  # finds the ranges that contain a given key
         self._prev_kv = any(watch.prev_kv for watch in watches)
         self._revisions_max = revisions_max
 
@@ -129,7 +131,7 @@ class ChunkPlan:
         remaining_revisions = self._revisions_max
         matched_bytes = 0
         for revision, events in reader.changes(
-            self.first, remaining_revisions, prev_kv=self._prev_kv, wanted=is_watched
+            self.first_revision, remaining_revisions, prev_kv=self._prev_kv, wanted=is_watched
         ):
             for event in events:
                 change = WatchChange(revision, event)
@@ -143,10 +145,10 @@ class ChunkPlan:
 
 
 class ChunkDelivery:
-    """A chunk that is being delivered, and the watches that are still `waiting` for their changes from it."""
+    """A chunk that is being delivered, and the watches that are still waiting for their changes from it."""
 
-    __slots__ = ("chunk", "waiting")
+    __slots__ = ("chunk", "waiting_watches")
 
     def __init__(self, plan: ChunkPlan, chunk: HistoryChunk) -> None:
         self.chunk = chunk
-        self.waiting = deque(plan.watches)
+        self.waiting_watches = deque(plan.watches)

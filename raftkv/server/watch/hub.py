@@ -13,12 +13,12 @@ are read on the event loop and large ones in a thread. A watch that starts in th
 The hub stores only the next revision that each watch needs, since missed changes can be read from the state again. A
 client that stops reading therefore costs no more than its buffer.
 
-Invariants (see W1 to W8 in docs/invariants.md):
+Invariants (docs/invariants.md has the full list, as entries W1 to W8):
 
 - A watch receives every matching change from its start revision on, exactly once and in revision order. If compaction
   makes that impossible, the watch is cancelled with the compact revision.
 - The changes of one revision are delivered together.
-- While there are watches, `WatchHub.revision` is updated right after each apply, before any other code runs.
+- While there are watches, `WatchHub.revision` is updated as soon as entries are applied, before any other code runs.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 
 BUFFERED_BYTES_MAX = 16 * 1024 * 1024
-"""The limit on the bytes buffered for all client streams. Even at the limit, an empty buffer accepts one response."""
+"""The limit on the total bytes in the sinks of all client streams. An empty sink may still accept one response."""
 
 
 class State(enum.Enum):
@@ -66,8 +66,8 @@ class Sink(Protocol):
         """Return the free capacity in bytes. The hub may exceed it to avoid splitting a revision."""
         ...
 
-    def take(self, watch: Watcher, changes: Sequence[WatchChange], through: int) -> None:
-        """Accept `changes`, which are whole revisions. `watch` then has all changes up to and including `through`."""
+    def add_changes(self, watch: Watcher, changes: Sequence[WatchChange], through_revision: int) -> None:
+        """Accept `changes`, which are whole revisions. They bring `watch` up to date through `through_revision`."""
         ...
 
     def cancelled(self, watch: Watcher, compact_revision: int) -> None:
@@ -219,37 +219,38 @@ class WatchHub:
     def is_up_to_date(self, watch: Watcher) -> bool:
         """Return whether the watch is up to date with `self.revision`, so that a progress report may be sent.
 
-        A watch that starts at `self.revision + 1` is up to date, because its client already has all earlier changes. A
-        watch that starts further in the future is not.
+        A progress report tells the client that it has all changes up to `self.revision`. A watch that starts at
+        `self.revision + 1` counts as up to date, because its client already has all earlier changes. A watch that
+        starts further in the future does not count as up to date.
         """
         return watch.state is State.SYNCED and watch.start_revision <= self.revision + 1
 
     def advance(self) -> None:
-        """Deliver new changes. Call it after each apply and each installed snapshot, before other code runs."""
+        """Deliver new changes. Call this after applying entries or installing a snapshot, before other code runs."""
         if not self._watches:
             return
         machine = self._get_machine()
         if machine is not self._machine:
             self._switch_machine(machine)
             return
-        first, revision = self.revision + 1, machine.revision
-        if revision < first:
+        first_revision, revision = self.revision + 1, machine.revision
+        if revision < first_revision:
             return
         self.revision = revision
         self._pacer.on_write()
         reader = machine.reader()
-        # One batch may write revisions 10 to 12 and then compact to 12. The watches still need 10 and 11, so lower the
-        # reader's compact revision. The data is intact, because compaction deletes it later, in the background.
-        # Earlier batches compacted only revisions before `first`.
-        reader.compact_revision = min(reader.compact_revision, first - 1)
+        # One batch of applied entries may write revisions 10 to 12 and then compact to 12. The watches still need 10
+        # and 11, so lower the reader's compact revision. Those revisions are still in the database: this batch's
+        # compaction deletes data only later, in the background, and earlier batches compacted only older revisions.
+        reader.compact_revision = min(reader.compact_revision, first_revision - 1)
         changes_by_watch: dict[Watcher, list[WatchChange]] = {}
         match, is_watched = self._synced.match, self._synced.watched_predicate()
-        count, prev_kv = revision - first + 1, self._prev_kv_watch_count > 0
-        for changed_at, events in reader.changes(first, count, prev_kv=prev_kv, wanted=is_watched):
+        count, prev_kv = revision - first_revision + 1, self._prev_kv_watch_count > 0
+        for change_revision, events in reader.changes(first_revision, count, prev_kv=prev_kv, wanted=is_watched):
             for event in events:
-                change = WatchChange(changed_at, event)
+                change = WatchChange(change_revision, event)
                 for watch in match(event.kv.key):
-                    if changed_at >= watch.next_revision and watch.wants(event):
+                    if change_revision >= watch.next_revision and watch.wants(event):
                         changes_by_watch.setdefault(watch, []).append(change)
         for watch, changes in changes_by_watch.items():
             self._deliver(watch, changes, revision)
@@ -302,7 +303,7 @@ class WatchHub:
         self.revision = machine.revision
         self._schedule_step()
 
-    def _deliver(self, watch: Watcher, changes: list[WatchChange], through: int) -> int:
+    def _deliver(self, watch: Watcher, changes: list[WatchChange], through_revision: int) -> int:
         """Deliver the changes that fit, and return their size. If some do not fit, block the watch.
 
         The remaining changes are read from the state again once the sink has drained.
@@ -319,10 +320,10 @@ class WatchHub:
             revision = change.revision
             size += len(change.encoded(watch.prev_kv))
         if deliver_count == len(changes):
-            sink.take(watch, changes, through)
+            sink.add_changes(watch, changes, through_revision)
             return size
         if deliver_count:
-            sink.take(watch, changes[:deliver_count], changes[deliver_count].revision - 1)
+            sink.add_changes(watch, changes[:deliver_count], changes[deliver_count].revision - 1)
         self._detach(watch)
         watch.next_revision = changes[deliver_count].revision
         watch.state = State.BLOCKED
@@ -347,12 +348,13 @@ class WatchHub:
                 self._read_chunk()
             if self._delivery is not None and not self._closed:
                 self._deliver_chunk(self._delivery)
-        except Exception as fault:  # noqa: BLE001 - fatal, or clients would silently miss changes
-            self._fatal(fault)
+        except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
+            self._fatal(error)
             return
         self._pacer.set_unsynced(bool(self._unsynced))
-        self._pacer.end_step()
-        # Clear the flag last. Otherwise the calls above could schedule the next step before `end_step` sets the pause.
+        self._pacer.end_step()  # starts a pause if this step has used up the pacer's byte budget
+        # Clear the flag only now. While it is set, `_schedule_step` does nothing, so the calls above cannot schedule
+        # the next step before `end_step` has set the pause.
         self._step_scheduled = False
         self._schedule_step()
 
@@ -378,7 +380,8 @@ class WatchHub:
         self._prefer_nearly_synced = not self._prefer_nearly_synced
         if self._prefer_nearly_synced:
             chosen_index = next(
-                (n for n, watch in enumerate(lagging) if self.revision - watch.next_revision < chunk_revisions), 0
+                (index for index, watch in enumerate(lagging) if self.revision - watch.next_revision < chunk_revisions),
+                0,
             )
         return [
             watch
@@ -394,7 +397,7 @@ class WatchHub:
         plan = ChunkPlan(watches, self._loop_revisions_max)  # which revisions and key ranges to read
         # Each read has a fixed cost, even if the chunk has no matching changes.
         self._pacer.count_delivered(READ_COST_BYTES)
-        if self.revision - plan.first < self._loop_revisions_max:
+        if self.revision - plan.first_revision < self._loop_revisions_max:
             self._delivery = ChunkDelivery(plan, plan.read(self._machine.reader()))
             return
         plan = ChunkPlan(watches, THREAD_REVISIONS_MAX)
@@ -414,29 +417,29 @@ class WatchHub:
             self._delivery = ChunkDelivery(plan, job.result())
         except Stopping:
             return
-        except Exception as fault:  # noqa: BLE001 - fatal, or clients would silently miss changes
-            self._fatal(fault)
+        except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
+            self._fatal(error)
             return
         self._schedule_step()
 
     def _deliver_chunk(self, delivery: ChunkDelivery) -> None:
         """Deliver a chunk to its waiting watches, until the pacer's byte budget (a *slice*) is used up.
 
-        Skip watches that were removed or blocked after the chunk was planned. The other watches still have the same
-        `next_revision`.
+        Skip watches that were removed or blocked after the chunk was planned. For all other watches, `next_revision`
+        has not changed since then, so the chunk is still valid for them.
         """
         pacer = self._pacer
         chunk = delivery.chunk
-        while delivery.waiting and not pacer.slice_is_full():
-            watch = delivery.waiting.popleft()
+        while delivery.waiting_watches and not pacer.slice_is_full():
+            watch = delivery.waiting_watches.popleft()
             if watch.state is not State.UNSYNCED:
                 continue
             changes = chunk.changes_for(watch)
             if changes:
-                pacer.count_delivered(self._deliver(watch, changes, chunk.last))
-            if watch in self._unsynced and watch.next_revision <= chunk.last:
-                watch.next_revision = chunk.last + 1
+                pacer.count_delivered(self._deliver(watch, changes, chunk.last_revision))
+            if watch in self._unsynced and watch.next_revision <= chunk.last_revision:
+                watch.next_revision = chunk.last_revision + 1
                 self._detach(watch)
                 self._insert(watch)  # an unsynced watch goes to the end of the queue
-        if not delivery.waiting:
+        if not delivery.waiting_watches:
             self._delivery = None

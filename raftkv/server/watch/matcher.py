@@ -18,14 +18,15 @@ if TYPE_CHECKING:
 class Matcher:
     """An index of watches by key range.
 
-    Matching a key takes one lookup for single-key watches, plus one lookup per distinct prefix length. Only
-    arbitrary ranges are scanned linearly. Each `dict[Watcher, None]` is an ordered set.
+    A watch covers a single key, a prefix, or some other range. Matching a key takes one lookup for all single-key
+    watches, plus one lookup for each distinct length of a watched prefix. Only the other ranges are scanned linearly.
+    Each `dict[Watcher, None]` is an ordered set.
     """
 
-    __slots__ = ("_exact", "_length_counts", "_prefix_lengths", "_prefixes", "_ranges")
+    __slots__ = ("_length_counts", "_prefix_lengths", "_prefixes", "_ranges", "_single_keys")
 
     def __init__(self, watches: Iterable[Watcher] = ()) -> None:
-        self._exact: dict[bytes, dict[Watcher, None]] = {}  # single-key watches, by key
+        self._single_keys: dict[bytes, dict[Watcher, None]] = {}  # single-key watches, by key
         self._prefixes: dict[bytes, dict[Watcher, None]] = {}  # prefix watches, by prefix
         self._length_counts: Counter[int] = Counter()  # how many watched prefixes have each length
         self._prefix_lengths: tuple[int, ...] = ()  # the keys of `_length_counts`
@@ -36,7 +37,7 @@ class Matcher:
     def add(self, watch: Watcher) -> None:
         key, stop = watch.key, watch.stop
         if stop == key + b"\0":
-            self._exact.setdefault(key, {})[watch] = None
+            self._single_keys.setdefault(key, {})[watch] = None
         elif (prefix := prefix_of(key, stop)) is not None:
             prefix_watches = self._prefixes.setdefault(prefix, {})
             if not prefix_watches:
@@ -49,7 +50,7 @@ class Matcher:
     def discard(self, watch: Watcher) -> None:
         key, stop = watch.key, watch.stop
         if stop == key + b"\0":
-            remove_from_group(self._exact, key, watch)
+            remove_from_group(self._single_keys, key, watch)
         elif (prefix := prefix_of(key, stop)) is not None:
             if remove_from_group(self._prefixes, prefix, watch):
                 self._length_counts[len(prefix)] -= 1
@@ -64,15 +65,15 @@ class Matcher:
 
         The function is called for every change, so the common cases get faster, specialized versions.
         """
-        exact, prefixes, lengths, ranges = self._exact, self._prefixes, self._prefix_lengths, self._ranges
+        single_keys, prefixes, lengths, ranges = self._single_keys, self._prefixes, self._prefix_lengths, self._ranges
         if not lengths and not ranges:
-            return exact.__contains__
+            return single_keys.__contains__
         if len(lengths) == 1 and not ranges:
             (length,) = lengths
-            return lambda key: key[:length] in prefixes or key in exact
+            return lambda key: key[:length] in prefixes or key in single_keys
 
         def is_watched(key: bytes) -> bool:
-            if key in exact or any(key[:length] in prefixes for length in lengths):
+            if key in single_keys or any(key[:length] in prefixes for length in lengths):
                 return True
             return any(start <= key and (stop is None or key < stop) for start, stop in ranges)
 
@@ -80,7 +81,7 @@ class Matcher:
 
     def match(self, key: bytes) -> Sequence[Watcher]:
         """Return all watches whose range contains `key`."""
-        matches = list(self._exact.get(key, ()))
+        matches = list(self._single_keys.get(key, ()))
         for length in self._prefix_lengths:
             if len(key) >= length and (watches := self._prefixes.get(key[:length])):
                 matches.extend(watches)
