@@ -129,8 +129,8 @@ def raftkv_client(raftkv_cluster: LocalCluster, raftkv_namespace: str) -> Iterat
 
 
 def _async_fixture(function: Callable[..., T]) -> Callable[..., T]:
-    # In strict mode, pytest-asyncio runs only async fixtures made with its own decorator. anyio runs those made with
-    # `pytest.fixture`.
+    # In its strict mode, pytest-asyncio runs an async fixture only if `pytest_asyncio.fixture` has decorated it. If
+    # pytest-asyncio is not installed, use the plain `pytest.fixture`, which works with anyio.
     module = "pytest_asyncio" if find_spec("pytest_asyncio") else "pytest"
     decorator: Any = import_module(module).fixture
     fixture: Callable[..., T] = decorator(function)
