@@ -80,7 +80,7 @@ from raftkv.client.results import (
 from raftkv.client.txn import (
     Delete,
     Get,
-    Guard,  # makes a write depend on a lock
+    Guard,  # makes a write fail unless a given lock is still held
     Key,  # builds the conditions of a transaction
     Put,
     Txn,

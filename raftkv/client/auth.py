@@ -43,7 +43,7 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """A role's access to the keys in `[key, end)`. Both bounds include any namespace prefix."""
+    """A role's access to the keys in `[key, end)`. Both bounds are full keys, with any namespace prefix."""
 
     access: Access
     key: bytes
@@ -185,6 +185,8 @@ class Auth:
         timeout: TimeoutArg = DEFAULT,
     ) -> None:
         """Let a role read or write one key, `[key, end)`, or a prefix, inside the client's namespace.
+
+        The namespace is the prefix that the client adds to all its keys.
 
         If the role already has a permission for exactly the same keys, that permission is replaced.
         """

@@ -1,10 +1,10 @@
 """Detects whether the current task is being cancelled. `CancelledError` is not a reliable sign.
 
-A task that reads a gRPC stream also gets `CancelledError` when only the stream is cancelled. Checking
-`stream.cancelled()` does not help: it stays False if the stream finished just before `stream.cancel()`.
+If a gRPC stream is cancelled, the task that reads it gets `CancelledError`, although the task itself was not cancelled.
+`stream.cancelled()` cannot tell the two cases apart: it stays False if the stream finished just before its `cancel()`.
 
 Conversely, a cancelled task may never see a `CancelledError`. If a TaskGroup is cancelled after one of its tasks has
-failed, it raises only that failure.
+failed, the group raises only that failure.
 """
 
 from __future__ import annotations

@@ -97,9 +97,9 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     Args:
         endpoints: "h1:2379,h2:2379" or a sequence. If omitted, the endpoints come from the environment variable
-            RAFTKV_ENDPOINTS, or else ETCDCTL_ENDPOINTS, or else default to 127.0.0.1:2379. RAFTKV_USER and
-            RAFTKV_PASSWORD then provide default credentials. If the environment's endpoints use https://, `tls`
-            defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY. Passing `endpoints` disables all these variables.
+            RAFTKV_ENDPOINTS, or else ETCDCTL_ENDPOINTS, or else default to 127.0.0.1:2379. The following variables also
+            apply only if `endpoints` is omitted. RAFTKV_USER and RAFTKV_PASSWORD provide default credentials. If the
+            environment's endpoints use https://, `tls` defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY.
         timeout: seconds for a call with all its retries, or a `Timeout`; None waits forever.
         retry: how long to wait between attempts; None makes only one attempt.
         namespace: a prefix that is added to all keys and removed again from responses.
@@ -107,8 +107,9 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             "read-your-writes" (fast, and never older than what this client has written or read).
         routing: "leader" sends all requests to the leader, and "any" sends each request to any member. "auto" sends
             linearizable reads and retryable writes to the leader. A write is retryable if the cluster deduplicates it
-            and `retry` is not None. Other requests go to a follower, which can report a write's outcome even if the
-            leader dies. An etcd follower cannot, so with etcd all writes go to the leader, or wait for one.
+            and `retry` is not None. "auto" sends all other requests to a follower, which can report a write's outcome
+            even if the leader dies. An etcd follower cannot report that. So with etcd, "auto" sends all writes to the
+            leader, and delays them while there is no leader.
         breaker: the settings for each endpoint's circuit breaker.
         event_hooks: callbacks by event: `attempt_failed`, `breaker`, `leader`, `connection`.
         channel_options: gRPC channel options; they override the SDK's.
@@ -153,7 +154,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
                 credentials = credentials_from(*env_credentials)
         self._credentials = credentials
         self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
-        self._close_delays: dict[asyncio.Task[Any], float] = {}  # task -> seconds that `close` waits for it
+        self._close_delays: dict[asyncio.Task[Any], float] = {}  # the seconds that `close` waits for each task
         pool_options: dict[str, Any] = {
             "routing": routing,
             "breaker": breaker,
@@ -169,7 +170,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             **pool_options,
         )
         # The settings that `with_options` cannot change. They are needed to copy or pickle this client.
-        self._pool_settings: Mapping[str, Any] = {
+        self._fixed_settings: Mapping[str, Any] = {
             **pool_options,
             "endpoints": pool.addresses,
             "event_hooks": event_hooks,
@@ -227,7 +228,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             context = replace(context, consistency=consistency)
         clone = type(self).__new__(type(self))
         clone._root = self.root
-        clone._pool_settings = self._pool_settings
+        clone._fixed_settings = self._fixed_settings
         clone._credentials = self._credentials
         clone._set_context(context)
         return clone
@@ -236,7 +237,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         """Return the constructor arguments for an equivalent client."""
         context = self._context
         return {
-            **self._pool_settings,
+            **self._fixed_settings,
             **({} if self._credentials is None else asdict(self._credentials)),
             "timeout": context.timeout,
             "retry": context.retry,
@@ -295,7 +296,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
         Another client can pass it as the `min_revision` of a read, to get data that is at least as recent.
         """
-        return self._context.pool.revision
+        return self._context.pool.highest_revision
 
     def stats(self) -> ClientStats:
         """Return statistics, such as the number of calls since the client was created. Clones share them."""
@@ -343,13 +344,15 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         Args:
             timeout: seconds for the whole stream; the default is no limit.
         """
-        call = await prepare_stream(self._context, None, timeout)  # None: use any connected endpoint
+        call = await prepare_stream(self._context, endpoint=None, timeout=timeout)  # uses any connected endpoint
         async with aclosing(call.responses(method, request)) as responses:
             async for response in responses:
                 yield response
 
     async def close(self, *, grace_s: float = 0.0) -> None:
-        """Release all locks and kept-alive leases, and close all connections. Later calls raise Closed.
+        """Release all locks, revoke the leases that this client keeps alive, and close all connections.
+
+        Later calls raise Closed.
 
         Args:
             grace_s: how long to wait for calls in flight. Calls that take longer raise Closed.

@@ -1,8 +1,8 @@
 """The client's clock for lease deadlines. This clock keeps running while the machine is suspended.
 
-If this clock stopped during a suspend, the client could wake up believing that it still holds an expired lease. The
-server's clock may safely stop, because that only extends a lease. The two clocks must run at about the same rate, but
-need not show the same time.
+If this clock stopped during a suspend, the client could wake up believing that it still holds an expired lease. In
+contrast, it is safe for the server's clock to stop, because that only makes a lease last longer. The two clocks must
+run at about the same rate, but need not show the same time.
 """
 
 from __future__ import annotations
@@ -26,6 +26,6 @@ def now() -> float:
 def lease_deadline(sent_at: float, ttl_s: float) -> float:
     """Return the `now()` time until which a lease is certainly alive.
 
-    `sent_at` is the send time of the latest confirmed renewal.
+    `sent_at` is the `now()` time at which the client sent the latest renewal that the server has confirmed.
     """
     return sent_at + ttl_s * (1 - RATE_ERROR) - max(MARGIN_MIN_S, MARGIN_FRACTION * ttl_s)

@@ -50,7 +50,7 @@ class Cluster:
             Purpose.READ if linearizable else Purpose.STALE_READ,
             timeout,
         )
-        return _members(response.members)
+        return _members_from_pb(response.members)
 
     async def add(
         self,
@@ -76,7 +76,7 @@ class Cluster:
         """
         request = cluster_pb2.MemberAddRequest(peerURLs=_urls(peer), isLearner=learner, name=name)
         response = await self._context.call(MEMBER_ADD, request, Purpose.WRITE, timeout)
-        return _members([response.member])[0]
+        return _members_from_pb([response.member])[0]
 
     async def remove(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Remove a member, given by id or name. Returns the remaining members. Raises the same errors as `add`.
@@ -84,7 +84,7 @@ class Cluster:
         Same as etcd v3 `MemberRemove`.
         """
         request = cluster_pb2.MemberRemoveRequest(ID=await self._id_of(member, timeout))
-        return _members((await self._context.call(MEMBER_REMOVE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb((await self._context.call(MEMBER_REMOVE, request, Purpose.WRITE, timeout)).members)
 
     async def update(
         self, member: int | str, peer: str | Sequence[str], *, timeout: TimeoutArg = DEFAULT
@@ -96,7 +96,7 @@ class Cluster:
         Same as etcd v3 `MemberUpdate`.
         """
         request = cluster_pb2.MemberUpdateRequest(ID=await self._id_of(member, timeout), peerURLs=_urls(peer))
-        return _members((await self._context.call(MEMBER_UPDATE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb((await self._context.call(MEMBER_UPDATE, request, Purpose.WRITE, timeout)).members)
 
     async def promote(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Turn a learner that has caught up into a voter. Raises the same errors as `add`.
@@ -104,21 +104,22 @@ class Cluster:
         Same as etcd v3 `MemberPromote`.
         """
         request = cluster_pb2.MemberPromoteRequest(ID=await self._id_of(member, timeout))
-        return _members((await self._context.call(MEMBER_PROMOTE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb((await self._context.call(MEMBER_PROMOTE, request, Purpose.WRITE, timeout)).members)
 
     async def replace(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Readmit a member whose disk was lost or replaced. Raises the same errors as `add`.
 
         The member becomes a learner, catches up, and is then promoted to voter again. As a learner, it does not count
-        towards the quorum. etcd has no equivalent, and requires removing and re-adding the member.
+        towards the quorum. etcd has no such call; there you must remove the member and add it again.
         """
         request = cluster_pb2.MemberReplaceRequest(ID=await self._id_of(member, timeout))
-        return _members((await self._context.call(MEMBER_REPLACE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb((await self._context.call(MEMBER_REPLACE, request, Purpose.WRITE, timeout)).members)
 
     async def status(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
         """Return the status of the node behind each endpoint, in the order of the endpoints. No quorum is needed.
 
-        An endpoint that times out causes no exception. Its `.status` is None, and its `.error` gives the reason.
+        If an endpoint times out, no exception is raised. In that endpoint's result, `.status` is None and `.error`
+        gives the reason.
 
         Same as etcd v3 `Status` at every endpoint.
         """
@@ -132,7 +133,7 @@ class Cluster:
         try:
             response = await call_endpoint(self._context, endpoint, STATUS, maintenance_pb2.StatusRequest(), timeout)
         except RaftkvError as error:
-            return EndpointStatus(endpoint.address, None, error.message)
+            return EndpointStatus(endpoint.address, status=None, error=error.message)
         header = response.header
         status = Status(
             member_id=header.member_id,
@@ -147,7 +148,7 @@ class Cluster:
             db_size_in_use=response.dbSizeInUse,
             is_learner=response.isLearner,
             errors=tuple(response.errors),
-            exposure=response.exposure,
+            exposure=response.exposure,  # a warning if the node is on the network without TLS or authentication
         )
         return EndpointStatus(endpoint.address, status)
 
@@ -189,7 +190,7 @@ class Cluster:
         raise InvalidRequest(f"there is no member named {name!r} (members: {member_names})", code="MEMBER_NOT_FOUND")
 
 
-def _members(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...]:
+def _members_from_pb(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...]:
     return tuple(
         Member(
             member.ID,
@@ -198,7 +199,7 @@ def _members(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...]:
             tuple(member.clientURLs),
             member.isLearner,
             member.standing,  # why the member's votes are not counted; empty if they are counted
-            member.joining,
+            member.joining,  # whether this is a learner that is promoted automatically once it has caught up
         )
         for member in members
     )

@@ -21,8 +21,8 @@ from raftkv.client.errors import RaftkvError
 
 AsyncFunctionT = TypeVar("AsyncFunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-# A call is cancelled this long after the deadline, so that the call's own timeout can fire first. Unlike TimeIsUp, the
-# timeout's error states whether the request may have been executed.
+# A call is cancelled this long after the deadline, so that the call's own timeout can fire first. The error from that
+# timeout is more useful than TimeIsUp, because it states whether the request may have been executed.
 GRACE_S: Final = 0.05
 
 
@@ -84,7 +84,8 @@ async def enforce_deadline() -> AsyncIterator[None]:
     timer: asyncio.TimerHandle | None = None
 
     def check_deadline() -> None:
-        # Recompute the remaining time. This task may have outlived a `deadline` block, which then no longer applies.
+        # Recompute the remaining time, because a `deadline` block may have exited while this task kept running. The
+        # deadline of that block no longer applies.
         nonlocal timer
         remaining_s = _remaining_s(scope, loop)
         if remaining_s <= 0:
@@ -107,7 +108,7 @@ async def enforce_deadline() -> AsyncIterator[None]:
 
 
 def bounded_by_enclosing_deadline(function: AsyncFunctionT) -> AsyncFunctionT:
-    """Decorate an async function so that each call runs under `enforce_deadline`."""
+    """Decorate an async function so that it is cancelled when its caller's deadline passes; see `enforce_deadline`."""
 
     @functools.wraps(function)
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
@@ -128,8 +129,9 @@ async def next_within_deadline(iterator: AsyncIterator[Any]) -> Any:
 def _remaining_s(scope: DeadlineScope | None, loop: asyncio.AbstractEventLoop) -> float:
     """Return the seconds until the earliest deadline that the SDK call must enforce itself.
 
-    The search goes outwards from `scope`, and stops at the first `async with` block that runs in `loop`. That block
-    already enforces its own deadline and all outer deadlines.
+    The search goes outwards from `scope`. It skips blocks until it reaches one that has `interrupts` set. It stops at
+    the first `async with` block that runs in `loop`, because that block already enforces its own deadline and all outer
+    deadlines.
     """
     end, interrupts = math.inf, False
     while scope is not None and scope.cancelling_loop is not loop:

@@ -5,8 +5,8 @@ about a third of forked children segfault before running any of their own code. 
 children crashed with the handlers, and none of about 50 crashed without them.) This even affects `multiprocessing`
 children that never use raftkv. A child that uses its parent's client should get a clear error, not a crash.
 
-gRPC reads GRPC_ENABLE_FORK_SUPPORT once, at import. This module keeps a value that the user has set. Otherwise it sets
-the variable only during the import, so that subprocesses do not inherit the setting.
+gRPC reads GRPC_ENABLE_FORK_SUPPORT once, at import. If the user has set that variable, this module leaves it alone.
+Otherwise this module sets the variable during the import and then removes it, so that subprocesses do not inherit it.
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ class Namespace:
     def key(self, key: Text) -> bytes:
         """Return `key` with the namespace prefix.
 
-        This method rejects an empty key, because the server sees only the prefixed key.
+        An empty key must be rejected here. The server would see only the prefixed key, which is not empty.
         """
         user_key = to_bytes(key, "key")
         if not user_key:
@@ -76,7 +76,7 @@ class Namespace:
                 raise InvalidRequest("a range cannot have both an end and prefix=True", code="INVALID_RANGE")
             user_key = to_bytes(key, "key")
             full_prefix = self.prefix + user_key
-            # FROM_KEY also serves as the smallest possible start key.
+            # A start key cannot be empty. FROM_KEY (b"\0") is the smallest valid key, so it is used instead.
             return full_prefix or FROM_KEY, prefix_end(full_prefix)
         if end is None:
             return self.key(key), b""

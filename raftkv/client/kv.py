@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, Literal, TypeAlias
 
 from raftkv._pb import kv_pb2
-from raftkv.client.calls.bounded_reads import age_of, read_with_bounded_staleness
+from raftkv.client.calls.bounded_reads import read_with_bounded_staleness, staleness_of
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import Purpose
 from raftkv.client.errors import ConditionFailed, FutureRevision, InvalidRequest, LockLost
@@ -66,7 +66,7 @@ class KV:
             serializable: True lets any node answer from its local state, even without a quorum. The data may be stale.
                 None uses the client's `consistency` setting.
             max_staleness: lets a node answer from its local state if that state is at most this many seconds old. The
-                node then needs no quorum. The item's `age` reports the maximum staleness.
+                node then needs no quorum. The item's `age` is an upper bound on its staleness.
             min_revision: lets a node answer from its local state once it has applied this revision, for example the
                 revision of an earlier write. If `max_staleness` is also set, both bounds apply.
             timeout: seconds for the whole call, retries included; None waits forever.
@@ -83,7 +83,7 @@ class KV:
         purpose = context.read_purpose(serializable)
         request = RangeRequest()  # assigning fields is twice as fast as passing constructor arguments
         try:
-            request.key = context.namespace.key(key)  # adds the client's namespace prefix
+            request.key = context.namespace.key(key)
             if revision:
                 request.revision = revision
             if purpose is Purpose.STALE_READ:
@@ -95,7 +95,7 @@ class KV:
                 context, request, serializable, max_staleness, min_revision, timeout
             )
             items = tuple(map(context.namespace.item, response.kvs))
-            set_age(items, age_of(request, response))
+            set_age(items, staleness_of(request, response))
             return items[0] if items else None
         response = await context.call(RANGE, request, purpose, timeout)
         kvs = response.kvs
@@ -166,11 +166,13 @@ class KV:
             response = await read_with_bounded_staleness(
                 context, request, serializable, max_staleness, min_revision, timeout
             )
-            result = range_result(response, context.namespace, response.header.revision, age_of(request, response))
+            result = range_result(
+                response, context.namespace, response.header.revision, staleness_of(request, response)
+            )
             set_age(result.items, result.age)
             return result
         response = await context.call(RANGE, request, purpose, timeout)
-        return range_result(response, context.namespace, response.header.revision, age_of(request, response))
+        return range_result(response, context.namespace, response.header.revision, staleness_of(request, response))
 
     async def scan(
         self,
@@ -228,7 +230,7 @@ class KV:
         context = self._context
         purpose = context.read_purpose(serializable)
         try:
-            start_key, range_end = context.namespace.span(prefix, None, True)
+            start_key, range_end = context.namespace.span(prefix, end=None, prefix=True)
             request = RangeRequest(
                 key=start_key,
                 range_end=range_end,
@@ -247,7 +249,7 @@ class KV:
                     response = await read_with_bounded_staleness(
                         context, request, serializable, max_staleness, min_revision, timeout
                     )
-                    age_s = age_of(request, response)
+                    age_s = staleness_of(request, response)
                     # Later pages are pinned to a revision, so any node that has this revision can serve them.
                     purpose, request.serializable = Purpose.STALE_READ, True
                     request.max_staleness_us = request.min_revision = 0
@@ -296,15 +298,15 @@ class KV:
             if_absent: only if the key does not exist.
             ignore_value: keep the current value and change only the lease. Pass "" as `value`.
             ignore_lease: keep the current lease.
-            guards: locks that protect this write (`lock.guard()`); nothing is written unless all are still held.
+            guards: each comes from `lock.guard()`. The write takes effect only if all those locks are still held.
             timeout: seconds for the whole call, retries included; None waits forever.
         Raises:
             ConditionFailed: `if_revision` or `if_absent` does not hold; `.current` is what the key holds.
             LeaseNotFound: there is no such lease.
             LockLost: a lock among `guards` is no longer held.
-            OutcomeUnknown: the request was sent, but no response arrived. The SDK has exhausted its retries. It retries
-                only on raftkv, because etcd does not deduplicate requests. You can safely retry a put that has
-                `if_revision` or `if_absent`, because at most one of the requests takes effect.
+            OutcomeUnknown: the request was sent, but no response arrived. With raftkv, the SDK has already used up its
+                retries. With etcd, the SDK does not retry, because etcd does not deduplicate requests. You can safely
+                retry a put that has `if_revision` or `if_absent`, because at most one of the requests takes effect.
             Unavailable: the request was not executed, so it is safe to retry.
             RequestTooLarge, InvalidRequest: the request can never succeed.
 
@@ -316,8 +318,7 @@ class KV:
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
         if guards:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
-            # `Branches(conditions, then_ops, else_ops)` describes a transaction.
-            result = await self.commit(Branches((), (put,)), guards=guards, timeout=timeout)
+            result = await self.commit(Branches(then=(put,)), guards=guards, timeout=timeout)
             op_result = result.results[0]
             assert isinstance(op_result, PutResult), "a Put must return a PutResult"
             return op_result
@@ -337,7 +338,8 @@ class KV:
     async def _put_if(
         self, put: Put, expected_revision: int, guards: Sequence[Guard], timeout: TimeoutArg
     ) -> PutResult:
-        branches = Branches((Key(put.key).mod_revision == expected_revision,), (put,), (Get(put.key),))
+        revision_matches = Key(put.key).mod_revision == expected_revision
+        branches = Branches(when=(revision_matches,), then=(put,), otherwise=(Get(put.key),))
         result = await self.commit(branches, guards=guards, timeout=timeout)
         op_result = result.results[0] if result.results else None
         if result.succeeded and isinstance(op_result, PutResult):
@@ -385,7 +387,7 @@ class KV:
                 raise InvalidRequest("if_revision needs a single key", code="INVALID_RANGE")
             return await self._delete_if(Delete(key, prev=prev), if_revision, guards, timeout)
         if guards:
-            result = await self.commit(Branches((), (Delete(key, end, prefix, prev),)), guards=guards, timeout=timeout)
+            result = await self.commit(Branches(then=(Delete(key, end, prefix, prev),)), guards=guards, timeout=timeout)
             op_result = result.results[0]
             assert isinstance(op_result, DeleteResult), "a Delete must return a DeleteResult"
             return op_result
@@ -397,7 +399,8 @@ class KV:
     async def _delete_if(
         self, delete: Delete, expected_revision: int, guards: Sequence[Guard], timeout: TimeoutArg
     ) -> DeleteResult:
-        branches = Branches((Key(delete.key).mod_revision == expected_revision,), (delete,), (Get(delete.key),))
+        revision_matches = Key(delete.key).mod_revision == expected_revision
+        branches = Branches(when=(revision_matches,), then=(delete,), otherwise=(Get(delete.key),))
         result = await self.commit(branches, guards=guards, timeout=timeout)
         op_result = result.results[0] if result.results else None
         if result.succeeded and isinstance(op_result, DeleteResult):
@@ -429,15 +432,15 @@ class KV:
             raise encoding_error(error) from None
         purpose = Purpose.WRITE if branches.writes() or guards else Purpose.READ
         if guards and not context.pool.is_raftkv_cluster:
-            return await self._commit_guarded(request, guards, timeout)
+            return await self._commit_with_guards_as_comparisons(request, guards, timeout)
         request.guards.extend(guard.to_pb() for guard in guards)
         response = await context.call(TXN, request, purpose, timeout)
         return txn_result(response, context.namespace, response.header.revision)
 
-    async def _commit_guarded(
+    async def _commit_with_guards_as_comparisons(
         self, request: kv_pb2.TxnRequest, guards: Sequence[Guard], timeout: TimeoutArg
     ) -> TxnResult:
-        """Commit a guarded transaction on etcd. etcd does not support guards, so each guard becomes a comparison."""
+        """Commit a guarded transaction on a cluster that may be etcd, which does not support guards."""
         context = self._context
         response = await context.call(TXN, wrap_in_guards(request, guards), Purpose.WRITE, timeout)
         if not response.succeeded:
@@ -475,7 +478,8 @@ class KV:
             value = to_bytes(change(current), "the value returned by change()")
             has_lease = current is not None and current.lease != 0
             put = Put(key, value, ignore_lease=has_lease)
-            branches = Branches((Key(key).mod_revision == expected_revision,), (put, Get(key)), (Get(key),))
+            revision_matches = Key(key).mod_revision == expected_revision
+            branches = Branches(when=(revision_matches,), then=(put, Get(key)), otherwise=(Get(key),))
             result = await self.commit(branches, timeout=timeout)
             read_result = result.results[-1] if result.results else None
             stored_item = read_result.items[0] if isinstance(read_result, RangeResult) and read_result.items else None

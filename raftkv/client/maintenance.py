@@ -37,7 +37,7 @@ class Maintenance:
     def __init__(self, context: ClientContext) -> None:
         self._context = context
 
-    def _targets(self, endpoint: str | None) -> tuple[Endpoint, ...]:
+    def _select_endpoints(self, endpoint: str | None) -> tuple[Endpoint, ...]:
         pool = self._context.pool
         pool.ensure_open()
         if endpoint is None:
@@ -67,7 +67,7 @@ class Maintenance:
         except ValueError as error:  # `revision` does not fit into its protobuf field
             raise encoding_error(error) from None
         results = []
-        for target in self._targets(endpoint):
+        for target in self._select_endpoints(endpoint):
             response = await call_endpoint(self._context, target, HASH_KV, request, timeout)
             results.append(HashKV(target.address, response.hash, response.hash_revision, response.compact_revision))
         return tuple(results)
@@ -86,7 +86,7 @@ class Maintenance:
         Same as etcd v3 `Defragment`. It is safe to retry.
         """
         finished_addresses = []
-        for target in self._targets(endpoint):
+        for target in self._select_endpoints(endpoint):
             await call_endpoint(self._context, target, DEFRAGMENT, maintenance_pb2.DefragmentRequest(), timeout)
             finished_addresses.append(target.address)
         return tuple(finished_addresses)
@@ -98,7 +98,7 @@ class Maintenance:
         """
         request = maintenance_pb2.AlarmRequest(action=maintenance_pb2.AlarmRequest.GET)
         response = await self._context.call(ALARM, request, Purpose.READ, timeout)
-        return tuple(map(_alarm, response.alarms))
+        return tuple(map(_alarm_from_pb, response.alarms))
 
     async def disarm(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
         """Deactivate all alarms.
@@ -139,7 +139,8 @@ class Maintenance:
         self, endpoint: str | None, timeout: TimeoutArg
     ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
         """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
-        stream = await prepare_stream(self._context, None if endpoint is None else self._targets(endpoint)[0], timeout)
+        target = None if endpoint is None else self._select_endpoints(endpoint)[0]
+        stream = await prepare_stream(self._context, target, timeout)  # logs in, and picks a node if `target` is None
         digest = hashlib.sha256()
         tail = b""  # the last 32 bytes stay unhashed, because they may be the checksum
         size_bytes = 0
@@ -169,7 +170,7 @@ class Maintenance:
             SnapshotDamaged, Unavailable: as in `snapshot`; no file is left.
         """
         target = Path(path)
-        file = await asyncio.to_thread(NewFile, target)
+        file = await asyncio.to_thread(NewFile, target)  # writes to a temporary name until `finish`
         digest = hashlib.sha256()
         size_bytes = 0
         try:
@@ -184,5 +185,5 @@ class Maintenance:
         return SavedSnapshot(str(target), size_bytes, digest.hexdigest())
 
 
-def _alarm(alarm: maintenance_pb2.AlarmMember) -> Alarm:
+def _alarm_from_pb(alarm: maintenance_pb2.AlarmMember) -> Alarm:
     return Alarm(alarm.memberID, maintenance_pb2.AlarmType.Name(alarm.alarm))

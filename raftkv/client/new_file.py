@@ -3,7 +3,7 @@
 The data for FILE is first written to `FILE.part`. That file is locked, and only its owner can read it. `finish` syncs
 the file and renames it to FILE. `discard` deletes the file.
 
-If the writing process is killed, its lock is released, and the next process that writes FILE reuses `FILE.part`.
+If the writing process is killed, the system releases the lock, and the next writer of FILE reuses `FILE.part`.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class NewFile:
         """Delete the unfinished file. Does nothing after `finish`."""
         with self._lock:
             if self._descriptor >= 0:
-                # Delete the file while it is still locked, or another process could reuse it.
+                # Delete the file before unlocking it. Otherwise we could delete it after another process has reused it.
                 self._part_path.unlink(missing_ok=True)
                 self._close()
 
@@ -108,7 +108,9 @@ def _open_locked(part: Path) -> int:
                         os.fchmod(descriptor, 0o600)
                         os.ftruncate(descriptor, 0)
                         return descriptor
-                    part.unlink()  # a killed writer left this hard link to its finished file
+                    # A writer was killed after linking the file to its final name. Truncating the file would destroy
+                    # that writer's result, so remove only the `.part` name and start again.
+                    part.unlink()
         except BaseException:
             os.close(descriptor)
             raise

@@ -9,7 +9,8 @@ from typing import Final, Literal, TypeAlias
 
 from raftkv.client.errors import ConfigError
 
-# How fresh a read must be. `AsyncClient` explains each value.
+# How fresh a read must be. A "serializable" read may be stale. A "read-your-writes" read may be stale too, but is never
+# older than what this client has written or read.
 Consistency: TypeAlias = Literal["linearizable", "serializable", "read-your-writes"]
 # Which member receives a request. "auto" chooses the leader or a follower, depending on the kind of request.
 Routing: TypeAlias = Literal["auto", "leader", "any"]
@@ -39,8 +40,8 @@ class Timeout:
     attempt: float | None = 0.5
     """The timeout for one attempt of a read. On timeout, the read switches nodes, because the node may be frozen.
 
-    The timeout doubles with each attempt, so that a slow read still succeeds. It applies only when another endpoint
-    is connected, and never to writes.
+    The timeout doubles with each attempt, so that a slow read still succeeds. It applies only if the read can switch to
+    another connected endpoint. It never applies to writes.
     """
     connect: float | None = None
     """How long a call waits for a connected endpoint. The wait also counts towards `total`."""

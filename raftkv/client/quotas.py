@@ -33,7 +33,7 @@ class Quota:
 class Quotas:
     """The quota calls, available as `client.quotas`. A write that would exceed a quota raises QuotaExceeded.
 
-    The client prepends its namespace to each prefix, as it does to keys.
+    If the client has a namespace (a prefix for all its keys), that namespace is prepended to each quota's prefix too.
     While authentication is on, `set` and `delete` need the root role.
     """
 

@@ -70,8 +70,8 @@ class RangeResult:
     """The store's revision when this was read."""
     age: float = field(default=0.0, compare=False, repr=False)
     """An upper bound on staleness, in seconds. With an age of 5, the result reflects all writes made more than 5
-    seconds before the call. The age is 0 for a linearizable read. It is infinite if unknown, as for a serializable
-    read."""
+    seconds before the call. The age is 0 for a linearizable read. If no bound is known, as with a serializable read,
+    the age is infinite."""
 
     def __iter__(self) -> Iterator[KeyValue]:
         return iter(self.items)
@@ -91,7 +91,7 @@ class Event:
     item: KeyValue
     """The key after the change. After a delete, only `key` and `mod_revision` are meaningful."""
     previous: KeyValue | None = None
-    """The key before the change, if the watch has `prev=True`. None if the key was new or its history is compacted."""
+    """The key before the change. None if the watch lacks `prev=True`, the key was new, or its history is compacted."""
     expired: bool = False
     """Whether the key was deleted because its lease expired. Only raftkv reports this; etcd does not."""
 
@@ -216,7 +216,7 @@ class Status:
     errors: tuple[str, ...] = ()
     """What is wrong with the node or its cluster, for example a missing leader or an active alarm."""
     exposure: str = ""
-    """A warning if the node listens beyond loopback without TLS or authentication."""
+    """A warning if the node listens on a non-loopback address without TLS or authentication; otherwise empty."""
 
     @property
     def is_leader(self) -> bool:
@@ -238,7 +238,7 @@ class EndpointStatus:
 class HashKV:
     """The hash of one node's store as of a revision.
 
-    Nodes with the same data have the same hash if their `compact_revision` is also the same.
+    Two nodes have the same hash if they have the same data and the same `compact_revision`.
     """
 
     endpoint: str

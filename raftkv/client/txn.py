@@ -140,7 +140,7 @@ class Guard:
     """The lock's fencing token, which is the create revision of its key."""
 
     def to_pb(self) -> kv_pb2.Guard:
-        """Convert to a request's `guards` entry, which only raftkv supports."""
+        """Convert to an entry for the `guards` field of a request. Only raftkv supports that field."""
         return kv_pb2.Guard(key=self.key, token=self.token)
 
     def compare(self) -> kv_pb2.Compare:
@@ -269,20 +269,20 @@ class TxnBuilder(Generic[_CommitResult]):
         for comparison in comparisons:
             if not isinstance(comparison, Comparison):
                 raise TypeError(f"when() takes comparisons of Key(...), not {comparison!r}")
-        old = self._branches
-        self._branches = Branches(old.when + comparisons, old.then, old.otherwise)
+        branches = self._branches
+        self._branches = Branches(branches.when + comparisons, branches.then, branches.otherwise)
         return self
 
     def then(self, *ops: Op | TxnBuilder[_CommitResult]) -> Self:
         """Add operations to execute if all conditions hold."""
-        old = self._branches
-        self._branches = Branches(old.when, old.then + _to_ops("then", ops), old.otherwise)
+        branches = self._branches
+        self._branches = Branches(branches.when, branches.then + _to_ops("then", ops), branches.otherwise)
         return self
 
     def otherwise(self, *ops: Op | TxnBuilder[_CommitResult]) -> Self:
         """Add operations to execute if some condition does not hold."""
-        old = self._branches
-        self._branches = Branches(old.when, old.then, old.otherwise + _to_ops("otherwise", ops))
+        branches = self._branches
+        self._branches = Branches(branches.when, branches.then, branches.otherwise + _to_ops("otherwise", ops))
         return self
 
     def commit(self, *, timeout: TimeoutArg = DEFAULT) -> _CommitResult:
@@ -320,7 +320,7 @@ def wrap_in_guards(request: kv_pb2.TxnRequest, guards: Sequence[Guard]) -> kv_pb
     The guards are expressed as conditions, because etcd would silently ignore raftkv's `guards` field.
     """
     guarded = kv_pb2.TxnRequest(compare=[guard.compare() for guard in guards])
-    if _must_nest(request):
+    if _needs_nested_txn(request):
         guarded.success.add(request_txn=request)
     else:
         guarded.success.extend(request.success)
@@ -332,15 +332,15 @@ def unwrap_guarded(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> 
 
     Call this only if all guards held.
     """
-    if not _must_nest(request):
+    if not _needs_nested_txn(request):
         return response
     nested_response = response.responses[0].response_txn
     nested_response.header.CopyFrom(response.header)
     return nested_response
 
 
-def _must_nest(request: kv_pb2.TxnRequest) -> bool:
-    """Return whether `request` has its own conditions or a failure branch."""
+def _needs_nested_txn(request: kv_pb2.TxnRequest) -> bool:
+    """Return whether `request` has its own conditions or a failure branch, so that it cannot be merged with guards."""
     return bool(request.compare or request.failure)
 
 

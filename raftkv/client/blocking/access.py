@@ -1,6 +1,7 @@
 """Blocking wrappers for `client.auth` and `client.quotas`.
 
-In each constructor, `twin` is the asyncio object to wrap, and `call` is the thread that runs the coroutines.
+In each constructor, `twin` is the asyncio object to wrap. `call` is the `LoopThread`: the background thread that runs
+the event loop. Its `run` method executes a coroutine in that thread and waits for the result.
 """
 
 from __future__ import annotations

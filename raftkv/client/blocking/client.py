@@ -1,7 +1,8 @@
 """`Client`: the blocking wrapper around `AsyncClient`.
 
-Each class here wraps an asyncio object. Each method runs a coroutine in the shared *loop thread* and waits for the
-result. Any thread may call these methods. In constructors, `twin` is the wrapped object and `call` is the loop thread.
+Each class here wraps an asyncio object. All blocking clients share one background thread, the *loop thread*, which runs
+an event loop. Each method runs a coroutine in that thread and waits for the result. Any thread may call these methods.
+In constructors, `twin` is the wrapped object and `call` is the loop thread.
 
 A request takes 0.62 ms, compared with 0.51 ms for `AsyncClient`. With 16 or more calling threads the two clients are
 equally fast.
@@ -55,7 +56,11 @@ from raftkv.client.results import (
     SavedSnapshot,
     TxnResult,
 )
-from raftkv.client.txn import Branches, Guard, TxnBuilder
+from raftkv.client.txn import (
+    Branches,  # a whole transaction: its conditions and its two lists of operations
+    Guard,  # makes a write fail unless a given lock is still held
+    TxnBuilder,
+)
 
 BlockingTxn: TypeAlias = TxnBuilder[TxnResult]
 """The return type of `Client.txn()`. Its `commit` blocks and returns the result."""
@@ -197,16 +202,16 @@ class Client(BlockingCoordination):
             password=password,
             trace_ratio=trace_ratio,
         )
-        self._bind(async_client, loop_thread())
+        self._wrap(async_client, loop_thread())
 
-    def _bind(self, twin: AsyncClient, call: LoopThread) -> None:
-        self._wrapped = twin
-        self._loop_thread = call
-        self.cluster = BlockingCluster(twin.cluster, call)
-        self.maintenance = BlockingMaintenance(twin.maintenance, call)
-        self.auth = BlockingAuth(twin.auth, call)
-        self.quotas = BlockingQuotas(twin.quotas, call)
-        call.clients.add(twin)  # the loop thread closes these clients when the process exits
+    def _wrap(self, async_client: AsyncClient, thread: LoopThread) -> None:
+        self._wrapped = async_client
+        self._loop_thread = thread
+        self.cluster = BlockingCluster(async_client.cluster, thread)
+        self.maintenance = BlockingMaintenance(async_client.maintenance, thread)
+        self.auth = BlockingAuth(async_client.auth, thread)
+        self.quotas = BlockingQuotas(async_client.quotas, thread)
+        thread.clients.add(async_client)  # the loop thread closes these clients when the process exits
 
     @classmethod
     def from_url(cls, url: str, **settings: Any) -> Self:
@@ -226,7 +231,7 @@ class Client(BlockingCoordination):
         async_client = self._wrapped.with_options(
             timeout=timeout, retry=retry, namespace=namespace, consistency=consistency
         )
-        clone._bind(async_client, self._loop_thread)
+        clone._wrap(async_client, self._loop_thread)
         return clone
 
     def __getstate__(self) -> dict[str, Any]:
@@ -301,8 +306,8 @@ class Client(BlockingCoordination):
         return self._loop_thread.iterate(self._wrapped.stream(method, request, timeout=timeout))
 
     def close(self, *, grace_s: float = 0.0) -> None:
-        """See `AsyncClient.close`. In a forked child this does nothing: the connections are the parent's."""
-        # `pid` is 0 until the loop thread starts.
+        """See `AsyncClient.close`. In a forked child this does nothing, because the parent owns the connections."""
+        # `pid` is the process that started the loop thread, or 0 if the thread has not started.
         if self._loop_thread.pid in (0, os.getpid()):
             self._loop_thread.run(self._wrapped.close(grace_s=grace_s))
 

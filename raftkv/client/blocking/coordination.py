@@ -4,13 +4,15 @@ Each constructor takes the asyncio object to wrap (`twin`) and the *loop thread*
 loop. `BlockingLease` wraps `Lease`, and so on. The docstrings of the wrapped classes give the details.
 
 A signal handler may raise an exception, such as KeyboardInterrupt, while a method waits for the loop thread. The
-interrupted call must not leak a lease or lock, or lose a watch event. If a call succeeds but its caller was
-interrupted, `LoopThread.run(coroutine, undo)` runs `undo`. An interrupted release finishes in the background.
+interrupted call must not leak a lease or lock, or lose a watch event. Two mechanisms prevent that:
+
+- If a call succeeds but its caller was interrupted, `LoopThread.run` reverts the call with its `undo` callback.
+- If a release is interrupted, the wrapped object's `abandon` method finishes the release in the background.
 
 A thread cannot be cancelled. When a lock is lost, the body of its `with` block therefore keeps running. LockLost is
 raised when the block exits. The body can detect the loss earlier through `check()`, `remaining()` or `lost`. These
-checks detect an expired lease even while the loop thread is blocked. Callbacks and the detection of a deleted lock key
-must wait for the loop thread.
+checks detect an expired lease even while the loop thread is blocked. But only the loop thread can run callbacks, or
+notice that a lock's key was deleted.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ class BlockingLease:
 
     def grant(self) -> Self:
         """See `Lease.grant`."""
-        self._loop_thread.run(self._grant(), lambda _: self._wrapped.abandon())
+        self._loop_thread.run(self._grant(), undo=lambda _: self._wrapped.abandon())
         return self
 
     async def _grant(self) -> None:
@@ -143,14 +145,16 @@ class BlockingWatch:
 
     def get(self, timeout: float | None = None) -> Event | None:
         """Return the next event, or None if `timeout` seconds pass or the watch was closed."""
-        return self._loop_thread.run(self._get(timeout), self._wrapped._put_back)
+        return self._loop_thread.run(self._get(timeout), undo=self._wrapped._put_back)
 
     async def _get(self, timeout_s: float | None) -> Event | None:
         try:
             async with asyncio.timeout(timeout_s):
                 return await anext(self._wrapped)
         except TimeIsUp:
-            raise  # the caller's `with deadline(...)` block expired; returning None would silently end `__iter__`
+            # The caller's `with deadline(...)` block has expired. TimeIsUp is a TimeoutError, but it must not reach the
+            # next clause: returning None would silently end `__iter__`.
+            raise
         except (TimeoutError, StopAsyncIteration):
             return None
 
@@ -167,7 +171,7 @@ class BlockingWatch:
             yield event
 
     def __enter__(self) -> Self:
-        self._loop_thread.run(self._wrapped.__aenter__(), lambda _: self._wrapped.stop())
+        self._loop_thread.run(self._wrapped.__aenter__(), undo=lambda _: self._wrapped.stop())
         return self
 
     def __exit__(
@@ -184,7 +188,7 @@ async def in_loop(function: Callable[[], T]) -> T:
 class BlockingBaseLock:
     """A blocking `BaseLock`, the base class of locks, leaderships and everything else that is held under a lease."""
 
-    _release_when_freed: weakref.finalize[..., BlockingBaseLock] | None = None  # set by `__enter__`
+    _release_finalizer: weakref.finalize[..., BlockingBaseLock] | None = None  # set by `__enter__`
 
     def __init__(self, twin: BaseLock[Any], call: LoopThread) -> None:
         self._wrapped = twin
@@ -235,10 +239,11 @@ class BlockingBaseLock:
         async def acquire_and_track_loss() -> None:
             self._before_acquire()
             await acquire()
-            self.lost = lost = lost_event_of(self._wrapped._current())
+            acquisition = self._wrapped._current()
+            self.lost = lost = lost_event_of(acquisition)
             self._wrapped.when_lost(lost.set)
 
-        self._loop_thread.run(acquire_and_track_loss(), lambda _: self._wrapped.abandon())
+        self._loop_thread.run(acquire_and_track_loss(), undo=lambda _: self._wrapped.abandon())
 
     def release(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """See `BaseLock.release`."""
@@ -253,15 +258,15 @@ class BlockingBaseLock:
 
         Callable from any thread. `state` changes once the loop thread handles the call.
         """
-        self._loop_thread.release_if_interrupted(self._wrapped.abandon)  # also works without an interruption
+        self._loop_thread.release_if_interrupted(self._wrapped.abandon)
 
     def __enter__(self) -> Self:
         # A signal handler can raise an exception just before the first statement of `__exit__`, which skips the
         # release. In that case this finalizer releases the lock when the object is garbage collected.
-        self._release_when_freed = weakref.finalize(
+        self._release_finalizer = weakref.finalize(
             self, self._loop_thread.release_if_interrupted, self._wrapped.abandon
         )
-        self._release_when_freed.atexit = False
+        self._release_finalizer.atexit = False
         self._acquire(self._wrapped.acquire)
         return self
 
@@ -269,8 +274,8 @@ class BlockingBaseLock:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
-            if self._release_when_freed is not None:
-                self._release_when_freed.detach()
+            if self._release_finalizer is not None:
+                self._release_finalizer.detach()
             self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
             self._loop_thread.release_if_interrupted(self._wrapped.abandon, failure)
@@ -400,7 +405,7 @@ class BlockingCoordination:
     ) -> BlockingLock:
         """Works like `AsyncClient.lock`, but the `with` block keeps running if the lock is lost.
 
-        If the holder stops renewing, the lock stays unavailable for an extra `lock_delay` seconds.
+        If the holder stops renewing its lease, others must wait an extra `lock_delay` seconds before they get the lock.
         """
         async_lock = self._wrapped.lock(name, ttl, owner=owner, timeout=timeout, lock_delay=lock_delay)
         return BlockingLock(async_lock, self._loop_thread)

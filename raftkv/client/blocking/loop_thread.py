@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 CANCEL_TIMEOUT_S: Final = 0.5  # at process exit: how long cancelled calls get to release their locks
-EXIT_TIMEOUT_S: Final = 2.0  # at process exit: timeout for closing the clients, and again for joining the thread
+EXIT_TIMEOUT_S: Final = 2.0  # at process exit: the timeout for closing the clients, and also for joining the thread
 
 
 class _Call(Generic[T]):
@@ -36,8 +36,8 @@ class _Call(Generic[T]):
     def __init__(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None) -> None:
         self._coroutine = coroutine
         self._undo = undo
-        # `_on_done` clears this reference, so that the task's finalizers run in the loop thread. In the waiting thread
-        # they could swallow a KeyboardInterrupt, because Python ignores exceptions in finalizers.
+        # `_on_done` clears this reference, so that the task is freed in the loop thread. If the waiting thread freed
+        # it, a KeyboardInterrupt could be raised inside a finalizer, where Python ignores exceptions.
         self._task: asyncio.Task[T] | None = None
         self._results: list[T] = []  # holds the single result once the call has succeeded
         self._error: BaseException | None = None  # set if the call failed
@@ -141,8 +141,8 @@ class LoopThread:
     def run(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None = None) -> T:
         """Run `coroutine` in the loop and return its result. An exception during the wait cancels the coroutine.
 
-        `__call__` cannot support `undo`: Python may run a signal handler just as `__call__` returns, when it is too
-        late to call `undo`. This does not happen when an ordinary method returns.
+        Only this method supports `undo`. Python may run a signal handler just after a `__call__` method has returned,
+        when it is too late to call `undo`. No handler runs at that point when an ordinary method returns.
 
         Args:
             undo: called with the result, in the loop thread, if the coroutine succeeded but the caller was interrupted.
@@ -165,8 +165,9 @@ class LoopThread:
     def release_if_interrupted(self, release: Callable[[], object], error: BaseException | None = None) -> None:
         """Schedule `release` in the loop thread, without waiting, to clean up after an interrupted call.
 
-        `error` is the exception that the caller caught, if any. A raftkv error needs no release, because the failed
-        call has already cleaned up. Other errors come from signal handlers, and may occur before the call starts.
+        `error` is the exception that the caller caught, if any. After a raftkv error or a cancellation, this method
+        does nothing, because the failed call has already cleaned up. Any other exception comes from a signal handler.
+        It may have been raised before the call even started, so `release` is still needed.
         """
         if not isinstance(error, (RaftkvError, CancelledError)) and self.pid == os.getpid() and not self._has_ended:
             self.loop.call_soon_threadsafe(release)
@@ -190,18 +191,18 @@ class LoopThread:
     def iterate(self, source: AsyncIterator[T]) -> Iterator[T]:
         """Iterate an asynchronous generator, and close it at the end."""
         # After Ctrl-C, an `anext` may still be running. This lock delays closing the generator until `anext` ends.
-        step_lock = asyncio.Lock()
+        anext_lock = asyncio.Lock()
         try:
             while True:
-                is_exhausted, item = self(_next(source, step_lock))
+                is_exhausted, item = self(_next(source, anext_lock))
                 if is_exhausted:
                     return
                 assert item is not None
                 yield item
         finally:
-            self._close(source, step_lock)
+            self._close(source, anext_lock)
 
-    def _close(self, source: AsyncIterator[Any], step_lock: asyncio.Lock) -> None:
+    def _close(self, source: AsyncIterator[Any], anext_lock: asyncio.Lock) -> None:
         """Close an asynchronous generator from any thread.
 
         The garbage collector may close an unfinished iterator in any thread. In the loop thread, waiting would
@@ -212,9 +213,9 @@ class LoopThread:
         if close is None or self.pid != os.getpid() or self._has_ended:
             return
         if threading.get_ident() == self._thread.ident:
-            asyncio.run_coroutine_threadsafe(_close_after_step(close, step_lock), self.loop)
+            asyncio.run_coroutine_threadsafe(_close_after_anext(close, anext_lock), self.loop)
         else:
-            self(_close_after_step(close, step_lock))
+            self(_close_after_anext(close, anext_lock))
 
     def shut_down(self) -> None:
         """Close the clients that are still open and stop the thread. Runs at process exit."""
@@ -236,17 +237,17 @@ class LoopThread:
         await asyncio.gather(*(client.close() for client in tuple(self.clients)))
 
 
-async def _next(source: AsyncIterator[T], step_lock: asyncio.Lock) -> tuple[bool, T | None]:
+async def _next(source: AsyncIterator[T], anext_lock: asyncio.Lock) -> tuple[bool, T | None]:
     """Return (False, the next item), or (True, None) if `source` is exhausted."""
-    async with step_lock:
+    async with anext_lock:
         try:
             return False, await anext(source)
         except StopAsyncIteration:
             return True, None
 
 
-async def _close_after_step(close: Callable[[], Coroutine[Any, Any, None]], step_lock: asyncio.Lock) -> None:
-    async with step_lock:
+async def _close_after_anext(close: Callable[[], Coroutine[Any, Any, None]], anext_lock: asyncio.Lock) -> None:
+    async with anext_lock:
         await close()
 
 
@@ -263,11 +264,11 @@ def loop_thread() -> LoopThread:
         return _shared_thread
 
 
-def _replace_lock() -> None:
+def _reset_startup_lock() -> None:
     # If another thread of the parent held the lock during the fork, nothing in the child would ever release it.
     global _startup_lock
     _startup_lock = threading.Lock()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_replace_lock)
+    os.register_at_fork(after_in_child=_reset_startup_lock)

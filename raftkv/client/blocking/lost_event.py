@@ -9,7 +9,7 @@ from typing import Final
 
 from raftkv.client.coordination.base_lock import Acquisition, LockState
 
-PAUSE_MIN_S: Final = 0.01  # minimum wait between two checks for expiry
+CHECK_INTERVAL_MIN_S: Final = 0.01  # the minimum time between two checks for expiry
 
 
 class LostEvent(threading.Event):
@@ -45,7 +45,7 @@ class LostEvent(threading.Event):
             lease_remaining_s = self._remaining()
             timeouts_s = [timeout_remaining_s] if timeout_remaining_s is not None else []
             if lease_remaining_s > 0:  # a lease that is not held cannot expire
-                timeouts_s.append(max(PAUSE_MIN_S, lease_remaining_s))
+                timeouts_s.append(max(CHECK_INTERVAL_MIN_S, lease_remaining_s))
             super().wait(min(timeouts_s, default=None))
         return True
 

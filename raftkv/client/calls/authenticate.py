@@ -17,15 +17,16 @@ from raftkv.client.methods import AUTHENTICATE
 from raftkv.client.options import Timeout
 from raftkv.rpc.trailers import ERROR_TRAILER
 
-TIMEOUT: Final = Timeout(total=15.0, attempt=1.0)  # longer than for reads, because checking a password is slow
+# Seconds for the whole login, and for its first attempt. Both exceed a read's, because checking a password is slow.
+TIMEOUT: Final = Timeout(total=15.0, attempt=1.0)
 # The error codes which mean that authentication is off. Older nodes return UNIMPLEMENTED.
 NO_TOKEN_NEEDED: Final = ("AUTH_NOT_ENABLED", "UNIMPLEMENTED")
 PLACEHOLDER_TOKEN: Final = "none"
 """The dummy token sent to raftkv while authentication is off.
 
 Nodes ignore this token until authentication is enabled. From then on they reject it, which makes the client log in.
-Without a token, a node would identify the client by its TLS certificate, and the client would never log in. That
-certificate may name a different user than the credentials do.
+If the client sent no token at all, a node would accept the client's TLS certificate as its identity, so the client
+would never log in. It would then act as the certificate's user, which may not be the user in its credentials.
 
 The dummy token is not sent to etcd, which may reject it even while authentication is off.
 """
@@ -35,7 +36,7 @@ async def authenticate(credentials: Credentials, pool: Pool) -> str:
     """Return a new token, or "" if no token should be sent. Raise Unauthenticated if the credentials are wrong."""
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
     try:
-        # Any node can check a password. STALE_READ prefers a follower, which is less busy than the leader.
+        # Any node can check a password. Route it like a stale read, to a follower, which is less busy than the leader.
         response = await invoke(pool, AUTHENTICATE, request, purpose=Purpose.STALE_READ, timeout=TIMEOUT, retry=Retry())
     except InvalidRequest as error:
         if error.code in NO_TOKEN_NEEDED:

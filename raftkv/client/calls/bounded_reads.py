@@ -31,7 +31,11 @@ async def read_with_bounded_staleness(
 ) -> RangeResponse:
     """Add the staleness bounds to `request`, send it, and return the response.
 
-    `context` holds the client's settings and connection pool. See `KV.get` for the other arguments.
+    Args:
+        context: the client's settings and connection pool.
+        serializable: the user's explicit choice of consistency, or None. Such a choice cannot be combined with bounds.
+        max_staleness: the maximum age of the data in seconds, or None for no such bound.
+        min_revision: the lowest acceptable revision, or 0 for no such bound.
     """
     if serializable is not None:
         if max_staleness is not None or min_revision:
@@ -45,17 +49,16 @@ async def read_with_bounded_staleness(
     request.serializable = False
     request.min_revision = min_revision
     if context.consistency == "read-your-writes":
-        # `pool.revision` is the highest revision that this client has seen in any response.
-        request.min_revision = max(min_revision, context.pool.revision)
+        request.min_revision = max(min_revision, context.pool.highest_revision)
     response = await context.call(RANGE, request, Purpose.STALE_READ, timeout)
-    # A lagging node falls back to a linearizable read. So a lower revision proves that the cluster itself has not
-    # reached `min_revision`.
+    # A node that is behind `min_revision` reads linearizably, and so returns the cluster's latest revision. If that
+    # revision is still too low, the cluster itself has not reached `min_revision`.
     if response.header.revision < min_revision:
         text = f"min_revision: {min_revision} has not been written; the cluster is at {response.header.revision}"
         raise FutureRevision(text, code="FUTURE_REVISION")
     return response
 
 
-def age_of(request: RangeRequest, response: RangeResponse) -> float:
+def staleness_of(request: RangeRequest, response: RangeResponse) -> float:
     """Return the maximum staleness of `response` in seconds, or infinity if it is unknown."""
     return math.inf if request.serializable or response.age_us == AGE_UNKNOWN_US else response.age_us / 1e6

@@ -48,16 +48,20 @@ class ClientContext:
     ) -> ResponseT:
         """Make one call with this client's settings.
 
-        A *pipeline* multiplexes calls over one long-lived gRPC stream, called a session stream. One pipeline
-        (`Purpose.STALE_READ`) carries serializable single-key reads. Another (`Purpose.SESSION`) carries the other
-        single-key reads, and the writes in `STREAM_METHODS`.
+        A *pipeline* multiplexes calls over one long-lived gRPC stream, called a session stream. A client has two:
+
+        - The `STALE_READ` pipeline carries serializable single-key reads.
+        - The `SESSION` pipeline carries all other single-key reads, and the writes listed in `STREAM_METHODS`.
 
         All other calls are unary RPCs. Range reads are unary because a large response would hold up the stream. If
         retries are disabled or the server lacks session streams, every call is unary.
 
-        The tracer calls this method again with `in_tracer=True`, which prevents double tracing.
+        Args:
+            purpose: the kind of request, such as a read or a write. It determines which node gets the request.
+            in_tracer: True when the tracer calls this method again from inside its span. It prevents a second span.
         """
-        # A `with deadline(...)` block sets `current_scope`. `enforce_deadline` clears it, which ends the recursion.
+        # A `with deadline(...)` block sets `current_scope`. `enforce_deadline` clears that variable for
+        # its body, so the recursive call skips this branch.
         if current_scope.get() is not None:
             async with enforce_deadline():
                 return await self.call(method, request, purpose, timeout)
@@ -76,12 +80,12 @@ class ClientContext:
                 try:
                     response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
                 except SessionsUnsupported:
-                    pool.calls -= 1  # the pipeline has counted this call, and `invoke` will count it again
+                    pool.call_count -= 1  # the pipeline has counted this call, and `invoke` will count it again
                 else:
-                    # Track the highest revision here, because the pipeline does not report every response to the pool.
+                    # Record the revision here, because the pipeline passes only a sample of its responses to the pool.
                     revision = response.header.revision
-                    if revision > pool.revision:
-                        pool.revision = revision
+                    if revision > pool.highest_revision:
+                        pool.highest_revision = revision
                     return response
         return await invoke(pool, method, request, purpose=purpose, timeout=timeouts, retry=self.retry)
 

@@ -83,7 +83,7 @@ class FaultKind(enum.Enum):
 
     @property
     def blames_endpoint(self) -> bool:
-        """Whether the endpoint gave no response and may itself be at fault."""
+        """Whether the endpoint gave no response, which suggests that it is down or cut off."""
         return self in (FaultKind.SILENT, FaultKind.UNREACHABLE)
 
     @property
@@ -201,7 +201,7 @@ _BY_ETCD_TEXT: Final[dict[str, tuple[FaultKind, str, bool]]] = {
     "request timed out, waiting for the applied index took too long": (FaultKind.TIMEOUT, "TIMEOUT", False),
 }
 _ETCD_PREFIX: Final = "etcdserver: "
-# Some etcd versions return raw errors from their auth package. This table gives their standard messages.
+# Some etcd versions return raw errors from their auth package. This table maps each to the usual message.
 _ETCD_SYNONYMS: Final = {
     "auth: invalid auth token": "etcdserver: invalid auth token",
     "auth: user name is empty": "etcdserver: user name is empty",
@@ -215,7 +215,7 @@ _GRPC_CODES: Final[dict[int, grpc.StatusCode]] = {code.value[0]: code for code i
 
 # These codes imply that nothing was changed. Either the request was never proposed to Raft, or it was applied without
 # effect. This holds for both raftkv and etcd.
-_INVALID_CODES: Final = frozenset(
+_INVALID_REQUEST_CODES: Final = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
         grpc.StatusCode.NOT_FOUND,
@@ -232,14 +232,15 @@ _INVALID_CODES: Final = frozenset(
 def fault_from_status(code: grpc.StatusCode, text: str, trailers: Iterable[tuple[str, str | bytes]] | None) -> Fault:
     """Return the fault for the status of a failed RPC."""
     trailer_texts = {key: value for key, value in trailers or () if isinstance(value, str)}
-    name = trailer_texts.get(ERROR_TRAILER)
-    if name is not None:
-        kind = _KIND_BY_ERROR_CODE.get(name) or _kind_of_code(code)
+    raftkv_code = trailer_texts.get(ERROR_TRAILER)
+    if raftkv_code is not None:
+        kind = _KIND_BY_ERROR_CODE.get(raftkv_code) or _kind_of_grpc_code(code)
         if kind.blames_endpoint:
-            kind = FaultKind.TIMEOUT  # the node did respond, whatever the gRPC code says
+            # The gRPC code suggests that no response arrived, but the trailer proves that the node did respond.
+            kind = FaultKind.TIMEOUT
         return Fault(
             kind,
-            name,
+            raftkv_code,
             f"{text}: {trailer_texts[REASON_TRAILER]}" if REASON_TRAILER in trailer_texts else text,
             not_executed=trailer_texts.get(EXECUTED_TRAILER) == "no",
             retry_after_s=_retry_after_s(trailer_texts),
@@ -262,7 +263,8 @@ def fault_from_rpc_error(error: grpc.aio.AioRpcError) -> Fault:
 def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
     """Return the fault for a request that failed on a session stream.
 
-    Many requests share the stream, so failures arrive in messages instead of trailers.
+    A session stream is one gRPC stream that carries many requests. A request's failure therefore arrives in a message,
+    which this function converts back to trailers.
     """
     trailers = [(key, value) for key, value in error.more.items()]  # `more` holds the remaining trailers
     if error.reason:  # the error code
@@ -274,7 +276,7 @@ def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
 
 def fault_from_cancel_reason(reason: str) -> Fault:
     """Return the fault for a watch's cancel reason, which may have the form `rpc error: code = ... desc = TEXT`."""
-    return fault_from_status(grpc.StatusCode.UNKNOWN, reason.rpartition(" desc = ")[2], None)
+    return fault_from_status(grpc.StatusCode.UNKNOWN, reason.rpartition(" desc = ")[2], trailers=None)
 
 
 def _fault_from_grpc_code(code: grpc.StatusCode, text: str, trailer_texts: dict[str, str]) -> Fault:
@@ -282,14 +284,14 @@ def _fault_from_grpc_code(code: grpc.StatusCode, text: str, trailer_texts: dict[
         # gRPC itself rejected an oversized message. "CLIENT: Received" means that this message was the *response*, so
         # the request was executed.
         return Fault(FaultKind.TOO_LARGE, "REQUEST_TOO_LARGE", text, not_executed="CLIENT: Received" not in text)
-    kind = _kind_of_code(code)
+    kind = _kind_of_grpc_code(code)
     return Fault(
-        kind, code.name, text, not_executed=code in _INVALID_CODES, retry_after_s=_retry_after_s(trailer_texts)
+        kind, code.name, text, not_executed=code in _INVALID_REQUEST_CODES, retry_after_s=_retry_after_s(trailer_texts)
     )
 
 
-def _kind_of_code(code: grpc.StatusCode) -> FaultKind:
-    if code in _INVALID_CODES:
+def _kind_of_grpc_code(code: grpc.StatusCode) -> FaultKind:
+    if code in _INVALID_REQUEST_CODES:
         return FaultKind.INVALID
     if code is grpc.StatusCode.UNAVAILABLE:
         return FaultKind.UNREACHABLE
@@ -311,8 +313,8 @@ def _parse_number(text: str | None) -> int:
     return int(text) if text is not None and text.isascii() and text.isdigit() and len(text) < 20 else 0
 
 
-# Unlisted kinds become Unavailable. `_CONDITION_ERROR_CLASS` takes precedence over this table.
-_ERROR_CLASS: Final[dict[FaultKind, type[RaftkvError]]] = {
+# The exception class for each kind; Unavailable for unlisted kinds. `_ERROR_CLASS_BY_CODE` is consulted first.
+_ERROR_CLASS_BY_KIND: Final[dict[FaultKind, type[RaftkvError]]] = {
     FaultKind.INVALID: InvalidRequest,
     FaultKind.TOO_LARGE: RequestTooLarge,
     FaultKind.FUTURE_REVISION: FutureRevision,
@@ -328,7 +330,7 @@ _ERROR_CLASS: Final[dict[FaultKind, type[RaftkvError]]] = {
 }
 
 
-_CONDITION_ERROR_CLASS: Final[dict[str, type[RaftkvError]]] = {
+_ERROR_CLASS_BY_CODE: Final[dict[str, type[RaftkvError]]] = {
     "LEASE_NOT_FOUND": LeaseNotFound,
     "LOCK_LOST": LockLost,
     "SESSION_EXPIRED": SessionExpired,
@@ -339,9 +341,9 @@ def error_of(fault: Fault, *, endpoint: str | None, attempts: int, time_is_up: b
     """Return the exception for a failed read, or for a write that was certainly not executed.
 
     Args:
-        time_is_up: whether the call's overall timeout has expired. `fault` is then the last failure.
+        time_is_up: whether the call's overall timeout has expired. If so, `fault` describes the last failed attempt.
     """
-    error_class = _CONDITION_ERROR_CLASS.get(fault.code) or _ERROR_CLASS.get(fault.kind, Unavailable)
+    error_class = _ERROR_CLASS_BY_CODE.get(fault.code) or _ERROR_CLASS_BY_KIND.get(fault.kind, Unavailable)
     is_timeout = time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.SILENT))
     if is_timeout and error_class is not QuotaExceeded:
         error_class = NoLeaderInTime if fault.kind is FaultKind.NO_LEADER else DeadlineExceeded
@@ -373,7 +375,7 @@ def outcome_unknown(fault: Fault, *, endpoint: str | None, attempts: int) -> Out
     )
 
 
-def closed_in_flight(perhaps_done: bool, *, endpoint: str | None = None, attempts: int = 0) -> Closed:
+def closed_in_flight(*, perhaps_done: bool, endpoint: str | None = None, attempts: int = 0) -> Closed:
     """Return the exception for a call that was in flight when its client was closed.
 
     Args:

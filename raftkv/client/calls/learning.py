@@ -7,19 +7,20 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.pool import Pool
 
 
-def update_routing_after_fault(pool: Pool, endpoint: Endpoint, epoch: int, fault: Fault) -> None:
-    """Record a fault of `endpoint`, so that later calls and streams can avoid a bad node.
+def update_routing_after_fault(pool: Pool, endpoint: Endpoint, connection_epoch: int, fault: Fault) -> None:
+    """Record why a request to `endpoint` failed (`fault`), so that later calls and streams can avoid a bad node.
 
     Args:
         pool: the client's endpoints and routing state.
-        epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. This counter increases when
-            the endpoint reconnects or recovers. A fault from an earlier epoch is not counted against the endpoint.
+        connection_epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. This counter
+            increases when the endpoint reconnects or recovers. If it has increased since then, the fault is not
+            counted against the endpoint.
     """
     kind = fault.kind
-    if kind.blames_endpoint:  # the attempt timed out (SILENT) or the connection failed
-        pool.on_no_answer(endpoint, epoch, silent=kind is FaultKind.SILENT)
+    if kind.blames_endpoint:  # the attempt timed out, or the connection failed
+        pool.on_no_answer(endpoint, connection_epoch, silent=kind is FaultKind.SILENT)
         return
-    endpoint.answered(epoch)  # even an error response shows that the node is alive
+    endpoint.answered(connection_epoch)  # even an error response shows that the node is alive
     if kind is FaultKind.LEARNER:  # the node refused the request because it is a Raft learner
         endpoint.is_learner = True
         pool.router.clear_route_cache()

@@ -26,8 +26,8 @@ class PendingCall:
     """One mutation or read whose caller is waiting for the response."""
 
     __slots__ = (
-        "attempts", "deadline", "fault", "future", "id", "is_read", "method", "payload", "perhaps_done", "retry",
-        "sent", "seq", "session", "traceparent", "unanswered", "waits",
+        "attempts", "backoff_count", "deadline", "fault", "future", "id", "is_in_flight", "is_read", "method",
+        "payload", "perhaps_done", "retry", "seq", "session", "traceparent", "unanswered_attempts",
     )  # fmt: skip
 
     def __init__(
@@ -39,21 +39,22 @@ class PendingCall:
         future: asyncio.Future[bytes],
     ) -> None:
         self.method = method
-        self.is_read = method is RANGE  # reads are safe to retry, so they need no session
+        self.is_read = method is RANGE  # a read is safe to retry, so it needs no `session` or `seq`
         self.payload = payload  # the serialized request
         self.deadline = deadline  # in `loop.time()`; None: no deadline
         self.retry = retry  # the backoff settings
         self.future = future
-        self.traceparent = traceparent.get()  # capture the trace context now, because another task sends the call
+        self.traceparent = traceparent.get()  # the W3C trace header; read now, because another task sends the call
         self.id = 0  # the request id of the latest attempt
-        # The cluster uses the session to deduplicate retries. A mutation gets its session along with `seq`.
+        # The cluster recognizes a retried mutation by its Raft client session and its sequence number in that session.
+        # Both are assigned when the mutation is first sent.
         self.session: ServerSession | None = None
-        self.seq = 0  # the mutation's sequence number in `session`
-        self.sent = False  # whether the call is in flight on the current stream
+        self.seq = 0  # the sequence number
+        self.is_in_flight = False  # whether an attempt on the current stream awaits its response
         self.perhaps_done = False  # an earlier attempt of this mutation may have been applied
         self.attempts = 0
-        self.unanswered = 0  # the number of attempts whose stream closed before the response
-        self.waits = 0  # the number of backoff delays so far
+        self.unanswered_attempts = 0  # the number of attempts whose stream closed before the response
+        self.backoff_count = 0
         self.fault: Fault | None = None  # why the last attempt failed
 
     @property
@@ -75,8 +76,8 @@ class CallLimiter:
         """
         self._loop: Final = loop
         self._on_deadline: Final = on_deadline
-        self._free_slots = calls_max  # 0 while calls are queued
-        self._queue: deque[asyncio.Future[None]] = deque()  # calls that wait for a free slot
+        self._free_slots = calls_max  # always 0 while `_slot_waiters` holds a waiting call
+        self._slot_waiters: deque[asyncio.Future[None]] = deque()  # one for each call that waits for a slot
         self._calls_with_deadline: set[PendingCall] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")  # <= every deadline in `_calls_with_deadline`
@@ -103,8 +104,8 @@ class CallLimiter:
         self._release_slot()
 
     def _release_slot(self) -> None:
-        while self._queue:
-            waiter = self._queue.popleft()
+        while self._slot_waiters:
+            waiter = self._slot_waiters.popleft()
             if not waiter.done():
                 waiter.set_result(None)  # hand the slot over directly, so that no other call can take it
                 return
@@ -112,7 +113,7 @@ class CallLimiter:
 
     async def _wait_for_slot(self, deadline: float | None) -> None:
         waiter = self._loop.create_future()
-        self._queue.append(waiter)
+        self._slot_waiters.append(waiter)
         try:
             async with asyncio.timeout_at(deadline):
                 await waiter

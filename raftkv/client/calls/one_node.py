@@ -1,8 +1,9 @@
 """Calls that target one specific node, such as status or snapshot. They never fail over to another endpoint.
 
-A `ClientContext` holds a client's settings and its `pool` of connections. A *fault* describes why one attempt failed,
-and `error_of` turns it into an exception. `bounded_by_enclosing_deadline` and `next_within_deadline` enforce the time
-limit of any `deadline(...)` block around the call.
+A `ClientContext` holds a client's settings and its `pool` of connections. A *fault* describes why one attempt failed.
+
+The user may wrap SDK calls in a `with deadline(...)` block. The time limit of that block is enforced by
+`bounded_by_enclosing_deadline` and `next_within_deadline`.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class NodeCall:
     async def after_failure(self, error: grpc.aio.AioRpcError, sent_metadata: TokenMetadata) -> TokenMetadata:
         """Handle a failed attempt.
 
-        If a retry is allowed, back off and return its auth metadata. Otherwise raise the error.
+        If a retry is allowed, back off and return the auth metadata for the next attempt. Otherwise raise the error.
         """
         pool, fault = self._context.pool, fault_from_rpc_error(error)
         self._failure_count += 1
@@ -55,8 +56,8 @@ class NodeCall:
                 fault,
                 mutation=False,
                 attempts=self._failure_count,
-                waits=self._failure_count - 1,  # the number of backoffs so far
-                other_ready=False,  # there is no other endpoint to fail over to
+                waits=self._failure_count - 1,
+                other_ready=False,
                 remaining_s=self.remaining_s(),
                 policy=self._context.retry,
                 uniform=pool.random.random,
@@ -64,7 +65,7 @@ class NodeCall:
         if decision is None or decision.action is not Action.AGAIN:
             raise error_of(fault, endpoint=self.endpoint.address, attempts=self._failure_count) from error
         await asyncio.sleep(decision.delay_s)
-        return await pool.login.ensure(self._deadline)  # logs in if necessary
+        return await pool.login.ensure(self._deadline)
 
     async def responses(
         self, method: Method[RequestT, ResponseT], request: RequestT
@@ -123,15 +124,15 @@ async def call_endpoint(
     # Do not wait for a login before a status call. A login may need a quorum, and status must work without a quorum.
     metadata = pool.login.metadata if method.path == STATUS.path else await pool.login.ensure(deadline)
     while True:
-        # The epoch lets the circuit breaker ignore this attempt's outcome if the endpoint has reconnected meanwhile.
-        epoch = endpoint.breaker.connection_epoch
+        # This counter increases on a reconnect. The circuit breaker ignores outcomes from earlier connections.
+        connection_epoch = endpoint.breaker.connection_epoch
         try:
             # gRPC's `wait_for_ready` is left off, so the call fails immediately if the node is down.
             response = await endpoint.unary(method)(request, timeout=call.remaining_s(), metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            update_routing_after_fault(pool, endpoint, epoch, fault_from_rpc_error(error))
+            update_routing_after_fault(pool, endpoint, connection_epoch, fault_from_rpc_error(error))
             metadata = await call.after_failure(error, metadata)
         else:
-            endpoint.answered(epoch)
-            pool.observe(endpoint, response.header)  # the pool learns the revision, term and leader
+            endpoint.answered(connection_epoch)
+            pool.observe(endpoint, response.header)
             return response

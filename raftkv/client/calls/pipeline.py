@@ -12,6 +12,8 @@ connections or dead nodes. `OutcomeUnknown` is still raised in three cases: the 
 timeout or attempts, or the response was too large for the cluster to cache. Reads are always safe to retry, so they
 need no sequence number.
 
+A mutation's `perhaps_done` flag means that one of its earlier attempts may have been executed.
+
 A `Fault` says why one attempt failed. When a call gives up, its fault becomes an exception.
 
 A stream's auth token is fixed when the stream is opened. If the node rejects the token, the pipeline waits for the
@@ -62,17 +64,22 @@ if TYPE_CHECKING:
 CALLS_MAX: Final = 10_000  # the limit on calls that are queued or in flight; further callers wait
 BATCH_CALLS_MAX: Final = 256  # in one message
 BATCH_BYTES_MAX: Final = 384 << 10
-"""The maximum total size of the requests in one message. A larger request is sent on its own. A node lets a message
-exceed the request size limit by 512 KiB, so a batch of several requests always fits."""
+"""The maximum total size of the requests in one message. A larger request is sent on its own.
+
+A node accepts messages of up to 512 KiB more than its limit for one request. A batch is smaller than 512 KiB, so it
+fits no matter how low that limit is set.
+"""
 CLOSE_TIMEOUT_S: Final = 0.25  # the timeout for sending the request that closes our sessions
-SILENCE_S: Final = 0.075  # probe a node after this much silence, plus one round trip
+SILENCE_S: Final = 0.075  # probe (health-check) a node that has not responded for this long plus one round trip
 CHECK_EVERY_S: Final = 0.025  # how often to check whether responses have arrived
-ELECTION_S: Final = 0.5  # how long to look for a newly elected leader after a node goes silent
+LEADER_SEARCH_S: Final = 0.5  # how long to look for a newly elected leader after a node goes silent
 PROBE_TIMEOUT_S: Final = 0.1  # a node that does not respond to a probe within this time is considered dead
-TIMEOUT_FACTOR_MAX: Final = 128  # allows 22 s, because a large write on a slow line delays the probe that follows it
-"""The maximum multiplier for `SILENCE_S` and `PROBE_TIMEOUT_S`. These timeouts grow when a call gets no response on
-several consecutive streams. The node may be alive and just need more time, for example for a large write over a slow
-network."""
+TIMEOUT_FACTOR_MAX: Final = 128
+"""The maximum multiplier for `SILENCE_S` and `PROBE_TIMEOUT_S`. At this factor, the two add up to 22 s.
+
+These timeouts grow when a call gets no response on several consecutive streams, because the node may be alive and just
+need more time. For example, on a slow network a probe has to wait behind a large write.
+"""
 _AUTH_FAULTS: Final = (FaultKind.TOKEN, FaultKind.DENIED)  # these reject the client's credentials or permissions
 _STREAM_ENDED: Final = Fault(
     FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the response arrived", not_executed=False
@@ -84,14 +91,14 @@ class SessionsUnsupported(Exception):
 
 
 class Pipeline:
-    """Batches, sends and retries calls. A client and its `with_options` clones share one pipeline."""
+    """Batches, sends and retries calls. A client shares its pipelines with the clones made by `with_options`."""
 
     def __init__(self, pool: Pool, purpose: Purpose = Purpose.SESSION) -> None:
         """
         Args:
             pool: the client's endpoints, routing state and background tasks.
-            purpose: determines which node the stream connects to. Use STALE_READ for a pipeline that carries only stale
-                reads, and SESSION otherwise.
+            purpose: determines which node the stream connects to. Use STALE_READ for a pipeline that carries
+                only stale reads, and SESSION otherwise.
         """
         assert pool.loop is not None
         self._pool = pool
@@ -102,10 +109,10 @@ class Pipeline:
         self._reads: deque[PendingCall] = deque()  # reads to be sent; they do not wait for a session
         self._in_flight: dict[int, PendingCall] = {}  # sent on the current stream, by request id
         self._backing_off: set[PendingCall] = set()  # rejected calls that will be queued again after a delay
-        self._metadata: TokenMetadata = ()  # the auth token that the current stream was opened with
-        self._is_token_refused = False  # whether the node has rejected that token
+        self._token_metadata: TokenMetadata = ()  # the auth token that the current stream was opened with
+        self._is_token_rejected = False  # whether the node has rejected that token
         self._awaiting_new_token: list[PendingCall] = []  # calls rejected because of that token, oldest first
-        self._stream_has_result = False  # whether any call has succeeded on the current stream
+        self._stream_had_success = False  # whether any call has succeeded on the current stream
         self._reconnect_delay_s = 0.0  # the node asked us to wait this long before the next stream
         self._shutdown_error: Exception | None = None  # raised by all calls once the pipeline has stopped
         self._sessions = ClientSessions()
@@ -118,7 +125,7 @@ class Pipeline:
         self._has_ever_responded = False  # whether any node has answered on a session stream
         self._stream: SessionStream | None = None
         self._endpoint: Endpoint | None = None
-        self._epoch = 0  # identifies the connection that `_endpoint` had when the stream was opened
+        self._connection_epoch = 0  # identifies the connection that `_endpoint` had when the stream was opened
         # One response from the latest message, as (method, payload). Its header tells us which node is the leader.
         self._sample_response: tuple[Method[Any, Any], bytes] | None = None
         self.unsupported = False  # whether the servers have no session stream
@@ -126,7 +133,7 @@ class Pipeline:
     async def call(
         self, method: Method[RequestT, ResponseT], payload: bytes, timeout: Timeout, retry: Retry
     ) -> ResponseT:
-        """Execute one linearizable read, or execute one mutation exactly once.
+        """Execute one read, or execute one mutation exactly once.
 
         Raises:
             SessionsUnsupported: make a unary call instead.
@@ -135,7 +142,7 @@ class Pipeline:
             RaftkvError: any other failure of the call.
         """
         pool = self._pool
-        pool.calls += 1
+        pool.call_count += 1
         deadline = None if timeout.total is None else self._loop.time() + timeout.total
         call = PendingCall(method, payload, deadline, retry, self._loop.create_future())
         limiter = self._limiter
@@ -152,10 +159,10 @@ class Pipeline:
             finally:
                 limiter.leave(call)
         except RaftkvError as error:
-            pool.failures += 1
+            pool.failure_count += 1
             add_timeout_to_error(error, timeout.total)
             if isinstance(error, OutcomeUnknown):
-                pool.outcomes_unknown += 1
+                pool.unknown_outcome_count += 1
             raise
         except asyncio.CancelledError:
             self._abandon(call)
@@ -177,10 +184,9 @@ class Pipeline:
         fault = call.fault
         if fault is None:
             fault = Fault(
-                FaultKind.SILENT, "DEADLINE_EXCEEDED", "no response arrived in time", not_executed=not call.sent
+                FaultKind.SILENT, "DEADLINE_EXCEEDED", "no response arrived in time", not_executed=not call.is_in_flight
             )
-        # `sent` means that an attempt is in flight. `perhaps_done` means that an earlier attempt may have executed.
-        if (call.sent and not call.is_read) or call.perhaps_done:
+        if (call.is_in_flight and not call.is_read) or call.perhaps_done:
             error: RaftkvError = outcome_unknown(fault, endpoint=endpoint, attempts=call.attempts)
         elif self._pool.login.is_required:  # the client is still waiting for a login
             error = self._pool.login.timeout_error()
@@ -196,10 +202,10 @@ class Pipeline:
 
     def _abandon(self, call: PendingCall) -> None:
         """Discard a call whose caller has stopped waiting. If the call was already sent, ask the node to cancel it."""
-        if call.sent:
+        if call.is_in_flight:
             self._cancelled_ids.append(call.id)
             self._in_flight.pop(call.id, None)
-            call.sent = False
+            call.is_in_flight = False
         self._release_seq(call)
         self._wake_sender.set()  # to send the cancellation, or a call that was waiting for a sequence number
         if not call.future.done():
@@ -226,9 +232,9 @@ class Pipeline:
             collection.clear()
         for call in calls:
             call_error = error
-            perhaps_done = call.perhaps_done or (call.sent and not call.is_read)
+            perhaps_done = call.perhaps_done or (call.is_in_flight and not call.is_read)
             if isinstance(error, Closed):
-                call_error = closed_in_flight(perhaps_done, attempts=call.attempts)
+                call_error = closed_in_flight(perhaps_done=perhaps_done, attempts=call.attempts)
             elif perhaps_done:
                 fault = call.fault or Fault(FaultKind.UNREACHABLE, "UNREACHABLE", str(error), not_executed=False)
                 call_error = outcome_unknown(fault, endpoint=None, attempts=call.attempts)
@@ -245,7 +251,7 @@ class Pipeline:
                     self._wake_sender.clear()
                     await self._wake_sender.wait()
                 try:
-                    self._metadata = await self._pool.login.ensure()  # logs in if necessary
+                    self._token_metadata = await self._pool.login.ensure()
                     endpoint = await self._pick_endpoint()
                 except RaftkvError as error:
                     self._fail_all(error)
@@ -258,8 +264,7 @@ class Pipeline:
                 if pause_s:
                     await asyncio.sleep(pause_s)
         finally:
-            # False means that the call was not executed.
-            self._shutdown_error = SessionsUnsupported() if self.unsupported else closed_in_flight(False)
+            self._shutdown_error = SessionsUnsupported() if self.unsupported else closed_in_flight(perhaps_done=False)
             self._fail_all(self._shutdown_error)
 
     async def _pick_endpoint(self) -> Endpoint:
@@ -267,89 +272,90 @@ class Pipeline:
             endpoint = self._pool.router.pick(self._purpose)
             if endpoint is not None:
                 return endpoint
-            await self._pool.wait_ready(None)
+            await self._pool.wait_ready(timeout_s=None)
 
     async def _run_stream(self, endpoint: Endpoint) -> bool:
         """Send and receive on a stream to `endpoint` until the stream closes. Return whether the node responded."""
         pool = self._pool
-        epoch = endpoint.breaker.connection_epoch  # lets the circuit breaker ignore results from before a reconnect
-        answers_before = endpoint.answer_count
+        # This counter increases on a reconnect. The circuit breaker ignores results from earlier connections.
+        connection_epoch = endpoint.breaker.connection_epoch
+        responses_before = endpoint.response_count
         broken: StreamBroken | None = None
         try:
-            stream = await open_session_stream(endpoint, self._metadata)
+            stream = await open_session_stream(endpoint, self._token_metadata)
         except StreamBroken as error:
-            # A half-open circuit breaker admits a limited number of trial calls. Free our slot, if we had one.
-            endpoint.breaker.release_trial(epoch)
-            self._on_stream_broken(endpoint, epoch, error)
+            # A half-open circuit breaker admits a limited number of trial calls. If this stream was one of
+            # those trials, let another call take its place.
+            endpoint.breaker.release_trial(connection_epoch)
+            self._on_stream_broken(endpoint, connection_epoch, error)
             return False
-        self._stream, self._endpoint, self._epoch = stream, endpoint, epoch
-        self._is_token_refused = self._stream_has_result = False
+        self._stream, self._endpoint, self._connection_epoch = stream, endpoint, connection_epoch
+        self._is_token_rejected = self._stream_had_success = False
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._send(stream))
-                group.create_task(self._watch_for_silence(endpoint, stream, epoch))
-                await stream.receive(partial(self._on_message, endpoint, epoch))
+                group.create_task(self._watch_for_silence(endpoint, stream, connection_epoch))
+                await stream.receive(partial(self._on_message, endpoint, connection_epoch))
                 raise EOFError  # cancels the other tasks of the group
         except* StreamBroken as errors:
             broken = next(error for error in errors.exceptions if isinstance(error, StreamBroken))
-            self._refuse_too_large(endpoint, broken.fault)
-            self._refuse_if_unauthorized(endpoint, broken.fault)
+            self._reject_largest_call_if_too_large(endpoint, broken.fault)
+            self._reject_all_if_unauthorized(endpoint, broken.fault)
         except* EOFError:
             pass
         finally:
             self._stream = self._largest_call = None
             stream.close()
-            endpoint.breaker.release_trial(epoch)
-            # `opening` holds the ids of the unanswered requests to open a session.
-            self._sessions.opening.clear()
+            endpoint.breaker.release_trial(connection_epoch)
+            self._sessions.pending_open_ids.clear()  # the ids of unanswered requests to open a session
             self._cancelled_ids.clear()
             self._requeue_unanswered(endpoint, broken.fault if broken is not None else _STREAM_ENDED)
         if being_cancelled():
             raise asyncio.CancelledError  # the task group may have swallowed our cancellation
-        # A stream with a rejected token and no successful call counts as unanswered, so that `_run` backs off.
-        has_answered = endpoint.answer_count > answers_before and (
-            self._stream_has_result or not self._is_token_refused
+        # If the node rejected the token and no call succeeded, report the stream as unanswered. `_run` then backs off.
+        has_answered = endpoint.response_count > responses_before and (
+            self._stream_had_success or not self._is_token_rejected
         )
         if broken is not None:
-            self._on_stream_broken(endpoint, epoch, broken)
+            self._on_stream_broken(endpoint, connection_epoch, broken)
         return has_answered and not pool.closed
 
-    def _on_stream_broken(self, endpoint: Endpoint, epoch: int, broken: StreamBroken) -> None:
+    def _on_stream_broken(self, endpoint: Endpoint, connection_epoch: int, broken: StreamBroken) -> None:
         if broken.code is grpc.StatusCode.UNIMPLEMENTED and not self._has_ever_responded:
             self.unsupported = True
             return
-        update_routing_after_fault(self._pool, endpoint, epoch, broken.fault)
+        update_routing_after_fault(self._pool, endpoint, connection_epoch, broken.fault)
         for call in (*self._queue, *self._reads):
             call.fault = broken.fault
         self._reconnect_delay_s = broken.fault.retry_after_s
 
-    def _refuse_too_large(self, endpoint: Endpoint, fault: Fault) -> None:
+    def _reject_largest_call_if_too_large(self, endpoint: Endpoint, fault: Fault) -> None:
         """If the stream failed because a message was too large, blame the largest call in flight and reject it."""
         call = self._largest_call
         if call is None or self._in_flight.get(call.id) is not call:
             return
         if fault.kind is FaultKind.TOO_LARGE and fault.not_executed:
             del self._in_flight[call.id]
-            call.sent = False
-            self._on_refusal(endpoint, call, fault)
+            call.is_in_flight = False
+            self._on_call_rejected(endpoint, call, fault)
 
-    def _refuse_if_unauthorized(self, endpoint: Endpoint, fault: Fault) -> None:
+    def _reject_all_if_unauthorized(self, endpoint: Endpoint, fault: Fault) -> None:
         """Reject all calls if the node rejected the whole stream with an auth error.
 
         The node checks authorization before it reads any request, so it has executed none of the calls.
         """
-        if fault.kind not in _AUTH_FAULTS or self._stream_has_result:
+        if fault.kind not in _AUTH_FAULTS or self._stream_had_success:
             return
         calls = list(self._in_flight.values())
         self._in_flight.clear()
         for call in calls:
-            call.sent = False
-            self._on_refusal(endpoint, call, fault)
+            call.is_in_flight = False
+            self._on_call_rejected(endpoint, call, fault)
         if not self._needs_new_token(fault):
-            self._refuse_queued(endpoint, self._queue, fault)
-            self._refuse_queued(endpoint, self._reads, fault)
+            self._fail_queued(endpoint, self._queue, fault)
+            self._fail_queued(endpoint, self._reads, fault)
 
-    def _refuse_queued(self, endpoint: Endpoint, queue: deque[PendingCall], fault: Fault) -> None:
+    def _fail_queued(self, endpoint: Endpoint, queue: deque[PendingCall], fault: Fault) -> None:
         while queue:
             call = queue.popleft()
             call.attempts = max(1, call.attempts)
@@ -357,57 +363,58 @@ class Pipeline:
 
     def _needs_new_token(self, fault: Fault) -> bool:
         """Return whether the stream's token was rejected and can be renewed. If so, arrange to close the stream."""
-        # `on_refused` returns whether the client can log in again.
-        if fault.kind is not FaultKind.TOKEN or not self._pool.login.on_refused(self._metadata):
+        # `on_refused` returns False if the client has no credentials.
+        if fault.kind is not FaultKind.TOKEN or not self._pool.login.on_refused(self._token_metadata):
             return False
-        self._is_token_refused = True
+        self._is_token_rejected = True
         self._wake_sender.set()
         return True
 
     def _requeue_unanswered(self, endpoint: Endpoint, fault: Fault) -> None:
         """Move the unanswered calls of a closed stream back to the front of their queues, keeping their order.
 
-        A call with no attempts left fails instead. During shutdown, `_fail_all` fails such calls later.
+        A call that has no attempts left fails instead. During shutdown, even those calls are requeued, because
+        `_fail_all` is about to fail everything in the queues.
         """
         is_closing = self._pool.closed or being_cancelled()
         for call in reversed(self._in_flight.values()):
-            call.sent = False
-            call.unanswered += 1
+            call.is_in_flight = False
+            call.unanswered_attempts += 1
             call.perhaps_done = not call.is_read
             if call.is_last_attempt and not is_closing:
                 self._give_up(endpoint, call, fault, outcome_known=call.is_read)
                 continue
-            self._pool.retries += 1
+            self._pool.retry_count += 1
             self._queue_of(call).appendleft(call)
         self._in_flight.clear()
         while self._awaiting_new_token:
             self._requeue(self._awaiting_new_token.pop())
 
-    async def _watch_for_silence(self, endpoint: Endpoint, stream: SessionStream, epoch: int) -> None:
+    async def _watch_for_silence(self, endpoint: Endpoint, stream: SessionStream, connection_epoch: int) -> None:
         """Raise EOFError to close the stream if a silent node turns out to be dead or no longer the leader.
 
         A node that is merely busy still responds to a health probe. A frozen or partitioned node does not.
 
-        The timeouts are short because a frozen leader is replaced after about 200 ms. By then, the calls should be
-        waiting at another node. Closing a healthy stream by mistake is harmless, because the calls are safe to retry.
+        The cluster replaces a frozen leader after about 200 ms. The timeouts are short so that the calls have moved to
+        another node by then. Closing a healthy stream by mistake is harmless, because the calls are safe to retry.
         """
         silent_s = 0.0  # the time since the last response
-        silent_s_at_probe = 0.0
+        silent_s_at_probe = 0.0  # the value of `silent_s` at the latest probe
         while True:
             if not self._is_awaiting_response():
                 self._message_sent.clear()
                 await self._message_sent.wait()
-            answers_before = endpoint.answer_count
+            responses_before = endpoint.response_count
             await asyncio.sleep(CHECK_EVERY_S)
-            if not self._is_awaiting_response() or endpoint.answer_count != answers_before:
+            if not self._is_awaiting_response() or endpoint.response_count != responses_before:
                 silent_s = silent_s_at_probe = 0.0
                 continue
             silent_s += CHECK_EVERY_S
             timeout_factor, round_trip_s = self._timeout_factor(), stream.round_trip_s
             if silent_s >= SILENCE_S:
-                if self._should_move():
+                if self._should_switch_node():
                     raise EOFError
-                if silent_s < ELECTION_S:
+                if silent_s < LEADER_SEARCH_S:
                     self._pool.find_leader()
             if silent_s - silent_s_at_probe >= (SILENCE_S + round_trip_s) * timeout_factor:
                 probe_started_at = self._loop.time()
@@ -415,23 +422,23 @@ class Pipeline:
                 is_alive = await stream.is_alive(timeout_s)
                 # If the client's own event loop was blocked, the missing response proves nothing.
                 was_loop_blocked = self._loop.time() - probe_started_at > 1.5 * timeout_s
-                if not is_alive and not was_loop_blocked and endpoint.answer_count == answers_before:
-                    self._pool.on_no_answer(endpoint, epoch, silent=True)  # silent: a timeout, not a broken connection
+                if not is_alive and not was_loop_blocked and endpoint.response_count == responses_before:
+                    self._pool.on_no_answer(endpoint, connection_epoch, silent=True)
                     raise EOFError
                 silent_s_at_probe = silent_s
 
     def _timeout_factor(self) -> int:
         """Return the multiplier for the probe timeouts. It doubles with each unanswered attempt after the first."""
-        unanswered = max((call.unanswered for call in self._in_flight.values()), default=0)
+        unanswered = max((call.unanswered_attempts for call in self._in_flight.values()), default=0)
         return min(1 << max(0, unanswered - 1), TIMEOUT_FACTOR_MAX)
 
     def _is_awaiting_response(self) -> bool:
-        return bool(self._in_flight or self._sessions.opening)
+        return bool(self._in_flight or self._sessions.pending_open_ids)
 
     async def _send(self, stream: SessionStream) -> None:
         while True:
-            is_switching_streams = self._is_token_refused or (
-                (self._queue or self._reads) and not self._sessions.opening and self._should_move()
+            is_switching_streams = self._is_token_rejected or (
+                (self._queue or self._reads) and not self._sessions.pending_open_ids and self._should_switch_node()
             )
             if is_switching_streams and not self._in_flight:
                 await stream.half_close()  # the node then closes the stream, and queued calls use the next stream
@@ -445,7 +452,7 @@ class Pipeline:
             self._message_sent.set()
             await stream.send(message)
 
-    def _should_move(self) -> bool:
+    def _should_switch_node(self) -> bool:
         """Return whether to switch to another node because the leader has changed."""
         assert self._endpoint is not None
         return self._pool.router.should_move(self._purpose, self._endpoint)
@@ -487,7 +494,7 @@ class Pipeline:
                 # Each session allows a limited number of mutations in flight. Find a session below that limit.
                 session = self._sessions.first_with_capacity()
                 if session is None:
-                    open_request = self._sessions.open_request(self._new_id())
+                    open_request = self._sessions.build_open_request(self._new_id())
                     if open_request is not None:  # None if a session is being opened, or no more are allowed
                         message.requests.append(open_request)
                     break
@@ -513,7 +520,7 @@ class Pipeline:
     ) -> session_pb2.SessionRequest:
         """Add the next attempt of a call to a message."""
         call.id = id = self._new_id()
-        call.sent = True
+        call.is_in_flight = True
         call.attempts += 1
         self._in_flight[id] = call
         request = message.requests.add()  # passing the fields as keyword arguments would be 50% slower
@@ -533,9 +540,9 @@ class Pipeline:
 
     # Handling responses.
 
-    def _on_message(self, endpoint: Endpoint, epoch: int, message: session_pb2.SessionResponses) -> None:
+    def _on_message(self, endpoint: Endpoint, connection_epoch: int, message: session_pb2.SessionResponses) -> None:
         self._has_ever_responded = True
-        endpoint.answered(epoch)
+        endpoint.answered(connection_epoch)
         self._pool.router.mark_alive(endpoint)
         for response in message.responses:
             self._on_response(endpoint, response)
@@ -543,26 +550,26 @@ class Pipeline:
             # One response header is enough to learn which node is the leader. Parsing every response here would more
             # than double the cost of this method.
             method, payload = self._sample_response
-            self._sample_response, self._stream_has_result = None, True
-            with contextlib.suppress(DecodeError):  # `call` parses the response too, and reports the error
-                self._pool.observe(endpoint, method.parse(payload).header)  # records the revision, term and leader
-        if self._queue or self._reads or self._cancelled_ids or self._is_token_refused:
+            self._sample_response, self._stream_had_success = None, True
+            with contextlib.suppress(DecodeError):  # `Pipeline.call` parses it again and raises the error
+                self._pool.observe(endpoint, method.parse(payload).header)
+        if self._queue or self._reads or self._cancelled_ids or self._is_token_rejected:
             self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
 
     def _on_response(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> None:
         id = response.id
-        if id in self._sessions.opening:
+        if id in self._sessions.pending_open_ids:
             self._on_session_opened(endpoint, response)
             return
         call = self._in_flight.pop(id, None)
         if call is None:
             return  # cancelled by its caller
-        call.sent = False
+        call.is_in_flight = False
         if call is self._largest_call:
             self._largest_call = None
         payload = response.payload
         if not payload and response.HasField("error"):  # test the payload first, because HasField is slow
-            self._on_refusal(endpoint, call, fault_from_session_error(response.error))
+            self._on_call_rejected(endpoint, call, fault_from_session_error(response.error))
             return
         self._release_seq(call)
         self._sample_response = (call.method, payload)
@@ -575,22 +582,22 @@ class Pipeline:
             return
         fault = fault_from_session_error(response.error)
         if fault.kind in _AUTH_FAULTS:
-            self._sessions.opening.discard(response.id)
+            self._sessions.pending_open_ids.discard(response.id)
             if not self._needs_new_token(fault):
-                self._refuse_queued(endpoint, self._queue, fault)
+                self._fail_queued(endpoint, self._queue, fault)
             return
         for call in self._queue:
             call.fault = fault
-        update_routing_after_fault(self._pool, endpoint, self._epoch, fault)
-        # The request stays in `opening` during the pause, so that no other session is opened meanwhile.
+        update_routing_after_fault(self._pool, endpoint, self._connection_epoch, fault)
+        # The request stays in `pending_open_ids` during the pause, so that no other session is opened meanwhile.
         pause_s = max(backoff_s(Retry(), 1, self._pool.random.random()), fault.retry_after_s)
-        self._loop.call_later(pause_s, self._retry_opening, response.id)
+        self._loop.call_later(pause_s, self._allow_next_open_request, response.id)
 
-    def _retry_opening(self, id: int) -> None:
-        self._sessions.opening.discard(id)
+    def _allow_next_open_request(self, request_id: int) -> None:
+        self._sessions.pending_open_ids.discard(request_id)
         self._wake_sender.set()
 
-    def _on_refusal(self, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:
+    def _on_call_rejected(self, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:
         """Handle an error response by either retrying or failing the call."""
         call.fault = fault
         if fault.code == "SESSION_EXPIRED":
@@ -598,10 +605,10 @@ class Pipeline:
             return
         if self._needs_new_token(fault):
             call.attempts -= 1  # a login does not use up `Retry.attempts_max`
-            self._pool.retries += 1
+            self._pool.retry_count += 1
             self._awaiting_new_token.append(call)
             return
-        if fault.kind in _AUTH_FAULTS and call.perhaps_done:  # an earlier attempt may still have been executed
+        if fault.kind in _AUTH_FAULTS and call.perhaps_done:  # this rejection says nothing about earlier attempts
             self._give_up(endpoint, call, fault, outcome_known=False)
             return
         if is_permanent(fault, call.retry):
@@ -611,11 +618,11 @@ class Pipeline:
             self._give_up(endpoint, call, fault, outcome_known=outcome_known)
             return
         call.perhaps_done = call.perhaps_done or not (call.is_read or fault.not_executed)
-        pause_s = max(backoff_s(call.retry, call.waits, self._pool.random.random()), fault.retry_after_s)
+        pause_s = max(backoff_s(call.retry, call.backoff_count, self._pool.random.random()), fault.retry_after_s)
         is_out_of_time = False
         if fault.kind is FaultKind.QUOTA:  # the write would exceed the quota of a key prefix
-            # The cluster has cached this rejection as the result of the sequence number. So no earlier attempt has had
-            # any effect, and the retry needs a new sequence number.
+            # The cluster caches one result for each sequence number, and this rejection is that result. So no earlier
+            # attempt has had any effect. A retry needs a new number, or it would just get the cached rejection.
             self._release_seq(call)
             call.session, call.perhaps_done = None, False
             # A retry just before the deadline could time out, which would turn a rejection into an unknown outcome.
@@ -623,9 +630,9 @@ class Pipeline:
         if call.is_last_attempt or is_out_of_time:
             self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
             return
-        update_routing_after_fault(self._pool, endpoint, self._epoch, fault)
-        call.waits += 1
-        self._pool.retries += 1
+        update_routing_after_fault(self._pool, endpoint, self._connection_epoch, fault)
+        call.backoff_count += 1
+        self._pool.retry_count += 1
         self._pool.hooks.fire(
             "attempt_failed",
             AttemptFailed(call.method.name, endpoint.address, fault.code, fault.text, call.attempts, pause_s),
@@ -642,7 +649,7 @@ class Pipeline:
         if call.future.done():
             return
         if call.is_read or call.session is not None:
-            # This call goes first, because newer calls may not get a sequence number until it completes.
+            # Retry first: an unfinished mutation can keep its session from assigning further sequence numbers.
             self._queue_of(call).appendleft(call)
         else:  # the call needs a sequence number, so it must not block the calls that already hold one
             self._queue.append(call)
@@ -662,7 +669,7 @@ class Pipeline:
 
     async def close(self) -> None:
         """Try briefly to close our sessions in the cluster. If that fails, the sessions expire on their own."""
-        stream, request = self._stream, self._sessions.close_request(self._new_id())
+        stream, request = self._stream, self._sessions.build_close_request(self._new_id())
         if stream is None or request is None:
             return
         try:

@@ -1,9 +1,9 @@
 """The retry policy: whether, when and where to retry a failed request. These are pure functions, without I/O.
 
-The `pipeline` module has its own retries for writes that the server deduplicates.
+Writes that the server deduplicates are retried by the `pipeline` module instead, and rule 1 does not apply to them.
 
 Rules, in this order:
-1. A write with an unknown outcome is never retried. Such retries caused lost updates in etcd #14890 and #18424.
+1. A write with an unknown outcome is never retried. Such retries caused lost updates (etcd issues 14890, 18424).
 2. The call fails if the error is permanent, or if the `Retry` settings allow no more attempts.
 3. If the error is specific to one endpoint, the request fails over to another immediately. Once all endpoints have been
    tried, the request backs off.
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.errors import ConfigError
 
-OTHER_ATTEMPTS_MAX = 3  # for unclassified errors; enough to try each node of a typical cluster once
+UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each node of a typical cluster once
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,11 +62,11 @@ class Decision:
 
     action: Action
     delay_s: float = 0.0
-    """The delay before the retry, if the action is AGAIN. It is always less than the call's remaining time."""
+    """The delay before the retry, if there is one. It is always less than the call's remaining time."""
 
 
 _RAISE = Decision(Action.RAISE)
-_UNKNOWN = Decision(Action.UNKNOWN)
+_OUTCOME_UNKNOWN = Decision(Action.UNKNOWN)
 _TIME_IS_UP = Decision(Action.TIME_IS_UP)
 
 
@@ -94,17 +94,17 @@ def decide(
         uniform: returns a random number from [0, 1).
     """
     if mutation and not fault.not_executed:  # the write may have been executed
-        return _UNKNOWN
+        return _OUTCOME_UNKNOWN
     if policy is None or is_permanent(fault, policy):
         return _RAISE
     if remaining_s is not None and remaining_s <= 0:
         return _TIME_IS_UP
     if policy.attempts_max is not None and attempts >= policy.attempts_max:
         return _RAISE
-    if fault.kind is FaultKind.OTHER and attempts >= OTHER_ATTEMPTS_MAX:
+    if fault.kind is FaultKind.OTHER and attempts >= UNCLASSIFIED_ATTEMPTS_MAX:
         return _RAISE
     if other_ready and fault.kind.needs_other_endpoint:
-        return Decision(Action.AGAIN, 0.0)
+        return Decision(Action.AGAIN, delay_s=0.0)
     delay_s = max(backoff_s(policy, waits, uniform()), fault.retry_after_s)
     if remaining_s is not None and delay_s >= remaining_s:
         return _TIME_IS_UP
@@ -113,19 +113,20 @@ def decide(
 
 def is_permanent(fault: Fault, policy: Retry) -> bool:
     """Return whether the error must be raised, even if the call has time and attempts left."""
-    return fault.kind.is_final and not (fault.kind is FaultKind.QUOTA and policy.wait_for_quota)
+    is_waiting_for_quota = fault.kind is FaultKind.QUOTA and policy.wait_for_quota
+    return fault.kind.is_final and not is_waiting_for_quota
 
 
-def decide_login(logins: int, remaining_s: float | None, uniform: Callable[[], float]) -> Decision:
+def decide_login(earlier_rejections: int, remaining_s: float | None, uniform: Callable[[], float]) -> Decision:
     """Decide when to resend a request whose auth token was rejected.
 
     The user's `Retry` policy does not apply, because the node has not processed the request.
 
     Args:
-        logins: how many times this request's token was rejected before. etcd may invalidate tokens on every permission
-            change.
+        earlier_rejections: how many times this request was rejected for its token before. Several rejections are
+            possible, because etcd may invalidate tokens on every permission change.
     """
-    delay_s = backoff_s(Retry(), logins - 1, uniform()) if logins else 0.0
+    delay_s = backoff_s(Retry(), earlier_rejections - 1, uniform()) if earlier_rejections else 0.0
     return _TIME_IS_UP if remaining_s is not None and delay_s >= remaining_s else Decision(Action.AGAIN, delay_s)
 
 

@@ -7,7 +7,7 @@ The cluster caches `WINDOW` responses per session. `first_incomplete` is the low
 `next_seq` if there is none. All numbers in flight must lie in [first_incomplete, first_incomplete + WINDOW). A
 session's window is *full* when `next_seq` lies outside this range.
 
-See section 6.3 of Ongaro's Raft thesis, and the exactly-once rules X1 to X4 in docs/invariants.md.
+See section 6.3 of Ongaro's Raft thesis. docs/invariants.md lists the resulting guarantees, numbered X1 to X4.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class ClientSessions:
 
     def __init__(self) -> None:
         self._open_sessions: list[ServerSession] = []
-        self.opening: set[int] = set()  # ids of unanswered requests to open a session
+        self.pending_open_ids: set[int] = set()  # the ids of unanswered requests to open a session
 
     def __iter__(self) -> Iterator[ServerSession]:
         return iter(self._open_sessions)
@@ -92,22 +92,22 @@ class ClientSessions:
                 return session
         return None
 
-    def open_request(self, id: int) -> session_pb2.SessionRequest | None:
-        """Build a request to open a session. `id` identifies the request, not the session.
+    def build_open_request(self, request_id: int) -> session_pb2.SessionRequest | None:
+        """Build a request to open a session.
 
         Return None if such a request is already in flight, or if `SESSIONS_MAX` sessions are open.
         """
-        if self.opening or len(self._open_sessions) >= SESSIONS_MAX:
+        if self.pending_open_ids or len(self._open_sessions) >= SESSIONS_MAX:
             return None
-        self.opening.add(id)
+        self.pending_open_ids.add(request_id)
         payload = state_pb2.SessionOpen(ttl_ms=TTL_MS).SerializeToString()
         return session_pb2.SessionRequest(
-            id=id, method=session_pb2.SESSION_METHOD_OPEN, payload=payload, timeout_ms=OPEN_TIMEOUT_MS
+            id=request_id, method=session_pb2.SESSION_METHOD_OPEN, payload=payload, timeout_ms=OPEN_TIMEOUT_MS
         )
 
-    def on_opened(self, id: int, payload: bytes) -> None:
-        """Add a newly opened session. `payload` is the response to request `id`."""
-        self.opening.discard(id)
+    def on_opened(self, request_id: int, payload: bytes) -> None:
+        """Add a newly opened session. `payload` is the response to the request that opened it."""
+        self.pending_open_ids.discard(request_id)
         self._open_sessions.append(ServerSession(state_pb2.SessionOpened.FromString(payload).session))
 
     def on_expired(self, session: ServerSession) -> None:
@@ -116,10 +116,10 @@ class ClientSessions:
         if session in self._open_sessions:
             self._open_sessions.remove(session)
 
-    def close_request(self, id: int) -> session_pb2.SessionRequest | None:
-        """Build a request to close all idle sessions, or return None if there are none. `id` identifies the request."""
-        ids = [session.id for session in self._open_sessions if not session.in_flight]
-        if not ids:
+    def build_close_request(self, request_id: int) -> session_pb2.SessionRequest | None:
+        """Build a request to close all idle sessions, or return None if there are none."""
+        idle_session_ids = [session.id for session in self._open_sessions if not session.in_flight]
+        if not idle_session_ids:
             return None
-        payload = state_pb2.SessionExpire(sessions=ids).SerializeToString()
-        return session_pb2.SessionRequest(id=id, method=session_pb2.SESSION_METHOD_CLOSE, payload=payload)
+        payload = state_pb2.SessionExpire(sessions=idle_session_ids).SerializeToString()
+        return session_pb2.SessionRequest(id=request_id, method=session_pb2.SESSION_METHOD_CLOSE, payload=payload)

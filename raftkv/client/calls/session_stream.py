@@ -3,7 +3,8 @@
     DirectStream     uses a dedicated connection, so that large responses to other calls cannot delay writes
     ChannelStream    uses the endpoint's grpc.aio channel, which supports interceptors, channel options and proxies
 
-Both use the same wire protocol. `Endpoint.is_direct` selects the implementation.
+Both use the same wire protocol. An endpoint gets a `DirectStream` if it uses `raftkv.rpc`, the project's own gRPC
+transport, instead of grpc.aio.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftkv._pb import session_pb2
 from raftkv.client.calls.faults import Fault, fault_from_rpc_error, fault_from_status
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections import health
-from raftkv.client.connections.endpoint import KEEPALIVE_ANSWER_S, KEEPALIVE_S, Endpoint
+from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, Endpoint
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.call import Call, CallStatus
@@ -27,16 +28,17 @@ from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import connect
 from raftkv.rpc.limits import Limits
 
-DIAL_TIMEOUT_S: Final = 1.0  # short, because another connection to the node has already succeeded
-CONNECT_ROUND_TRIPS: Final = 2  # the TCP handshake and HTTP/2's settings exchange; TLS is not counted
+DIAL_TIMEOUT_S: Final = 1.0  # short, because the endpoint's main channel has already connected to this node
+# The round trips that connecting takes: the TCP handshake and HTTP/2's settings exchange. TLS is not counted.
+CONNECT_ROUND_TRIPS: Final = 2
 # The settings for the connection of a `DirectStream`. The connection does not batch its writes.
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # accept responses of any size
     keepalive_s=KEEPALIVE_S,
-    answer_s=KEEPALIVE_ANSWER_S,  # the timeout for a ping's acknowledgement
+    answer_s=KEEPALIVE_TIMEOUT_S,  # the timeout for a ping's acknowledgement
 )
 
-OnAnswers = Callable[[session_pb2.SessionResponses], None]  # called in the event loop; must not block
+ResponseHandler = Callable[[session_pb2.SessionResponses], None]  # called in the event loop; must not block
 
 
 class StreamBroken(Exception):
@@ -62,8 +64,8 @@ class SessionStream(Protocol):
 
     round_trip_s: float
 
-    async def receive(self, on_answers: OnAnswers) -> None:
-        """Call `on_answers` with each message that arrives. Returns when the node ends the stream, or after `cancel`.
+    async def receive(self, on_responses: ResponseHandler) -> None:
+        """Call `on_responses` with each message that arrives. Returns when the node ends the stream, or after `cancel`.
 
         Raises:
             StreamBroken: the stream ended with an error.
@@ -97,7 +99,7 @@ class SessionStream(Protocol):
 
 
 async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) -> SessionStream:
-    """Open a session stream to the node at `endpoint`. `endpoint.abandon_streams` can cancel the stream later.
+    """Open a session stream to the node at `endpoint`. The endpoint may cancel it if the node turns unhealthy.
 
     Raises:
         StreamBroken: the node cannot be reached.
@@ -107,12 +109,12 @@ async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) 
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     try:
-        # `endpoint.secured` holds the TLS settings, or None for plaintext.
         connection = await connect(endpoint.address, DIAL_TIMEOUT_S, LIMITS, endpoint.secured)
     except OSError as error:
         code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {str(error) or 'no response'}"
-        raise StreamBroken(code, fault_from_status(code, text, None)) from None
-    return DirectStream(endpoint, connection, (loop.time() - started_at) / CONNECT_ROUND_TRIPS, metadata)
+        raise StreamBroken(code, fault_from_status(code, text, trailers=None)) from None
+    round_trip_s = (loop.time() - started_at) / CONNECT_ROUND_TRIPS
+    return DirectStream(endpoint, connection, round_trip_s, metadata)
 
 
 class DirectStream:
@@ -128,9 +130,9 @@ class DirectStream:
         self._cancelled = False
         endpoint.open_streams.add(self)
 
-    async def receive(self, on_answers: OnAnswers) -> None:
+    async def receive(self, on_responses: ResponseHandler) -> None:
         parse = SESSION_STREAM.parse
-        self._call.set_message_handler(lambda message: on_answers(parse(message)))
+        self._call.set_message_handler(lambda message: on_responses(parse(message)))
         error = self._exception_for(await self._call.wait_end())
         if isinstance(error, StreamBroken):
             raise error
@@ -151,7 +153,7 @@ class DirectStream:
         if self._call.ended is not None:
             return False
         # The stream's connection may be dead while other connections work, so probe this connection.
-        arrivals_before = self._connection.arrivals
+        arrivals_before = self._connection.arrivals  # counts the socket reads
         call = self._connection.open(health.CHECK_PATH, ())
         call.send(health.encode_request(health.LIVENESS))
         call.half_close()
@@ -159,7 +161,8 @@ class DirectStream:
             async with asyncio.timeout(timeout_s):
                 return await call.read() is not None
         except TimeoutError:
-            return self._connection.arrivals > arrivals_before  # the response may wait behind a large message
+            # The response may be stuck behind a large message, so any incoming data proves that the node is alive.
+            return self._connection.arrivals > arrivals_before
         except CallStatus as status:
             return status.code is not grpc.StatusCode.UNAVAILABLE  # any other status came from the node
         finally:
@@ -188,7 +191,7 @@ class ChannelStream:
         self._call = endpoint.open_stream(SESSION_STREAM, metadata)
         self.round_trip_s = 0.0
 
-    async def receive(self, on_answers: OnAnswers) -> None:
+    async def receive(self, on_responses: ResponseHandler) -> None:
         while True:
             try:
                 message = await self._call.read()
@@ -200,7 +203,7 @@ class ChannelStream:
                 raise _as_stream_broken(error) from None
             if not isinstance(message, session_pb2.SessionResponses):
                 return  # grpc.aio.EOF: the node has ended the stream
-            on_answers(message)
+            on_responses(message)
 
     async def send(self, message: session_pb2.SessionRequests) -> None:
         try:

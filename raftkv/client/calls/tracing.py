@@ -16,19 +16,19 @@ traceparent: ContextVar[str] = ContextVar("traceparent", default="")
 """The W3C header for the call in progress; empty for an untraced call."""
 
 
-def arrival_us(steps: Sequence[TraceStep], call_us: int) -> int:
+def arrival_us(steps: Sequence[TraceStep], call_duration_us: int) -> int:
     """Estimate the microseconds from the start of the call until the request reached the node.
 
-    `call_us` is the duration of the whole call, as measured by the client. `steps[0]` covers all of the node's work.
-    The network delay is assumed to be the same in both directions.
+    `call_duration_us` is measured by the client. `steps` are reported by the node, and `steps[0]` covers all of the
+    node's work. The rest of the duration is network delay, which is assumed to be the same in both directions.
     """
-    return max(0, call_us - steps[0].duration_us) // 2
+    return max(0, call_duration_us - steps[0].duration_us) // 2
 
 
 class CallTracer:
     """Creates spans for client calls.
 
-    Inside a trace, a call follows that trace's sampling decision. Other calls are traced with probability `ratio`.
+    A call inside an existing trace is traced if that trace is sampled. Other calls are traced with probability `ratio`.
     """
 
     def __init__(self, ratio: object) -> None:

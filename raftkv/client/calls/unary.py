@@ -41,11 +41,11 @@ from raftkv.client.options import Timeout
 class _RetryState:
     """The retry state of one call, created on the first failure."""
 
-    __slots__ = ("backoff_count", "failure_count", "login_count", "tried_endpoints")
+    __slots__ = ("backoff_count", "failure_count", "token_rejections", "tried_endpoints")
 
     def __init__(self) -> None:
         self.failure_count = 0
-        self.login_count = 0  # attempts whose auth token was rejected; not included in `failure_count`
+        self.token_rejections = 0  # attempts whose auth token was rejected; not included in `failure_count`
         self.backoff_count = 0
         self.tried_endpoints: set[Endpoint] = set()  # endpoints that failed this request since its last backoff
 
@@ -72,10 +72,10 @@ async def invoke(
         Closed: the client is closed.
     """
     loop = pool.ensure_open()
-    pool.calls += 1
+    pool.call_count += 1
     router = pool.router
     deadline = None if timeout.total is None else loop.time() + timeout.total
-    mutation = purpose is Purpose.WRITE or purpose is Purpose.LEADER  # LEADER: a transfer of leadership
+    is_mutation = purpose is Purpose.WRITE or purpose is Purpose.LEADER  # LEADER: a transfer of leadership
     retry_state: _RetryState | None = None
     trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
     needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
@@ -83,18 +83,19 @@ async def invoke(
         while True:
             if pool.login.is_required and needs_token:
                 await _log_in(pool, purpose, timeout, deadline)
-            if mutation and router.must_hold_writes():  # etcd has lost its leader
+            if is_mutation and router.must_hold_writes():  # only with etcd, while it has no reachable leader
                 await _wait_for_leader(pool, deadline)
             avoid = retry_state.tried_endpoints if retry_state is not None else ()
             endpoint = router.pick(purpose, avoid)
             if endpoint is None:
                 endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
-            if retry_state is None and (mutation or timeout.attempt is None):  # fast path of `_next_timeout_s`
+            if retry_state is None and (is_mutation or timeout.attempt is None):
+                # The common case of `_next_timeout_s`, inlined for speed.
                 timeout_s = timeout.total if deadline is None else deadline - loop.time()
             else:
-                timeout_s = _next_timeout_s(pool, endpoint, mutation, timeout, deadline, retry_state)
-            # The epoch increases when the endpoint reconnects. The circuit breaker ignores results from older epochs.
-            epoch = endpoint.breaker.connection_epoch
+                timeout_s = _next_timeout_s(pool, endpoint, is_mutation, timeout, deadline, retry_state)
+            # This counter increases on a reconnect. The circuit breaker ignores results from earlier connections.
+            connection_epoch = endpoint.breaker.connection_epoch
             if pool.monitor.is_idle:
                 pool.monitor.wake()  # resumes the background check for stalled calls
             metadata = pool.login.metadata if needs_token else ()
@@ -104,34 +105,36 @@ async def invoke(
             except grpc.aio.AioRpcError as error:
                 failure = error
             except asyncio.CancelledError:
-                endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
-                _raise_if_closed(pool, endpoint, mutation, retry_state)
+                endpoint.breaker.release_trial(connection_epoch)  # lets a half-open breaker admit another trial call
+                _raise_if_closed(pool, endpoint, is_mutation, retry_state)
                 raise
             else:
-                endpoint.answered(epoch)
-                pool.observe(endpoint, response.header)  # records the revision, term and leader
+                endpoint.answered(connection_epoch)
+                pool.observe(endpoint, response.header)
                 return response
             finally:
                 endpoint.inflight -= 1
             if retry_state is None:
                 retry_state = _RetryState()
             if needs_token and await _handle_rejected_token(
-                pool, endpoint, epoch, failure, metadata, deadline, retry_state
+                pool, endpoint, connection_epoch, failure, metadata, deadline, retry_state
             ):
                 continue
-            await _back_off_or_raise(pool, endpoint, epoch, method, failure, mutation, deadline, retry, retry_state)
+            await _back_off_or_raise(
+                pool, endpoint, connection_epoch, method, failure, is_mutation, deadline, retry, retry_state
+            )
     except RaftkvError as error:
-        pool.failures += 1
+        pool.failure_count += 1
         add_timeout_to_error(error, timeout.total)
         if retry_state is not None and not error.attempts:
-            error.attempts = retry_state.failure_count  # an error raised between two attempts lacks this count
+            error.attempts = retry_state.failure_count  # an error from a wait between attempts has no count yet
         raise
 
 
 def _next_timeout_s(
     pool: Pool,
     endpoint: Endpoint,
-    mutation: bool,
+    is_mutation: bool,
     timeout: Timeout,
     deadline: float | None,
     retry_state: _RetryState | None,
@@ -139,7 +142,7 @@ def _next_timeout_s(
     """Return how long the next attempt may take."""
     assert pool.loop is not None
     remaining_s = None if deadline is None else max(0.001, deadline - pool.loop.time())
-    if mutation:
+    if is_mutation:
         return remaining_s  # ending the attempt early would leave its outcome unknown
     avoid = {endpoint} if retry_state is None else retry_state.tried_endpoints | {endpoint}
     return attempt_timeout_s(
@@ -171,9 +174,10 @@ async def wait_for_endpoint(pool: Pool, purpose: Purpose, timeout: Timeout, dead
 
 async def _log_in(pool: Pool, purpose: Purpose, timeout: Timeout, deadline: float | None) -> None:
     # If no endpoint is connected, wait for a connection before the login, so that `Timeout.connect` applies.
-    if not pool.router.any_ready_except(()):
+    if not pool.router.any_ready():
         endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
-        # Picking the endpoint may have reserved a trial call of its half-open breaker. Release the unused trial.
+        # A half-open circuit breaker admits only a few trial calls, and picking the endpoint may have reserved one.
+        # No call is sent here, so release that reservation.
         endpoint.breaker.release_trial(endpoint.breaker.connection_epoch)
     await pool.login.ensure(deadline)
 
@@ -181,7 +185,7 @@ async def _log_in(pool: Pool, purpose: Purpose, timeout: Timeout, deadline: floa
 async def _handle_rejected_token(
     pool: Pool,
     endpoint: Endpoint,
-    epoch: int,
+    connection_epoch: int,
     error: grpc.aio.AioRpcError,
     sent_metadata: TokenMetadata,
     deadline: float | None,
@@ -195,14 +199,14 @@ async def _handle_rejected_token(
     fault = fault_from_rpc_error(error)
     if fault.kind is not FaultKind.TOKEN or not fault.not_executed or not pool.login.on_refused(sent_metadata):
         return False
-    endpoint.answered(epoch)
+    endpoint.answered(connection_epoch)
     decision = decide_login(
-        retry_state.login_count, None if deadline is None else deadline - pool.loop.time(), pool.random.random
+        retry_state.token_rejections, None if deadline is None else deadline - pool.loop.time(), pool.random.random
     )
     if decision.action is not Action.AGAIN:
         _raise_final_error(pool, endpoint, fault, decision, retry_state, error)
-    retry_state.login_count += 1
-    pool.retries += 1
+    retry_state.token_rejections += 1
+    pool.retry_count += 1
     await asyncio.sleep(decision.delay_s)
     pool.ensure_open()
     return True
@@ -218,10 +222,10 @@ async def _wait_for_leader(pool: Pool, deadline: float | None) -> None:
 async def _back_off_or_raise(
     pool: Pool,
     endpoint: Endpoint,
-    epoch: int,
+    connection_epoch: int,
     method: Method[Any, Any],
     error: grpc.aio.AioRpcError,
-    mutation: bool,
+    is_mutation: bool,
     deadline: float | None,
     retry: Retry | None,
     retry_state: _RetryState,
@@ -229,24 +233,25 @@ async def _back_off_or_raise(
     """Handle a failed attempt. Either back off and return so that the caller retries, or raise the final error.
 
     Args:
-        epoch: `endpoint.breaker.connection_epoch` when the attempt was sent.
-        mutation: whether the request changes anything.
+        connection_epoch: `endpoint.breaker.connection_epoch` when the attempt was sent.
+        is_mutation: whether the request changes anything.
         deadline: the end of the whole call in `loop.time()`, or None for no deadline.
         retry_state: the earlier failures. This function adds the current failure.
     """
     assert pool.loop is not None
     if pool.closed:
-        _raise_if_closed(pool, endpoint, mutation, retry_state)
+        _raise_if_closed(pool, endpoint, is_mutation, retry_state)
     fault = fault_from_rpc_error(error)
-    # Remember the login's rate limit. Calls that time out waiting for the login report this limit.
+    # If a login was rate-limited, save the delay that the node requested. Other calls wait for this login, and if they
+    # time out, their error reports that delay.
     if method.path == AUTHENTICATE.path:
         pool.login.retry_after_s = fault.retry_after_s if fault.kind is FaultKind.OVERLOADED else 0.0
     retry_state.failure_count += 1
     retry_state.tried_endpoints.add(endpoint)
-    update_routing_after_fault(pool, endpoint, epoch, fault)
+    update_routing_after_fault(pool, endpoint, connection_epoch, fault)
     decision = decide(
         fault,
-        mutation=mutation,
+        mutation=is_mutation,
         attempts=retry_state.failure_count,
         waits=retry_state.backoff_count,
         other_ready=pool.router.any_ready_except(retry_state.tried_endpoints),
@@ -268,7 +273,7 @@ async def _back_off_or_raise(
     )
     if not will_retry:
         _raise_final_error(pool, endpoint, fault, decision, retry_state, error)
-    pool.retries += 1
+    pool.retry_count += 1
     if decision.delay_s > 0:
         retry_state.backoff_count += 1
         retry_state.tried_endpoints.clear()  # after a backoff, every endpoint may be retried
@@ -285,10 +290,9 @@ def _raise_final_error(
     error: grpc.aio.AioRpcError,
 ) -> NoReturn:
     if decision.action is Action.UNKNOWN:  # the write may or may not have been executed
-        pool.outcomes_unknown += 1
+        pool.unknown_outcome_count += 1
         raise outcome_unknown(fault, endpoint=endpoint.address, attempts=retry_state.failure_count) from error
     time_is_up = decision.action is Action.TIME_IS_UP
-    # SILENT: the attempt timed out without a response.
     if time_is_up and fault.kind in (FaultKind.SILENT, FaultKind.TIMEOUT) and pool.all_nodes_not_serving():
         text = "no node can serve requests: the cluster has no leader or no quorum"
         fault = replace(fault, kind=FaultKind.NO_LEADER, code="NO_LEADER", text=text)
@@ -297,7 +301,7 @@ def _raise_final_error(
     ) from error
 
 
-def _raise_if_closed(pool: Pool, endpoint: Endpoint, mutation: bool, retry_state: _RetryState | None) -> None:
+def _raise_if_closed(pool: Pool, endpoint: Endpoint, is_mutation: bool, retry_state: _RetryState | None) -> None:
     """Raise Closed if closing the client cancelled the call. Do nothing if the caller's own task is being cancelled.
 
     Args:
@@ -306,4 +310,4 @@ def _raise_if_closed(pool: Pool, endpoint: Endpoint, mutation: bool, retry_state
     task = asyncio.current_task()
     if pool.closed and (task is None or not task.cancelling()):
         attempts = 1 if retry_state is None else retry_state.failure_count + 1
-        raise closed_in_flight(mutation, endpoint=endpoint.address, attempts=attempts) from None
+        raise closed_in_flight(perhaps_done=is_mutation, endpoint=endpoint.address, attempts=attempts) from None

@@ -16,7 +16,7 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftkv.client.errors import ConfigError
-from raftkv.user_text import split_list, unquoted, variable
+from raftkv.user_text import split_list, unquoted, variable  # `variable` reads an environment variable
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 DEFAULT_PORT: Final = 2379
@@ -63,7 +63,7 @@ def resolve_endpoints(
 def refuse_credentials(text: str, source: str) -> None:
     """Raise ConfigError if `text` appears to contain a password. `source` names the setting in the error.
 
-    Call this before any other check. Other error messages quote `text`, so they would reveal the password.
+    Call this before any other check, because the other checks quote `text` in their errors and would reveal a password.
     """
     if "@" in text:
         raise ConfigError(source, "expected host:port, without `user:password@`; pass the credentials separately")
@@ -117,7 +117,8 @@ def proxy_variable(environment: Mapping[str, str] | None = None) -> str:
 def is_proxied(endpoint: str, environment: Mapping[str, str] | None = None) -> bool:
     """Return whether the environment makes gRPC use an HTTP proxy for `host:port`. Loopback is never proxied.
 
-    False positives are possible, because this function treats every `no_proxy` entry as a host suffix.
+    This function treats every `no_proxy` entry as a host suffix. It may therefore return True for an endpoint that gRPC
+    exempts from the proxy in another way.
     """
     variables = os.environ if environment is None else environment
     if is_loopback(endpoint) or not proxy_variable(environment):

@@ -7,8 +7,9 @@ A *trial* is a call that a half-open breaker admits to test the endpoint. The st
     HALF_OPEN -> OPEN        when a trial fails
     HALF_OPEN -> CLOSED      after `trials_max` successful trials
 
-A new *epoch* starts whenever the endpoint reconnects or becomes responsive again. The breaker ignores the results of
-calls that were sent in an earlier epoch.
+The *epoch* (`connection_epoch`) is a counter that increases whenever the endpoint reconnects or becomes responsive
+again. A caller notes the epoch when it sends a call, and passes it back with the result. The breaker ignores results
+from an earlier epoch, because they say nothing about the endpoint's current state.
 
 Only a call without any response counts as a failure. An error response counts as a success.
 

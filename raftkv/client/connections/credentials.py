@@ -60,7 +60,8 @@ def from_environment(user: str | None = None, password: str | None = None) -> tu
     `user`, RAFTKV_USER and ETCDCTL_USER have the form `NAME[:PASSWORD]`. Either result may be None.
     """
     users = [user, *(variable(f"{prefix}USER") for prefix in VARIABLE_PREFIXES)]
-    # Quotes and spaces may be part of a password, so only strip the line ending that an env file may leave.
+    # `variable` would strip quotes and spaces, which may be part of a password. So read the passwords directly, and
+    # strip only the line ending that an env file may leave behind.
     passwords = [password, *(os.environ.get(f"{prefix}PASSWORD", "").rstrip("\r\n") for prefix in VARIABLE_PREFIXES)]
     # The first non-empty entry of each list wins, so the name and the password may come from different sources.
     for source_index, text in enumerate(users):

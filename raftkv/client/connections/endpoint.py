@@ -3,8 +3,8 @@
 An endpoint becomes *suspect* when a request gets no response. It stays suspect until the channel reconnects or the node
 answers a call or a *probe* (the health check in `is_alive`).
 
-The endpoint's circuit breaker counts *epochs*. A new epoch starts when the endpoint reconnects or becomes responsive
-again. Failures of calls from an earlier epoch are ignored.
+The endpoint's circuit breaker has a counter, the *connection epoch*, which increases when the endpoint reconnects or
+becomes responsive again. A call's failure is ignored if the epoch has increased since the call was sent.
 
 An `Endpoint` only tracks state. The module `routing` chooses the endpoint for a call, and the module `calls.retry`
 handles failed calls.
@@ -33,12 +33,12 @@ TRANSIENT_FAILURE: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE
 CONNECT_ERROR_TIMEOUT_S: Final = 1.0
 
 KEEPALIVE_S: Final = 10.0  # the interval between keepalive pings
-KEEPALIVE_ANSWER_S: Final = 5.0  # the connection is closed if a ping is not acknowledged in this time
+KEEPALIVE_TIMEOUT_S: Final = 5.0  # the connection is closed if a ping is not acknowledged in this time
 
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # responses of any size
     keepalive_s=KEEPALIVE_S,
-    answer_s=KEEPALIVE_ANSWER_S,
+    answer_s=KEEPALIVE_TIMEOUT_S,
     batches_writes=True,  # one socket write per event-loop iteration
 )
 """Connection limits for channels of `raftkv.rpc`, the project's own gRPC implementation."""
@@ -48,13 +48,13 @@ LIMITS: Final = Limits(
 # `grpc.http2.ping_timeout_ms` (one minute by default).
 CHANNEL_OPTIONS: Final[Mapping[str, int]] = {
     "grpc.keepalive_time_ms": int(KEEPALIVE_S * 1000),
-    "grpc.keepalive_timeout_ms": int(KEEPALIVE_ANSWER_S * 1000),
-    "grpc.http2.ping_timeout_ms": int(KEEPALIVE_ANSWER_S * 1000),
+    "grpc.keepalive_timeout_ms": int(KEEPALIVE_TIMEOUT_S * 1000),
+    "grpc.http2.ping_timeout_ms": int(KEEPALIVE_TIMEOUT_S * 1000),
     "grpc.keepalive_permit_without_calls": 1,
     "grpc.http2.max_pings_without_data": 0,  # no limit
     # After an outage, reconnect within about a second; by default, gRPC may wait two minutes before it tries again.
     "grpc.initial_reconnect_backoff_ms": 100,
-    "grpc.min_reconnect_backoff_ms": 1_000,  # despite its name, the minimum timeout of a connection attempt
+    "grpc.min_reconnect_backoff_ms": 1_000,  # despite its name, this is the minimum timeout of a connection attempt
     "grpc.max_reconnect_backoff_ms": 800,
     # Disable gRPC's own retries, which could execute a write twice.
     "grpc.enable_retries": 0,
@@ -86,7 +86,7 @@ class Endpoint:
         clock: returns the event loop's time in seconds.
         on_breaker: called in the event loop each time the breaker changes its state, with the new state.
         tls: the TLS settings for a grpc.aio channel, or None for plaintext.
-        secured: the same TLS settings, converted for a `raftkv.rpc` channel.
+        rpc_tls: the same TLS settings, converted for a `raftkv.rpc` channel.
 
     By default, the channel uses `raftkv.rpc`. It uses grpc.aio instead if the user passes gRPC options or interceptors,
     or if the connection goes through a proxy.
@@ -99,7 +99,6 @@ class Endpoint:
         "_unary",
         "address",
         "alive_generation",
-        "answer_count",
         "breaker",
         "channel",
         "cluster_id",
@@ -113,6 +112,7 @@ class Endpoint:
         "is_learner",
         "member_id",
         "open_streams",
+        "response_count",
         "secured",
         "suspect",
     )
@@ -127,15 +127,15 @@ class Endpoint:
         clock: Callable[[], float],
         on_breaker: Callable[[Endpoint, BreakerState], None],
         tls: TLS | None = None,
-        secured: ClientTls | None = None,
+        rpc_tls: ClientTls | None = None,
     ) -> None:
         self.address: Final = address
-        self.secured: Final = secured
+        self.secured: Final = rpc_tls
         self.is_direct: Final = not (options or interceptors or is_proxied(address))
         """Whether the channel uses `raftkv.rpc` instead of grpc.aio."""
         # The cast is safe, because `Channel` implements the parts of `grpc.aio.Channel` that the SDK uses.
         self.channel: Final[grpc.aio.Channel] = (
-            cast("grpc.aio.Channel", Channel(address, LIMITS, secured))
+            cast("grpc.aio.Channel", Channel(address, LIMITS, rpc_tls))
             if self.is_direct
             else _grpc_channel(address, options, interceptors, tls)
         )
@@ -148,11 +148,11 @@ class Endpoint:
         self.suspect = False  # the last request got no response, and the node has not responded since
         self.cluster_id = 0  # 0 if not known yet
         self.is_foreign = False  # the node belongs to another cluster and is never used
-        # The generation in which this node last responded. `EndpointRouter` starts a new generation after cluster
-        # events such as a leader change.
+        # `EndpointRouter` has a counter, its *generation*, which increases on cluster events such as a leader change.
+        # This is the generation in which this node last responded, or -1 if it never has.
         self.alive_generation = -1
-        self.inflight = 0  # the number of unary calls in flight
-        self.answer_count = 0  # the total number of responses and stream messages received
+        self.inflight = 0
+        self.response_count = 0  # the total number of responses and stream messages received
         self.is_learner = False  # a non-voting member, which refuses most requests
         self.open_streams: set[Cancellable] = set()  # including the long calls of `open_call`
         self.member_id = 0  # 0 if not known yet
@@ -253,11 +253,11 @@ class Endpoint:
     async def is_alive(self, timeout_s: float) -> bool:
         """Return whether the node responds to a health check within `timeout_s`, even with an error.
 
-        Any other data from the node counts too, because on a slow line the response waits behind a large message.
-        grpc.aio does not report such data.
+        On a slow network, the response may be stuck behind a large message. So any incoming data counts as a response.
+        This works only with `raftkv.rpc`, because grpc.aio does not report partly received messages.
         """
         connection = cast("Channel", self.channel).connection if self.is_direct else None
-        arrivals_before = connection.arrivals if connection else 0
+        arrivals_before = connection.arrivals if connection else 0  # counts the socket reads
         try:
             await self.health_check(health.LIVENESS, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
@@ -266,28 +266,29 @@ class Endpoint:
             return error.code() is not grpc.StatusCode.UNAVAILABLE
         return True
 
-    def answered(self, epoch: int) -> None:
-        """Record that a request sent in `epoch` got a response, which may be an error."""
-        self.answer_count += 1
-        self.breaker.succeeded(epoch)
+    def answered(self, connection_epoch: int) -> None:
+        """Record that a request sent in `connection_epoch` got a response, which may be an error."""
+        self.response_count += 1
+        self.breaker.succeeded(connection_epoch)
         self.suspect = False
 
-    def connection_failed(self, epoch: int) -> None:
-        """Record that the connection broke during a request sent in `epoch`, or that a probe got no response."""
-        if epoch == self.breaker.connection_epoch:
+    def connection_failed(self, connection_epoch: int) -> None:
+        """Record that the connection of `connection_epoch` broke during a request, or that a probe got no response."""
+        if connection_epoch == self.breaker.connection_epoch:
             self.suspect = True
-        self.breaker.failed(epoch)
+        self.breaker.failed(connection_epoch)
 
-    def record_timeout(self, epoch: int) -> None:
-        """Record that a request sent in `epoch` timed out.
+    def record_timeout(self, connection_epoch: int) -> None:
+        """Record that a request sent in `connection_epoch` timed out.
 
         A timeout does not prove that the node is faulty: the whole cluster may be slow, or the timeout may have been
-        short. The node therefore only becomes suspect. The breaker counts a timeout only in its half-open state.
+        short. The node therefore only becomes suspect. A closed circuit breaker ignores the timeout, but a half-open
+        breaker counts it as a failure.
         """
-        if epoch == self.breaker.connection_epoch:
+        if connection_epoch == self.breaker.connection_epoch:
             self.suspect = True
         if self.breaker.state is not BreakerState.CLOSED:
-            self.breaker.failed(epoch)
+            self.breaker.failed(connection_epoch)
 
     def __repr__(self) -> str:
         return f"<Endpoint {self.address} {self._get_state().name} member={self.member_id:x}>"

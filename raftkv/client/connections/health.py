@@ -13,7 +13,7 @@ from typing import Final
 WATCH_PATH: Final = "/grpc.health.v1.Health/Watch"
 CHECK_PATH: Final = "/grpc.health.v1.Health/Check"
 KV_SERVICE: Final = "raftkv.v1.KV"  # this service is SERVING while the node can serve reads and writes
-LIVENESS: Final = ""  # the empty name means the whole server, which is SERVING while it runs
+LIVENESS: Final = ""  # the empty service name means the whole server, which is SERVING while it runs
 
 
 class Health(enum.IntEnum):
@@ -22,7 +22,7 @@ class Health(enum.IntEnum):
     UNKNOWN = 0
     SERVING = 1
     NOT_SERVING = 2
-    SERVICE_UNKNOWN = 3  # etcd reports this status, because it knows only the service ""
+    SERVICE_UNKNOWN = 3  # etcd reports this for KV_SERVICE, because it knows only the empty service name
 
 
 _VALID_STATUSES: Final = frozenset(int(health) for health in Health)

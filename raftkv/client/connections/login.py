@@ -1,8 +1,8 @@
 """Manages a client's auth token, and logs in whenever a new token is needed.
 
 A login is required before the first call, and again whenever a node rejects the token. Calls wait for that login. If
-the cluster is unavailable, the client retries the login. Any other error fails the waiting calls, and the next call
-starts a new login.
+the login fails because the cluster is unavailable, the client retries it. If it fails for another reason, the waiting
+calls fail too, and the next call starts a new login.
 
 All waiting calls share one background login, which continues even if every caller times out. The client does not track
 token expiry. A node rejects a call with an expired token without executing it, and the client resends the call.
@@ -39,7 +39,15 @@ class Login:
             `calls/unary.py` sets this value.
     """
 
-    __slots__ = ("_authenticate", "_done_event", "_failure", "_pool", "is_required", "metadata", "retry_after_s")
+    __slots__ = (
+        "_authenticate",
+        "_done_event",
+        "_last_login_error",
+        "_pool",
+        "is_required",
+        "metadata",
+        "retry_after_s",
+    )
 
     def __init__(self, pool: Pool, authenticate: Authenticate | None) -> None:
         """
@@ -53,7 +61,7 @@ class Login:
         self._pool: Final = pool
         self._authenticate: Final = authenticate
         self._done_event: asyncio.Event | None = None  # signals the end of the login in progress; None while idle
-        self._failure: RaftkvError | None = None  # the error of the last login
+        self._last_login_error: RaftkvError | None = None  # the error of the last login
 
     def on_refused(self, sent_metadata: TokenMetadata) -> bool:
         """Record that a node rejected the token in `sent_metadata` as invalid or missing.
@@ -82,17 +90,20 @@ class Login:
                 async with asyncio.timeout_at(deadline):
                     await self._start().wait()
             except TimeoutError:
-                raise self.timeout_error() from self._failure
-            if self._failure is not None and not isinstance(self._failure, Unavailable):
-                raise copy.copy(self._failure)  # each caller gets a traceback of its own
+                raise self.timeout_error() from self._last_login_error
+            if self._last_login_error is not None and not isinstance(self._last_login_error, Unavailable):
+                raise copy.copy(self._last_login_error)  # each caller gets a traceback of its own
         return self.metadata
 
     def start_if_required(self) -> None:
-        """Start a background login if one is required. Leave the retry of a rejected login to `ensure`."""
+        """Start a background login if one is required.
+
+        Do nothing if the cluster rejected the previous login. Only `ensure` tries again in that case.
+        """
         if (
             self.is_required
             and not self._pool.closed
-            and (self._failure is None or isinstance(self._failure, Unavailable))
+            and (self._last_login_error is None or isinstance(self._last_login_error, Unavailable))
         ):
             self._start()
 
@@ -112,13 +123,13 @@ class Login:
         try:
             token = await self._authenticate(self._pool)
         except RaftkvError as error:
-            self._failure = error
+            self._last_login_error = error
             if isinstance(error, Unavailable):
                 await asyncio.sleep(max(RETRY_DELAY_S, error.retry_after_s))
         else:
             self.metadata = ((TOKEN_HEADER, token),) if token else ()
-            self.is_required, self._failure = False, None
-            self._pool.find_leader()  # leader discovery may have been rejected for lack of a token
+            self.is_required, self._last_login_error = False, None
+            self._pool.find_leader()  # the nodes may have refused to name the leader while we had no token
         finally:
             self._done_event, self.retry_after_s = None, 0.0
             done_event.set()
@@ -126,7 +137,7 @@ class Login:
     def timeout_error(self) -> DeadlineExceeded:
         """Return the error for a call that timed out while waiting for the login."""
         pool = self._pool
-        if not pool.router.any_ready_except(()):  # no endpoint is connected
+        if not pool.router.any_ready():  # no endpoint is connected
             return DeadlineExceeded(pool.unreachable_message(), code="UNREACHABLE")
         if pool.all_nodes_not_serving():
             return NoLeaderInTime(

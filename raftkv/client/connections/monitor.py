@@ -5,9 +5,11 @@ A *probe* is a health check RPC that tests whether a node responds at all.
 For each endpoint, one task watches the channel state, one reads health reports, and one sends probes. Three more tasks
 cover all endpoints. They discover the leader, detect stalled calls, and check nodes with open streams.
 
-A node is *suspect* after it fails to respond to a call or probe. A node is *proven* if it has responded since the last
-cluster event, such as a leader change or a lost connection. Each such event starts a new *generation*. The client's
-*router* counts the generations and chooses an endpoint for each call.
+A node is *suspect* from the time it fails to respond to a call or probe until it responds again.
+
+The client's *router* chooses an endpoint for each call. It also has a counter, the *generation*, which increases on
+each cluster event, such as a leader change or a lost connection. A node is *proven* to be alive once it has responded
+in the current generation.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ PROBE_TIMEOUT_S: Final = 0.5  # a node becomes suspect if it does not respond to
 SUSPECT_PROBE_TIMEOUT_S: Final = 1.0  # the probe timeout for a node that is already suspect
 SUSPECT_PROBE_PAUSE_S: Final = 0.5  # the delay between probes of a suspect node
 FAILOVER_S: Final = 0.04  # about how long it takes to replace a leader that has died
-PROGRESS_TICK_S: Final = 0.25  # a node is probed if none of its calls in flight completes in this time
+STALL_CHECK_S: Final = 0.25  # a node is probed if none of its calls in flight completes in this time
 HEALTH_PAUSE_S: Final = 0.5  # the delay before reopening the health stream of a connected node
 STREAM_CHECK_S: Final = 2.0  # how often a node with open streams is probed
 # How long to keep the streams to a node after it reports NOT_SERVING. An election normally finishes within this time. A
@@ -47,7 +49,7 @@ DISCOVERY_TIMEOUT_S: Final = 1.0  # the timeout for each node
 DISCOVERY_PAUSE_S: Final = 0.05  # the delay between rounds, which is about the duration of an election
 DISCOVERY_PAUSE_MAX_S: Final = 2.0  # the pause doubles after each round that finds no leader
 # The gRPC codes with which a node rejects a status request whose auth token is expired or missing.
-TOKEN_CODES: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
+BAD_TOKEN_CODES: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
 
 
 class ClusterMonitor:
@@ -56,7 +58,7 @@ class ClusterMonitor:
     def __init__(self, pool: Pool) -> None:
         self._pool: Final = pool
         self._discovery_requested = asyncio.Event()  # set to begin a discovery round
-        self.is_idle = False  # no call is in flight, so `_watch_progress` sleeps until `wake`
+        self.is_idle = False  # no call is in flight, so `_detect_stalled_calls` sleeps until `wake`
         self._has_calls = asyncio.Event()  # set by `wake`
         self._probe_requested: dict[Endpoint, asyncio.Event] = {}  # set to have the node probed
         self._connected: dict[Endpoint, asyncio.Event] = {}  # set while the endpoint's channel is connected
@@ -76,7 +78,7 @@ class ClusterMonitor:
             group.create_task(self._watch_health(endpoint), name=f"{name} health")
             group.create_task(self._probe(endpoint), name=f"{name} probe")
         group.create_task(self._find_leader(), name="raftkv-client leader")
-        group.create_task(self._watch_progress(), name="raftkv-client progress")
+        group.create_task(self._detect_stalled_calls(), name="raftkv-client progress")
         group.create_task(self._check_streams(), name="raftkv-client streams")
 
     # --- notifications ----------------------------------------------------------------------------------------------
@@ -97,8 +99,8 @@ class ClusterMonitor:
     def on_not_serving(self, endpoint: Endpoint) -> None:
         """Handle a NOT_SERVING report by scheduling the cancellation of the node's streams.
 
-        The node is checked every `ABANDON_AFTER_S`. If it has recovered, it keeps its streams. Otherwise they are
-        cancelled as soon as they can move to a healthy, proven node.
+        The node is checked every `ABANDON_AFTER_S`. If it has recovered, it keeps its streams. Otherwise the streams
+        are cancelled, but only once another node is healthy and proven, so that they have somewhere to go.
         """
         self.probe_unproven()
         if endpoint not in self._abandon_timers:
@@ -112,7 +114,7 @@ class ClusterMonitor:
         if self._pool.closed or endpoint.health is not Health.NOT_SERVING:
             return
         if self._pool.router.is_another_proven(endpoint):
-            endpoint.abandon_streams()  # cancels the streams, so that their owners reopen them elsewhere
+            endpoint.abandon_streams()  # their owners reopen them on another node
         else:
             self.on_not_serving(endpoint)
 
@@ -182,7 +184,7 @@ class ClusterMonitor:
     async def _probe(self, endpoint: Endpoint) -> None:
         """Probe the node whenever its `_probe_requested` event is set.
 
-        A suspect node is probed repeatedly until it responds. This detects its recovery without risking a user's call.
+        A suspect node is probed until it responds, so that its recovery is detected without risking a user's call.
         """
         pool = self._pool
         probe_requested = self._probe_requested[endpoint]
@@ -190,8 +192,8 @@ class ClusterMonitor:
             await probe_requested.wait()
             probe_requested.clear()
             if not endpoint.suspect and endpoint.is_ready():
-                # The epoch identifies the connection, so that the circuit breaker can ignore old connections.
-                epoch = endpoint.breaker.connection_epoch
+                # This counter increases on a reconnect. The circuit breaker ignores results from earlier connections.
+                connection_epoch = endpoint.breaker.connection_epoch
                 if await endpoint.is_alive(PROBE_TIMEOUT_S):
                     pool.router.mark_alive(endpoint)
                     if not endpoint.suspect:
@@ -199,12 +201,12 @@ class ClusterMonitor:
                     continue
                 LOG.info("raftkv client: %s has stopped responding", endpoint.address)
                 endpoint.abandon_streams()
-                endpoint.connection_failed(epoch)  # makes the node suspect, unless it has reconnected since
-                pool.router.invalidate()  # starts a new generation, so no node is proven
+                endpoint.connection_failed(connection_epoch)  # makes the node suspect, unless it has reconnected since
+                pool.router.invalidate()
                 self.probe_unproven()
             while endpoint.suspect:
                 if endpoint.is_ready():
-                    epoch = endpoint.breaker.connection_epoch
+                    connection_epoch = endpoint.breaker.connection_epoch
                     if await endpoint.is_alive(SUSPECT_PROBE_TIMEOUT_S):
                         # The node responds again, so treat it as if it had reconnected.
                         endpoint.suspect = False
@@ -214,31 +216,31 @@ class ClusterMonitor:
                         pool.wake_waiters()
                         break
                     endpoint.abandon_streams()
-                    endpoint.connection_failed(epoch)
+                    endpoint.connection_failed(connection_epoch)
                 await asyncio.sleep(SUSPECT_PROBE_PAUSE_S)
 
-    async def _watch_progress(self) -> None:
+    async def _detect_stalled_calls(self) -> None:
         """Detect a node whose calls have all stalled, long before they time out.
 
         A frozen node (SIGSTOP, a virtual machine being moved) keeps its connections open, and gRPC's keepalive takes
         15 s to notice. Writes already sent to the frozen node must wait there, but later writes can go to another node.
         """
         pool = self._pool
-        previous_counts: dict[Endpoint, int] = {}  # each endpoint's `answer_count` at the previous tick
+        previous_counts: dict[Endpoint, int] = {}  # each endpoint's `response_count` at the previous check
         while True:
             if not any(endpoint.inflight for endpoint in pool.endpoints):
                 previous_counts.clear()
                 self._has_calls.clear()
                 self.is_idle = True
                 await self._has_calls.wait()
-            await asyncio.sleep(PROGRESS_TICK_S)
+            await asyncio.sleep(STALL_CHECK_S)
             for endpoint in pool.endpoints:
                 if not endpoint.inflight:
                     previous_counts.pop(endpoint, None)
                     continue
-                if previous_counts.get(endpoint) == endpoint.answer_count:
+                if previous_counts.get(endpoint) == endpoint.response_count:
                     self._probe_requested[endpoint].set()
-                previous_counts[endpoint] = endpoint.answer_count
+                previous_counts[endpoint] = endpoint.response_count
 
     async def _check_streams(self) -> None:
         """Regularly probe nodes with open streams, because an idle stream does not show whether its node is alive."""
@@ -254,17 +256,16 @@ class ClusterMonitor:
         pool = self._pool
         pause_s = DISCOVERY_PAUSE_S
         while True:
-            # `leader_gone` applies only to etcd. It is true while writes wait for an unreachable leader to be replaced.
+            # With etcd, the client delays writes while it waits for an unreachable leader to be replaced.
             is_leader_known = pool.router.leader_id != 0 and not pool.router.leader_gone
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if is_leader_known else pause_s):
                     await self._discovery_requested.wait()
             self._discovery_requested.clear()
-            # A *foreign* endpoint belongs to a different cluster.
             ready_endpoints = [
                 endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_foreign
             ]
-            # While writes are waiting, skip suspect nodes. A frozen node would delay the round until its timeout.
+            # While writes are delayed, skip suspect nodes. A frozen node would hold up the round until its timeout.
             if pool.router.leader_gone:
                 ready_endpoints = [endpoint for endpoint in ready_endpoints if not endpoint.suspect]
             unidentified = [endpoint for endpoint in ready_endpoints if endpoint.member_id == 0]
@@ -284,34 +285,34 @@ class ClusterMonitor:
         try:
             status = await endpoint.unary(STATUS)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            if error.code() in TOKEN_CODES and pool.login.on_refused(metadata):
+            if error.code() in BAD_TOKEN_CODES and pool.login.on_refused(metadata):
                 pool.login.start_if_required()
             return  # the next round retries
         header = status.header
         endpoint.cluster_id = header.cluster_id
         if pool.cluster_id == 0 and status.leader:
-            # The first node that knows a leader determines which cluster this client uses. A node without a leader
-            # may have been started with a different member list.
+            # The first node that knows a leader determines which cluster this client uses. A node that knows no
+            # leader is not trusted with this, because it may have been started with a different member list.
             pool.cluster_id = header.cluster_id
             pool.router.forget_leader()
         if pool.cluster_id:
             for candidate in pool.endpoints:
-                self._exclude_if_foreign(candidate)
+                self._exclude_if_in_other_cluster(candidate)
             if endpoint.is_foreign:
                 return
         if status.isLearner is not endpoint.is_learner:
             endpoint.is_learner = status.isLearner
             pool.router.clear_route_cache()
         if status.leader and not header.leader and not pool.is_raftkv_cluster:
-            pool.router.set_etcd(True)  # etcd's headers never name the leader
+            pool.router.set_etcd(is_etcd=True)  # etcd's headers never name the leader
         pool.observe(endpoint, header)
-        pool.observe_leader(max(status.raftTerm, header.raft_term), status.leader)
+        pool.record_leader(max(status.raftTerm, header.raft_term), status.leader)
         if header.raft_term >= pool.router.term:
             pool.router.mark_alive(endpoint)
         if not pool.router.leader_gone:
             pool.wake_waiters()
 
-    def _exclude_if_foreign(self, endpoint: Endpoint) -> None:
+    def _exclude_if_in_other_cluster(self, endpoint: Endpoint) -> None:
         pool = self._pool
         if endpoint.is_foreign or endpoint.cluster_id in (0, pool.cluster_id):
             return
@@ -324,7 +325,8 @@ class ClusterMonitor:
         endpoint.is_foreign = True
         endpoint.abandon_streams()
         pool.router.clear_route_cache()
-        # A member id means that the pool has used a response from this node. The cached term and leader may be wrong.
+        # If the member id is set, the pool has already used a response from this node. So the cached term and leader
+        # may be those of the other cluster.
         if endpoint.member_id:
             endpoint.member_id = 0
             pool.router.forget_leader()

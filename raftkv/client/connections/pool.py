@@ -4,6 +4,10 @@ One task group holds all background tasks, including those that monitor the node
 in that call's event loop, and runs until `close`. If a task fails, the other tasks are cancelled and every later call
 raises an error.
 
+The pool's *router* chooses the endpoint for each call. It has a counter, the *generation*, which increases on each
+cluster event, such as a leader change. A node is *unproven* until it responds in the current generation. The pool's
+*monitor* sends health checks (*probes*) to such nodes.
+
 The client's `ConnectionState` changes as follows:
 
     from                 to           when
@@ -105,12 +109,12 @@ class Pool:
         self.state = ConnectionState.LOST
         self.closed = False
         # The next four attributes are `ClientStats` counters, incremented by the modules that send calls.
-        self.calls = 0
-        self.retries = 0
-        self.failures = 0
-        self.outcomes_unknown = 0
+        self.call_count = 0
+        self.retry_count = 0
+        self.failure_count = 0
+        self.unknown_outcome_count = 0
         self.cluster_id = 0  # from the first node that knows a leader; 0 if not known yet
-        self.revision = 0  # the highest revision seen in any response
+        self.highest_revision = 0  # the highest seen in any response
         self._breakers_opened = 0
         self._leader_changes = 0
         self._routing: Final = routing
@@ -122,12 +126,12 @@ class Pool:
         self.server_names: dict[str, str] = {}
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
         self._pid = 0  # the process that opened the pool; 0 if not open yet
-        self.is_raftkv_cluster = False  # only raftkv names the leader in its response headers
+        self.is_raftkv_cluster = False  # set once a response header names the leader, which etcd never does
         self.singletons: dict[str, Any] = {}  # named objects shared with clones, such as the lease renewer
-        # `close` first runs `on_close`, while calls are still possible. It then rejects new calls, runs `before_close`,
-        # and cancels the background tasks.
-        self.before_close: list[Callable[[], Awaitable[None]]] = []
+        # `close` runs these callbacks first, while calls are still possible.
         self.on_close: list[Callable[[], None]] = []
+        # `close` awaits these after it has begun to reject new calls, and before it cancels the background tasks.
+        self.before_close: list[Callable[[], Awaitable[None]]] = []
         self._awaited_by_close: set[asyncio.Future[None]] = set()  # one for each unfinished `spawn_awaited_by_close`
         self._group: asyncio.TaskGroup | None = None
         # Arguments of `_spawn` for tasks that were requested before the task group exists.
@@ -197,7 +201,7 @@ class Pool:
                 clock=loop.time,
                 on_breaker=self._breaker_changed,
                 tls=self.tls and replace(self.tls, server_name=server_names[endpoint]),
-                secured=tls_settings and replace(tls_settings, server_name=server_names[endpoint]),
+                rpc_tls=tls_settings and replace(tls_settings, server_name=server_names[endpoint]),
             )
             for endpoint in self.addresses
         )
@@ -271,13 +275,13 @@ class Pool:
 
         Args:
             avoid: endpoints that just refused the stream; used only when there is no other.
-            prefer_leader: prefer the leader instead, if it is healthy.
+            prefer_leader: route the stream like a write. That prefers a healthy leader if the cluster is etcd.
         """
         while True:
             endpoint = self.router.pick(Purpose.WRITE if prefer_leader else Purpose.STALE_READ, avoid)
             if endpoint is not None:
                 return endpoint
-            await self.wait_ready(None)
+            await self.wait_ready(timeout_s=None)
 
     async def close(self, grace_s: float = 0.0) -> None:
         """Wait for the `spawn_awaited_by_close` tasks, then reject new calls, cancel all tasks, and disconnect.
@@ -317,14 +321,14 @@ class Pool:
     # --- for calls --------------------------------------------------------------------------------------------------
 
     async def wait_ready(self, timeout_s: float | None) -> bool:
-        """Wait until an endpoint is connected or `wake_waiters` is called. Return False on timeout."""
+        """Wait until an endpoint is connected, or until `wake_waiters` is called. Return False on timeout."""
         assert self.loop is not None
         waiter = self.loop.create_future()
         self._waiters.append(waiter)
         try:
-            if self.router.any_ready_except(()):  # any endpoint is connected
+            if self.router.any_ready():
                 return True
-            if all(endpoint.is_foreign for endpoint in self.endpoints):  # foreign: part of a different cluster
+            if all(endpoint.is_foreign for endpoint in self.endpoints):
                 raise Unavailable("no endpoint belongs to the cluster that answered first")
             async with asyncio.timeout(timeout_s):
                 await waiter
@@ -343,7 +347,7 @@ class Pool:
         assert self.loop is not None
         hold_deadline = self.loop.time() + HOLD_WRITES_S
         deadline = hold_deadline if timeout_s is None else min(hold_deadline, self.loop.time() + timeout_s)
-        while self.router.leader_gone:  # etcd has lost its leader, and no new leader is known yet
+        while self.router.leader_gone:
             now = self.loop.time()
             if now >= hold_deadline:
                 self.router.release_held_writes()
@@ -367,7 +371,7 @@ class Pool:
         """Wait until any endpoint is connected, and log in. Raise DeadlineExceeded on timeout."""
         loop = self.ensure_open()
         deadline = None if timeout_s is None else loop.time() + timeout_s
-        while not self.router.any_ready_except(()):
+        while not self.router.any_ready():
             remaining_s = None if deadline is None else deadline - loop.time()
             if (remaining_s is not None and remaining_s <= 0) or not await self.wait_ready(remaining_s):
                 raise DeadlineExceeded(self.unreachable_message(), code="UNREACHABLE")
@@ -381,29 +385,27 @@ class Pool:
         """
         if endpoint.is_foreign:
             return
-        self.revision = max(self.revision, header.revision)
+        self.highest_revision = max(self.highest_revision, header.revision)
         member_id = header.member_id
         if member_id and member_id != endpoint.member_id:
             endpoint.member_id = member_id
             self.router.clear_route_cache()
         if header.leader and not self.is_raftkv_cluster:
             self.is_raftkv_cluster = True
-            self.router.set_etcd(False)
+            self.router.set_etcd(is_etcd=False)
         term = header.raft_term
         router = self.router
-        # The router starts a new *generation* on each cluster event, such as a leader change. A node is
-        # *unproven* until it responds in the current generation.
         if term == router.term and header.leader == router.leader_id:
             if endpoint.alive_generation != router.generation:
                 router.mark_alive(endpoint)
             return
         if term > router.term and not header.leader:
             self.monitor.find_leader()  # there was an election, and this header does not name the winner
-        self.observe_leader(term, header.leader)
+        self.record_leader(term, header.leader)
         if term >= router.term:  # a response from an earlier term may be too old to prove liveness
             router.mark_alive(endpoint)
 
-    def observe_leader(self, term: int, leader_id: int) -> None:
+    def record_leader(self, term: int, leader_id: int) -> None:
         """Record the leader of `term`. A `leader_id` of 0 means that the responding node knows no leader."""
         generation = self.router.generation
         if self.router.observe(term, leader_id):
@@ -411,23 +413,23 @@ class Pool:
         if self.router.generation != generation:  # the term or leader changed, so recheck which nodes are alive
             self.monitor.probe_unproven()
 
-    def on_no_answer(self, endpoint: Endpoint, epoch: int, *, silent: bool) -> None:
+    def on_no_answer(self, endpoint: Endpoint, connection_epoch: int, *, silent: bool) -> None:
         """Record that a request got no response.
 
         Args:
-            epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. That counter increases
-                whenever the endpoint reconnects or recovers.
+            connection_epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. That counter
+                increases whenever the endpoint reconnects or recovers.
             silent: True for a timeout, and False for a broken connection.
         """
         was_suspect = endpoint.suspect  # suspect: the node missed a response and has not responded since
         if silent:
-            endpoint.record_timeout(epoch)
+            endpoint.record_timeout(connection_epoch)
         else:
-            endpoint.connection_failed(epoch)
+            endpoint.connection_failed(connection_epoch)
         if endpoint.suspect:
             self.monitor.probe_soon(endpoint)
             if not was_suspect:
-                self.router.invalidate()  # starts a new generation
+                self.router.invalidate()
                 if silent:
                     self.monitor.probe_unproven()
                 else:
@@ -477,10 +479,10 @@ class Pool:
     def stats(self) -> ClientStats:
         """Return the current counters."""
         return ClientStats(
-            self.calls,
-            self.retries,
-            self.failures,
-            self.outcomes_unknown,
+            self.call_count,
+            self.retry_count,
+            self.failure_count,
+            self.unknown_outcome_count,
             self._breakers_opened,
             self._leader_changes,
         )
@@ -497,10 +499,10 @@ class Pool:
 
     # --- connection state -------------------------------------------------------------------------------------------
 
-    def connection_changed(self, endpoint: Endpoint, ready: bool) -> None:
-        """Record that the endpoint's channel has connected (`ready`) or disconnected."""
+    def connection_changed(self, endpoint: Endpoint, is_connected: bool) -> None:
+        """Record that the endpoint's channel has connected or disconnected."""
         self.router.clear_route_cache()
-        if ready:
+        if is_connected:
             LOG.debug("raftkv client: connected to %s", endpoint.address)
             endpoint.became_ready()
             self.router.mark_alive(endpoint)  # the node has just answered the handshake

@@ -3,18 +3,18 @@
 **Linearizable reads and session writes** go to the leader, which saves a forwarding hop. Both are safe to retry if the
 leader dies. (A session write carries a sequence number that the cluster uses to detect duplicates.)
 
-**Other writes** go to a healthy follower. If the leader dies, the follower learns from its own log whether the command
-was committed, and responds. The caller then sees a short delay instead of an unknown outcome.
+**Other writes** go to a healthy follower. If the leader dies, the follower still learns from its own log whether the
+write was committed, and responds. The caller then sees a short delay instead of an unknown outcome.
 
 The chosen endpoint is cached until something happens that could change the choice.
 
 **The leader** is tracked as (term, leader id), and a newer term replaces an older term. Within a term, the router
 ignores a report of "no leader", because the reporting node may simply be cut off.
 
-**Generations.** Every cluster event (a new leader, a broken connection, an unresponsive node) starts a new
-*generation*. A follower gets writes only after it has responded in the current generation. Until a follower responds,
-writes go to the leader. This rule keeps writes away from a frozen former leader, whose open connections make it look
-like a healthy follower.
+**Generations.** The *generation* is a counter that increases on every cluster event: a new leader, a broken connection,
+or an unresponsive node. A follower gets writes only after it has responded in the current generation. Until some
+follower has responded, writes go to the leader. This rule keeps writes away from a frozen former leader, whose open
+connections make it look like a healthy follower.
 
 **etcd.** etcd's followers keep forwarding writes to a dead leader until they notice its death. Those writes hang for
 seconds, so the client sends writes directly to etcd's leader. If the leader is unreachable, the client *holds* (delays)
@@ -39,7 +39,7 @@ class Purpose(enum.Enum):
 
     READ = enum.auto()  # a linearizable read
     WRITE = enum.auto()  # a write that must not be retried
-    SESSION = enum.auto()  # writes of a session, which may be retried
+    SESSION = enum.auto()  # a stream of session writes and linearizable reads, all of which may be retried
     STALE_READ = enum.auto()  # a serializable read, which any node serves locally
     LEADER = enum.auto()  # a request that only the leader can execute
 
@@ -83,7 +83,7 @@ class EndpointRouter:
         self.generation = 0
         self.leader_gone = False  # True while writes wait for etcd to elect a new leader
         self._uses_etcd_routing = False  # True if the cluster is etcd and the routing is "auto"
-        # `release_held_writes` saves (term, leader id) here. Writes are not held again until that pair changes.
+        # The (term, leader id) at the time of the last `release_held_writes`. Writes are not held again for that pair.
         self._leader_at_last_release = (0, 0)
 
     def observe(self, term: int, leader_id: int) -> bool:
@@ -130,11 +130,11 @@ class EndpointRouter:
             self.leader_gone = not self.leader_id or any(node.suspect or not node.is_ready() for node in candidates)
         return self.leader_gone
 
-    def set_etcd(self, etcd: bool) -> None:
+    def set_etcd(self, is_etcd: bool) -> None:
         """Record whether the cluster is etcd."""
-        if etcd is not self._uses_etcd_routing and self._routing == "auto":
-            self._uses_etcd_routing = etcd
-            self._leader_preferred[Purpose.WRITE] = etcd
+        if is_etcd is not self._uses_etcd_routing and self._routing == "auto":
+            self._uses_etcd_routing = is_etcd
+            self._leader_preferred[Purpose.WRITE] = is_etcd
             self._cached_choices.clear()
 
     def release_held_writes(self) -> None:
@@ -183,7 +183,9 @@ class EndpointRouter:
     def should_move(self, purpose: Purpose, endpoint: Endpoint) -> bool:
         """Return whether a stream at `endpoint` should move to another node because the leader has changed."""
         prefers_leader, leader = self._leader_preferred[purpose], self.leader()
-        if prefers_leader is None or leader is None or (endpoint is leader) is prefers_leader:
+        if prefers_leader is None or leader is None:
+            return False
+        if (endpoint is leader) is prefers_leader:  # the endpoint already has the preferred role
             return False
         if prefers_leader:
             return self._is_proven(leader)
@@ -196,10 +198,14 @@ class EndpointRouter:
     def _is_proven(self, endpoint: Endpoint) -> bool:
         return (
             endpoint.alive_generation == self.generation
-            and not endpoint.is_foreign  # a foreign node belongs to a different cluster
+            and not endpoint.is_foreign
             and not endpoint.is_learner
             and _is_healthy(endpoint)
         )
+
+    def any_ready(self) -> bool:
+        """Return whether any endpoint of the client's cluster is connected."""
+        return self.any_ready_except(())
 
     def any_ready_except(self, avoid: Collection[Endpoint]) -> bool:
         """Return whether an endpoint that is not in `avoid` is connected."""
@@ -255,14 +261,17 @@ class EndpointRouter:
     def _role_rank(self, endpoint: Endpoint, is_leader: bool, prefers_leader: bool | None) -> int:
         """Rank the node by how well its role suits the request. 0 is best.
 
-        If the request prefers a follower and the leader is known, the order is: followers that have responded in this
-        generation, the leader, other followers. Otherwise, the preferred role comes first, and nodes that have
-        responded win ties.
+        Suppose that the request prefers a follower, and the leader is known. Then followers that have responded in
+        this generation come first, the leader is second, and the other followers are last.
+
+        In all other cases, nodes with the preferred role come first. Within a role, nodes that have responded in this
+        generation come first.
         """
         is_unproven = endpoint.alive_generation != self.generation
         if prefers_leader is False and self.leader_id:
             return 1 if is_leader else 2 * is_unproven
-        return 2 * (prefers_leader is not None and is_leader is not prefers_leader) + is_unproven
+        has_wrong_role = prefers_leader is not None and is_leader is not prefers_leader
+        return 2 * has_wrong_role + is_unproven
 
 
 def _is_healthy(endpoint: Endpoint) -> bool:

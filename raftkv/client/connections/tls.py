@@ -53,8 +53,8 @@ class TLS:
                 f"tls.{missing_field}", "missing: a certificate and its private key must be given together"
             )
         # Read the files now, because a relative path may resolve differently later.
-        for name, expected_label in (("ca", CERTIFICATE), ("cert", CERTIFICATE), ("key", PRIVATE_KEY)):
-            object.__setattr__(self, name, _load_pem(f"tls.{name}", getattr(self, name), expected_label))
+        for name, pem_label in (("ca", CERTIFICATE), ("cert", CERTIFICATE), ("key", PRIVATE_KEY)):
+            object.__setattr__(self, name, _load_pem(f"tls.{name}", getattr(self, name), pem_label))
 
     def secured(self) -> ClientTls:
         """Return these settings in the form used by `raftkv.rpc`, the project's own gRPC transport.
@@ -98,19 +98,21 @@ class TLS:
 def tls_from_environment() -> TLS | None:
     """Return TLS settings from RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY, or from their ETCDCTL_ equivalents.
 
-    Returns None unless the endpoints in RAFTKV_ENDPOINTS (or else ETCDCTL_ENDPOINTS) begin with https://.
+    Return None unless the environment names an https:// endpoint. The endpoints come from RAFTKV_ENDPOINTS, or from
+    ETCDCTL_ENDPOINTS if the former is not set.
     """
-    if "https://" not in next(filter(None, map(variable, ENDPOINT_VARIABLES)), "").lower():
+    endpoints_text = next(filter(None, map(variable, ENDPOINT_VARIABLES)), "")
+    if "https://" not in endpoints_text.lower():
         return None
 
-    def path(name: str) -> str | None:
+    def path_from(name: str) -> str | None:
         return next(filter(None, (variable(prefix + name) for prefix in VARIABLE_PREFIXES)), None)
 
-    return TLS(ca=path("CACERT"), cert=path("CERT"), key=path("KEY"))
+    return TLS(ca=path_from("CACERT"), cert=path_from("CERT"), key=path_from("KEY"))
 
 
-def _load_pem(name: str, source: Pem | None, expected_label: bytes) -> bytes | None:
+def _load_pem(name: str, source: Pem | None, pem_label: bytes) -> bytes | None:
     try:
-        return None if source is None else read_pem(source, expected_label)
+        return None if source is None else read_pem(source, pem_label)
     except ValueError as error:
         raise ConfigError(name, str(error)) from None
