@@ -50,7 +50,7 @@ def _print_summary(reports: list[Report], failed_count: int) -> None:
     for report in reports:
         fault_counts.update(report.faults)
         coordination_counts.update(report.coordination)
-    # `acknowledged`, `unknown` and `failed` count the clients' operations by outcome.
+    # `entries` counts applied log entries. `acknowledged`, `unknown` and `failed` count client operations by outcome.
     print(
         f"{len(reports)} seeds passed, {failed_count} failed; {sum(r.events for r in reports)} events, "
         f"{sum(r.entries for r in reports)} entries, {sum(r.acknowledged for r in reports)} acknowledged, "

@@ -1,6 +1,7 @@
 """Checks the invariants of consensus and durability after every step of every node.
 
-In one *step*, a node processes one batch of work: it writes to its disk, sends messages and applies entries.
+In one *step*, a node processes one batch of work: it writes to its disk (a `Persist`), sends messages and applies
+entries.
 
 Each violation carries the id of the broken rule (such as R1) from docs/invariants.md. `Invariants` remembers facts such
 as the leader of each term. It compares each step with those facts, which keeps the checks cheap.
@@ -8,9 +9,9 @@ as the leader of each term. It compares each step with those facts, which keeps 
 A log prefix (all entries up to an index) is identified by a number, its *prefix id*. Two prefixes have the same id if
 and only if they have the same entries.
 
-A `Store` identifies a node's disk, and changes when the disk is replaced. Votes and entries are lost with the
-disk, so they are tracked per (node, store). The conf state (the membership) records the store of each voter. During
-joint consensus, `conf.outgoing` lists the old voters.
+A `Store` identifies a node's disk, and changes when the disk is replaced. A new disk lacks the old disk's votes and
+entries, so these are tracked per (node, store). The conf state (the membership) records the store of each voter.
+During joint consensus, `conf.outgoing` lists the old voters.
 
 In violation texts, `3/7` means the entry with term 3 and index 7.
 """
@@ -49,24 +50,24 @@ class Node(Protocol):
 class _TrackedLog:
     """A mirror of one node's log, including writes that are not durable yet."""
 
-    def __init__(self, base: Index, prefix_id: int, term: Term) -> None:
-        self.base = base  # the index of the last compacted entry
-        self.prefix_ids = [prefix_id]  # the ids of the prefixes that end at base, base + 1, ...
-        self.terms = [term]  # the terms of the entries at base, base + 1, ...
+    def __init__(self, base_index: Index, prefix_id: int, term: Term) -> None:
+        self.base_index = base_index  # the index of the last compacted entry
+        self.prefix_ids = [prefix_id]  # the ids of the prefixes that end at base_index, base_index + 1, ...
+        self.terms = [term]  # the terms of the entries at base_index, base_index + 1, ...
         # The node's term if it was the leader after its latest step, otherwise 0.
-        self.led_term: Term = 0
+        self.leading_term: Term = 0
         self.commit: Index = 0
 
     @property
-    def last(self) -> Index:
-        return self.base + len(self.prefix_ids) - 1
+    def last_index(self) -> Index:
+        return self.base_index + len(self.prefix_ids) - 1
 
     def prefix_id(self, index: Index) -> int | None:
-        position = index - self.base
+        position = index - self.base_index
         return self.prefix_ids[position] if 0 <= position < len(self.prefix_ids) else None
 
-    def truncate(self, last: Index) -> None:
-        position = last - self.base + 1
+    def truncate(self, last_kept_index: Index) -> None:
+        position = last_kept_index - self.base_index + 1
         del self.prefix_ids[position:]
         del self.terms[position:]
 
@@ -79,15 +80,15 @@ class Invariants:
         self._tracked_logs: dict[NodeId, _TrackedLog] = {}
         self._leaders: dict[Term, NodeId] = {}  # term -> its leader
         self._votes: dict[tuple[NodeId, StoreId, Term], NodeId] = {}  # (voter, store, term) -> candidate
-        self._terms: dict[tuple[NodeId, StoreId], Term] = {}  # the latest durable term
+        self._terms: dict[tuple[NodeId, StoreId], Term] = {}  # (node, store) -> its latest durable term
         # (prefix id, entry term, entry kind, entry data) -> id of the prefix extended by that entry
         self._prefix_id_by_content: dict[tuple[int, Term, EntryKind, bytes], int] = {}
         self._prefix_ids: dict[tuple[Index, Term], int] = {(0, 0): 0}  # by index and term of the prefix's last entry
         self._committed_prefix_ids: dict[Index, int] = {0: 0}  # ids of the committed prefixes, by their last index
         self._replaced_disk_logs: dict[tuple[NodeId, StoreId], SimLog] = {}  # the durable logs of replaced disks
-        self.committed_max: Index = 0
+        self.highest_commit_index: Index = 0
         """The highest index that a leader has committed."""
-        self.log: list[Entry] = []
+        self.applied_entries: list[Entry] = []
         """All entries that any node has applied, in order."""
         self._state_hashes: dict[Index, int] = {}  # applied index -> hash of all changes up to that index
         self._confs: dict[Index, ConfState] = {0: conf}  # by applied index
@@ -151,15 +152,15 @@ class Invariants:
                 raise InvariantViolation(
                     "R10", f"node {node.id} goes back from commit index {tracked.commit} to snapshot {meta.index}"
                 )
-            led_term = tracked.led_term
+            leading_term = tracked.leading_term
             self._tracked_logs[node.id] = tracked = _TrackedLog(meta.index, prefix_id, meta.term)
-            tracked.led_term, tracked.commit = led_term, meta.index
+            tracked.leading_term, tracked.commit = leading_term, meta.index
         if persist.entries:
             first_index = persist.entries[0].index
-            if first_index <= tracked.last:
-                if node.raft.role is Role.LEADER and tracked.led_term == node.raft.term:
+            if first_index <= tracked.last_index:
+                if node.raft.role is Role.LEADER and tracked.leading_term == node.raft.term:
                     raise InvariantViolation(
-                        "R2", f"leader {node.id} overwrites {first_index}..{tracked.last} of its own log"
+                        "R2", f"leader {node.id} overwrites {first_index}..{tracked.last_index} of its own log"
                     )
                 if first_index <= tracked.commit:
                     raise InvariantViolation(
@@ -172,9 +173,9 @@ class Invariants:
         """Append entries to the tracked log, checking log matching (R3) and the order of indexes and terms (R6)."""
         tracked = self._tracked_logs[node.id]
         for entry in entries:
-            if entry.index != tracked.last + 1 or entry.term < tracked.terms[-1]:
+            if entry.index != tracked.last_index + 1 or entry.term < tracked.terms[-1]:
                 raise InvariantViolation(
-                    "R6", f"node {node.id} appends {entry.term}/{entry.index} out of order after {tracked.last}"
+                    "R6", f"node {node.id} appends {entry.term}/{entry.index} out of order after {tracked.last_index}"
                 )
             key = (tracked.prefix_ids[-1], entry.term, entry.kind, entry.data)
             prefix_id = self._prefix_id_by_content.setdefault(key, len(self._prefix_id_by_content) + 1)
@@ -201,7 +202,7 @@ class Invariants:
                 raise InvariantViolation("R12", f"node {node.id} votes twice in term {message.term}")
             if durable.term == message.term and durable.vote != receiver:
                 raise InvariantViolation("D1", f"node {node.id} grants {receiver} a vote that is not durable")
-        # An acknowledgement from an earlier term is not checked: a later leader may have overwritten the entries.
+        # Skip an acknowledgement from an earlier term, because a later leader may have overwritten its entries since.
         if isinstance(message, AppendReply) and not message.rejected and durable.term == message.term:
             self._check_acknowledged(node, message)
 
@@ -214,9 +215,13 @@ class Invariants:
             )
         leader = self._leaders.get(message.term)
         tracked = self._tracked_logs.get(leader) if leader else None
-        if tracked is None or tracked.led_term != message.term or index < max(log.first_index(), tracked.base):
-            return
-        if log.term(index) != tracked.terms[index - tracked.base]:
+        if (
+            tracked is None
+            or tracked.leading_term != message.term
+            or index < max(log.first_index(), tracked.base_index)
+        ):
+            return  # the leader has stepped down, or one of the two nodes has compacted the entry
+        if log.term(index) != tracked.terms[index - tracked.base_index]:
             raise InvariantViolation(
                 "D1", f"node {node.id} acknowledges {index}, but its entry has term {log.term(index)}"
             )
@@ -224,16 +229,16 @@ class Invariants:
     def applying(self, node: Node, entry: Entry) -> bool:
         """Check that all nodes apply the same entry at this index. Return whether `node` is the first to apply it."""
         position = entry.index - 1
-        if position < len(self.log):
-            expected_entry = self.log[position]
+        if position < len(self.applied_entries):
+            expected_entry = self.applied_entries[position]
             if expected_entry is not entry and expected_entry != entry:
                 raise InvariantViolation("R5", f"node {node.id} applies {entry}, another node applied {expected_entry}")
             return False
-        if position > len(self.log):
+        if position > len(self.applied_entries):
             raise InvariantViolation(
-                "R5", f"node {node.id} applies {entry.index}, but no node has applied {len(self.log) + 1}"
+                "R5", f"node {node.id} applies {entry.index}, but no node has applied {len(self.applied_entries) + 1}"
             )
-        self.log.append(entry)
+        self.applied_entries.append(entry)
         return True
 
     def applied(self, node: Node) -> None:
@@ -245,10 +250,10 @@ class Invariants:
                 "S1", f"the state of node {node.id} at index {machine.applied_index} differs from another node's"
             )
         if node.raft.log.first > machine.applied_index + 1:
-            return  # a newer snapshot is being installed, and consensus already uses its conf state
+            return  # Raft has already switched to a newer snapshot and its conf state, but the state machine has not
         node_conf = node.raft.conf_at(machine.applied_index)
         if not node_conf.members() or not machine.applied_index:
-            return  # the node is not a member yet, so it may have started with a different conf state
+            return  # the node still has its initial conf state, which may differ between nodes
         conf = self._confs.setdefault(machine.applied_index, node_conf)
         if node_conf.stores and {record.node for record in node_conf.stores} != {
             *node_conf.voters,
@@ -273,20 +278,20 @@ class Invariants:
                 raise InvariantViolation(
                     "R1", f"nodes {self._leaders[raft.term]} and {node.id} both lead term {raft.term}"
                 )
-            if tracked.led_term != raft.term:
+            if tracked.leading_term != raft.term:
                 self._check_leader_completeness(node, tracked)
-        tracked.led_term = raft.term if is_leader else 0
+        tracked.leading_term = raft.term if is_leader else 0
 
     def _check_leader_completeness(self, node: Node, tracked: _TrackedLog) -> None:
         """Check that a new leader has all committed entries (R4)."""
-        index = self.committed_max
-        if index >= tracked.base and tracked.prefix_id(index) != self._committed_prefix_ids[index]:
+        index = self.highest_commit_index
+        if index >= tracked.base_index and tracked.prefix_id(index) != self._committed_prefix_ids[index]:
             raise InvariantViolation(
                 "R4", f"node {node.id} leads term {node.raft.term} without the committed entry {index}"
             )
 
     def check_commit(self, node: Node) -> None:
-        """Check a new commit index. This must happen before applying entries, which may change the voters."""
+        """Check a new commit index. Call this before the node applies entries, as they may change the voters."""
         raft, tracked = node.raft, self._tracked_logs[node.id]
         commit = raft.commit
         if commit == tracked.commit:
@@ -296,34 +301,34 @@ class Invariants:
         prefix_id = tracked.prefix_id(commit)
         if prefix_id is None:
             raise InvariantViolation(
-                "R7", f"node {node.id} commits {commit}, but its log is {tracked.base}..{tracked.last}"
+                "R7", f"node {node.id} commits {commit}, but its log is {tracked.base_index}..{tracked.last_index}"
             )
         if self._committed_prefix_ids.setdefault(commit, prefix_id) != prefix_id:
             raise InvariantViolation(
                 "R7", f"node {node.id} and another node commit different entries at index {commit}"
             )
-        term = tracked.terms[commit - tracked.base]
-        if term == tracked.led_term:  # the node committed this entry as leader, and may have stepped down since
+        term = tracked.terms[commit - tracked.base_index]
+        if term == tracked.leading_term:  # the node committed this entry as leader, and may have stepped down since
             self._check_durable(raft.conf, commit, term)
-            self.committed_max = max(self.committed_max, commit)
-        elif raft.role is Role.LEADER and tracked.led_term == raft.term:
+            self.highest_commit_index = max(self.highest_commit_index, commit)
+        elif raft.role is Role.LEADER and tracked.leading_term == raft.term:
             raise InvariantViolation("R8", f"leader {node.id} commits entry {commit}, which is not from its own term")
-        elif commit > self.committed_max:
+        elif commit > self.highest_commit_index:
             raise InvariantViolation(
-                "R9", f"node {node.id} commits {commit}, but no leader has committed beyond {self.committed_max}"
+                "R9", f"node {node.id} commits {commit}, but no leader has committed beyond {self.highest_commit_index}"
             )
         tracked.commit = commit
 
     def _check_durable(self, conf: ConfState, index: Index, term: Term) -> None:
         """Check that an entry would survive if all nodes lost power now (D1)."""
-        records = {record.node: record.store for record in conf.stores}
+        recorded_stores = {record.node: record.store for record in conf.stores}
         if all(_contains_entry(self._nodes[voter].durable, index, term) for voter in (*conf.voters, *conf.outgoing)):
             return  # all voters have the entry, so the store records do not matter
         for voters in (conf.voters, conf.outgoing):
             holders = []
             for voter in voters:
                 node = self._nodes[voter]
-                store = records.get(voter, node.store.id)
+                store = recorded_stores.get(voter, node.store.id)
                 # An acknowledgement still counts if the disk was replaced afterwards, so check the old disk's log.
                 log = node.durable if store == node.store.id else self._replaced_disk_logs.get((voter, store))
                 if log is not None and _contains_entry(log, index, term):

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.raft.types import NodeId
-from raftkv.sim.clock import TICK  # scheduler time units per Raft tick
+from raftkv.sim.clock import TICK
 from raftkv.sim.coordination import CoordinationChecker, HeldLock
 from raftkv.sim.history import Answer, InvariantViolation, OperationKind, Outcome, SimOperation, StoredItem
 from raftkv.sim.requests import (
@@ -45,10 +45,10 @@ if TYPE_CHECKING:
 
 CLOCK_RATE_ERROR = 0.01
 """The maximum clock drift, as a fraction, under which the lease guarantees hold."""
-MARGIN_S, MARGIN_SHARE = 0.2, 0.05
+MARGIN_S, MARGIN_FRACTION = 0.2, 0.05
 """As in the SDK, a client stops relying on its lease a little before the lease expires. The safety margin is MARGIN_S
-seconds or the fraction MARGIN_SHARE of the remaining time, whichever is longer."""
-CALLS_MAX = 8
+seconds or the fraction MARGIN_FRACTION of the remaining time, whichever is longer."""
+UNANSWERED_CALLS_MAX = 8
 """A client stops writing its ledger while this many of its session calls are unanswered."""
 RETRY_TICKS_MAX = 80
 """The maximum backoff between two attempts of a call."""
@@ -69,11 +69,11 @@ class CoordinationConfig:
     """The TTLs that leases may have."""
     deadline_ticks: int
     """The timeout of one attempt, after which its outcome counts as unknown."""
-    lost_answers: float
+    lost_answer_chance: float
     """Fraction of answers that do not reach the client."""
-    repeated_calls: float
+    repeated_call_chance: float
     """Fraction of calls that are sent a second time before the first attempt is answered."""
-    paused_writes: float
+    paused_write_chance: float
     """The probability that the lock holder pauses before a guarded write."""
     clock_rate_error: float
     """The maximum drift of the nodes' clocks, as a fraction; at most `CLOCK_RATE_ERROR`."""
@@ -87,9 +87,9 @@ class CoordinationConfig:
             tick_s=random.choice((0.05, 0.1, 0.2)),
             ttls_ms=random.choice(((2000,), (2000, 4000), (3000, 12_000), (12_000,))),
             deadline_ticks=random.choice((10, 30, 80)),
-            lost_answers=random.choice((0.0, 0.2)),
-            repeated_calls=random.choice((0.0, 0.2, 0.6)),
-            paused_writes=random.choice((0.0, 0.3, 0.6)),
+            lost_answer_chance=random.choice((0.0, 0.2)),
+            repeated_call_chance=random.choice((0.0, 0.2, 0.6)),
+            paused_write_chance=random.choice((0.0, 0.3, 0.6)),
             clock_rate_error=random.choice((0.0, CLOCK_RATE_ERROR)),
         )
 
@@ -126,7 +126,7 @@ class _ClientLease:
 
     def extend(self, sent_s: float, remaining_s: float) -> None:
         """Extend the deadline after a grant or renewal that was sent at `sent_s` and returned `remaining_s`."""
-        margin_s = max(MARGIN_S, MARGIN_SHARE * remaining_s)
+        margin_s = max(MARGIN_S, MARGIN_FRACTION * remaining_s)
         self.deadline_s = max(self.deadline_s, sent_s + remaining_s * (1 - CLOCK_RATE_ERROR) - margin_s)
 
 
@@ -135,7 +135,7 @@ class _ReadAll:
 
 
 Program = Generator["float | Mutation | _ClientLease | _ReadAll", Any, None]
-"""A program yields one of these values, and is then sent the result:
+"""A program yields one of these values, and is resumed with the result:
 
     yields        meaning                      result
     float         a number of ticks to sleep   None
@@ -154,7 +154,7 @@ class CoordinatingClients:
         self.config = config
         self.active = False
         """Whether the clients begin new work: true between `start` and `stop`."""
-        self.unanswered = 0
+        self.unanswered_calls = 0
         """Number of session calls that have no answer yet."""
         self._last_lease_id = 0
         self.clients = [_Client(self, number) for number in range(config.clients)]
@@ -185,7 +185,7 @@ class CoordinatingClients:
 
     def random_node(self) -> NodeId:
         """Return a random node. After `stop`, choose only among members, because removed nodes do not answer."""
-        members = [] if self.active else [node.id for node in self.cluster.members()]
+        members = [] if self.active else [node.id for node in self.cluster.stable_members()]
         return self.random.choice(members or sorted(self.cluster.nodes))
 
     def send(
@@ -195,9 +195,9 @@ class CoordinatingClients:
 
         `on_return` receives the completed operation. Its outcome is FAILED if the node is down.
         """
-        operation = self.cluster.workload.make(kind, b"")
+        operation = self.cluster.workload.new_operation(kind, key=b"")
         operation.request, operation.on_return = request, on_return
-        if not self.cluster.workload.call(node or self.random_node(), operation, self.config.deadline_ticks):
+        if not self.cluster.workload.send_operation(node or self.random_node(), operation, self.config.deadline_ticks):
             operation.outcome = Outcome.FAILED
             self.after(self.random.uniform(1, 10), lambda: on_return(operation))
 
@@ -206,7 +206,9 @@ class CoordinatingClients:
         for client in self.clients:
             key = _LEDGER_KEY % client.number
             kvs = machine.range(RangeRequest(key=key)).kvs
-            self.checker.check_ledger(key, kvs[0].version if kvs else 0, client.acknowledged, client.unknown)
+            self.checker.check_ledger(
+                key, kvs[0].version if kvs else 0, client.acknowledged_writes, client.unknown_writes
+            )
 
 
 class _Client:
@@ -215,9 +217,9 @@ class _Client:
     def __init__(self, shared: CoordinatingClients, number: int) -> None:
         self._shared = shared
         self.number = number
-        self.acknowledged = 0
+        self.acknowledged_writes = 0
         """Number of ledger writes that were acknowledged."""
-        self.unknown = 0
+        self.unknown_writes = 0
         """Number of ledger writes with an unknown outcome."""
         self._ledger_writes = 0  # how many ledger writes were begun
 
@@ -229,19 +231,20 @@ class _Client:
         if not shared.active:
             return
 
-        def opened(operation: SimOperation) -> None:
+        def on_opened(operation: SimOperation) -> None:
             if operation.outcome is not Outcome.OK:
                 self.connect()
                 return
             assert operation.answer is not None
             assert isinstance(operation.answer.result, tuple), f"expected a session id and a TTL from {operation}"
-            session = _ClientSession(operation.answer.result[0])
+            session_id, _ttl_ms = operation.answer.result
+            session = _ClientSession(session_id)
             self._resume(session, self._write_ledger(session))
             self._resume(session, self._take_locks(session))
             if shared.random.random() < 0.3:
                 shared.after(shared.random.uniform(20, 300), lambda: self._close(session))
 
-        shared.send(OperationKind.COMMAND, OpenSession(shared.random.choice((10_000, 20_000))), opened)
+        shared.send(OperationKind.COMMAND, OpenSession(ttl_ms=shared.random.choice((10_000, 20_000))), on_opened)
 
     def _close(self, session: _ClientSession) -> None:
         """Ask the cluster to close a session, even if calls are pending. The request is not retried if it is lost."""
@@ -266,11 +269,11 @@ class _Client:
         """Make a session call. `on_complete` gets the answer, or None if the session ended first."""
         session.last_seq += 1
         seq = session.last_seq
-        self._shared.unanswered += 1
-        min_revision = self._shared.cluster.history.newest_seen
+        self._shared.unanswered_calls += 1
+        min_revision = self._shared.cluster.history.highest_seen_revision
         call = session.incomplete[seq] = _PendingCall(session, seq, mutation, min_revision, on_complete)
         self._send(call)
-        if self._shared.random.random() < self._shared.config.repeated_calls:
+        if self._shared.random.random() < self._shared.config.repeated_call_chance:
             self._shared.after(self._shared.random.uniform(0, 20), lambda: self._send(call))
 
     def _send(self, call: _PendingCall) -> None:
@@ -287,7 +290,7 @@ class _Client:
         if call.complete:
             return
         answer = operation.answer
-        if operation.outcome is not Outcome.OK or shared.random.random() < shared.config.lost_answers:
+        if operation.outcome is not Outcome.OK or shared.random.random() < shared.config.lost_answer_chance:
             # Back off as real clients do. Otherwise, a cluster with small flow-control windows might not keep up.
             call.failures += 1
             pause_ticks = min(10 << max(0, call.failures - 3), RETRY_TICKS_MAX)
@@ -298,8 +301,8 @@ class _Client:
             self._session_ended(call.session)
             return
         if isinstance(answer.result, RefusalCode) and answer.result in (
-            RefusalCode.STALE_SEQUENCE,
-            RefusalCode.SESSION_FULL,
+            RefusalCode.STALE_SEQUENCE,  # the cluster has already discarded this call's answer
+            RefusalCode.SESSION_FULL,  # the session's answer cache is full
         ):
             raise InvariantViolation("X2", f"a call that is still unanswered was rejected with {answer}: {operation}")
         if answer.revision < call.min_revision:
@@ -312,7 +315,7 @@ class _Client:
     def _complete(self, call: _PendingCall, answer: Answer | None) -> None:
         """Finish a session call. `answer` is None if the session ended before the call was answered."""
         call.complete = True
-        self._shared.unanswered -= 1
+        self._shared.unanswered_calls -= 1
         del call.session.incomplete[call.seq]
         call.on_complete(answer)
 
@@ -351,16 +354,16 @@ class _Client:
         """Write the ledger repeatedly, without waiting for the answers."""
         random = self._shared.random
 
-        def count(answer: Answer | None) -> None:
+        def count_outcome(answer: Answer | None) -> None:
             if answer is None:
-                self.unknown += 1
+                self.unknown_writes += 1
             else:
-                self.acknowledged += 1
+                self.acknowledged_writes += 1
 
         while self._should_continue(session):
-            if len(session.incomplete) < CALLS_MAX:
+            if len(session.incomplete) < UNANSWERED_CALLS_MAX:
                 self._ledger_writes += 1
-                self._mutate(session, SimPut(_LEDGER_KEY % self.number, b"%d" % self._ledger_writes), count)
+                self._mutate(session, SimPut(_LEDGER_KEY % self.number, b"%d" % self._ledger_writes), count_outcome)
             yield random.expovariate(1 / 15)
 
     def _take_locks(self, session: _ClientSession) -> Program:
@@ -373,7 +376,7 @@ class _Client:
         """Obtain a lease, take a lock with it and write under the lock. Then release both, or let the lease expire."""
         shared, random, cluster = self._shared, self._shared.random, self._shared.cluster
         prefix = b"lock/%d/" % random.randrange(shared.config.locks)
-        lease = _ClientLease(shared.new_lease_id(), random.choice(shared.config.ttls_ms), 0.0)
+        lease = _ClientLease(shared.new_lease_id(), random.choice(shared.config.ttls_ms), deadline_s=0.0)
         sent_s, ttl_s = cluster.now_s, lease.ttl_ms / 1000
         answer = yield GrantLease(lease.id, lease.ttl_ms)
         if answer is None:
@@ -387,7 +390,7 @@ class _Client:
             token: int = answer.revision  # the fencing token is the revision that created the lock's key
             is_oldest = yield from self._wait_for_lock(prefix, key, lease)
             if is_oldest and cluster.now_s < lease.deadline_s:
-                lease.lock = HeldLock(prefix, self.number, token)
+                lease.lock = HeldLock(name=prefix, owner=self.number, token=token)
                 shared.checker.lock_held(lease.lock, lease.deadline_s, cluster.now_s)
                 yield from self._write_guarded(prefix, key, token, lease)
                 lease.lock.deadline_s, lease.lock = 0.0, None  # the client stops relying on the lock
@@ -402,7 +405,8 @@ class _Client:
         while self._shared.active and lease.keeps_alive:
             items: tuple[StoredItem, ...] | None = yield _ReadAll()
             queue = [(item.create_revision, item.key) for item in items or () if item.key.startswith(prefix)]
-            if queue and min(queue)[1] == key:
+            _, oldest_key = min(queue, default=(0, None))
+            if oldest_key == key:
                 return True
             if items is not None and key not in [waiter for _, waiter in queue]:
                 return False
@@ -413,17 +417,17 @@ class _Client:
         """Perform guarded writes under the lock. After a pause, the client writes even if its lease has expired."""
         shared, random = self._shared, self._shared.random
         for number in range(random.randint(1, 4)):
-            if random.random() < shared.config.paused_writes:
+            if random.random() < shared.config.paused_write_chance:
                 pause_s = lease.ttl_ms / 1000 * random.uniform(0.3, 3)
                 lease.paused_until_s = shared.cluster.now_s + pause_s
                 yield pause_s / shared.config.tick_s
-            answer = yield SimPut(b"data/" + prefix, b"%d %d" % (token, number), (key, token))
+            answer = yield SimPut(b"data/" + prefix, b"%d %d" % (token, number), guard=(key, token))
             if answer is None or answer.result is RefusalCode.GUARD_FAILED or not shared.active:
                 return
             yield random.uniform(0, 10)
 
     def _keep_alive(self, lease: _ClientLease) -> Program:
-        """Renew a lease after each third of its TTL, except while its client is paused."""
+        """Renew a lease at intervals of a third of its TTL, except while its client is paused."""
         shared, cluster = self._shared, self._shared.cluster
         while True:
             yield lease.ttl_ms / 1000 / 3 / shared.config.tick_s

@@ -1,7 +1,7 @@
 """Simulated time: one queue of events for the whole cluster, and a clock for each node.
 
-Time is a whole number of *units*. A node's clock ticks every `TICK` units, unless it runs fast or slow. Events with the
-same time run in the order in which they were scheduled, so a run depends only on its seed.
+Time is a whole number of *units*. A node's clock ticks every `TICK` units, unless it runs fast or slow.
+Events with the same time run in the order in which they were scheduled, so a run depends only on its seed.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ class Scheduler:
     """The queue of events."""
 
     def __init__(self) -> None:
-        self.now = 0  # in units, see `TICK`
+        self.now = 0  # in units
         self.events = 0
         """Number of events that have run."""
         self._queue: list[tuple[int, int, Callable[[], None]]] = []  # a heap of (time, sequence number, event)

@@ -3,11 +3,15 @@
 `SimConfig.draw` derives a run's configuration from its seed. Each component has its own random generator. Adding a
 random choice to one component therefore does not change the random numbers of the others.
 
-The *model* is a minimal reference implementation of the state machine, whose answers count as correct. `node.store` is
-the id of a node's disk. `node.post(callback)` runs a callback as an event on that node. Violation ids such as K1
-refer to docs/invariants.md.
+Terms used here:
 
-The scheduler has its own unit of time. One Raft tick lasts `TICK` of these units.
+- The *model* is a minimal reference implementation of the state machine. Its answers count as correct.
+- A *store* is the identity of a node's disk. The conf state (the membership) records the store of each voter.
+- *Coordination* means sessions, leases and locks. A *session* lets the cluster deduplicate a client's retries.
+- A *turn* is one round of a node's I/O: it writes to disk, sends messages and applies entries.
+- Violation ids such as K1 refer to docs/invariants.md.
+
+The scheduler counts time in its own units, which are finer than Raft ticks.
 """
 
 from __future__ import annotations
@@ -59,9 +63,9 @@ class SimConfig:
     """Average time between two bursts of reads and writes."""
     keys: int
     """Number of keys that the reads and writes use."""
-    founded: bool
-    """Whether the cluster starts with *founders*, a fixed majority of its initial members. The founders commit an entry
-    that records each voter's disk. Older versions of raftkv had no founders."""
+    has_founders: bool
+    """Whether the cluster starts with *founders*, a fixed majority of its initial members. The founders bootstrap the
+    cluster by committing an entry that records each voter's disk. False simulates an older version of raftkv."""
     coordination: CoordinationConfig | None = None
     """Clients with sessions, leases and locks; None for a run without them."""
 
@@ -79,21 +83,24 @@ class SimConfig:
             election_ticks=10,
             disk_stall_ticks=10,
             pre_vote=random.random() < 0.9,
-            evidence_rank_ticks=random.choice((0, 1)),
+            evidence_rank_ticks=random.choice((0, 1)),  # delay between the voters' campaigns after a leader crash
             append_bytes_max=random.choice((100, 1000, 1 << 20)),
             inflight_appends_max=random.choice((1, 4, 256)),
             inflight_bytes_max=random.choice((200, 1 << 20)),
             uncommitted_bytes_max=random.choice((500, 1 << 20)),
             committed_bytes_max=random.choice((1, 300, 1 << 20)),
             cache_bytes_max=random.choice((0, 500, 1 << 20)),
-            read_rounds_max=random.choice((1, 4)),
-            # Use a separate generator, because an extra draw from `random` would change all choices below.
+            read_rounds_max=random.choice((1, 4)),  # concurrent heartbeat rounds that confirm reads
+            # Entries up to this size go to a bare majority first. This setting has its own generator, because an
+            # extra draw from `random` would change all choices below.
             thrifty_bytes_max=Random(f"{seed}/thrift").choice((0, 100, 4096)),
             read_retry_ticks=5,
             founding_ticks=30,  # how long the first leader waits for missing members
+            # How many entries pass before the leader again records each voter's last index in the conf state.
             record_entries=Random(f"{seed}/record").choice((5, 50, 10_000)),
         )
-        driver_random = Random(f"{seed}/driver")  # half of the seeds disable batched applies and synchronous writes
+        # Half of the seeds choose (0, 0.0), which disables batched applies and synchronous writes.
+        driver_random = Random(f"{seed}/driver")
         unapplied_bytes_max, shortcut_chance = driver_random.choice(
             ((0, 0.0), (0, 0.0), (1 << 20, 0.2), (1 << 20, 0.9))
         )
@@ -104,9 +111,10 @@ class SimConfig:
             read_retry_ticks=20,
             batch_commands_min=random.choice((1, 1, 5, 256)),
             entry_bytes_max=random.choice((1, 200, 1 << 20)),
-            shares_turns=random.random() < 0.7,  # whether a node handles several events before doing their I/O
+            merges_turns=random.random() < 0.7,
             unapplied_bytes_max=unapplied_bytes_max,
             shortcut_chance=shortcut_chance,  # how often a node writes synchronously, or postpones remaining work
+            # How often a leader broadcasts its commit index without waiting for the next heartbeat.
             commit_notice_chance=Random(f"{seed}/telling").choice((0.0, 0.5, 1.0)),
         )
         faults = FaultMix.draw(random)
@@ -119,14 +127,14 @@ class SimConfig:
             faults=faults,
             call_interval_ticks=random.choice((1.0, 3.0, 10.0)),
             keys=random.choice((1, 3, 8)),
-            founded=random.random() < 0.8,
+            has_founders=random.random() < 0.8,
         )
         if coordination:
             config.coordination = CoordinationConfig.draw(random)
             config.options.tick_s = config.coordination.tick_s
             if raft.pre_vote and random.random() < 0.5:
-                # Leases must stay safe even without check-quorum, when a deposed leader is slower to step down.
-                # Such runs need pre-vote, or removed nodes would disrupt the cluster forever.
+                # Without check-quorum, a deposed leader is slower to step down. Leases must stay safe even then.
+                # These runs need pre-vote, because removed nodes would otherwise disrupt the cluster forever.
                 options.raft = replace(raft, check_quorum=False)
             config.call_interval_ticks = 30.0  # plain reads and writes are less important in such a run
             config.faults.interval_ticks *= 2  # leave enough time between faults to take a lock
@@ -154,7 +162,7 @@ class SimCluster:
         self._tracing = trace
         voters = tuple(range(1, config.nodes + 1))
         founding_conf = ConfState(voters, founders=voters[: quorum_size(len(voters))])
-        conf = founding_conf if config.founded else ConfState(voters)
+        conf = founding_conf if config.has_founders else ConfState(voters)
         self.invariants = Invariants(conf)
         self.model = CoordinationModel()
         self.coordination_checker = CoordinationChecker()
@@ -167,12 +175,14 @@ class SimCluster:
             rate = factor if clock_random.random() < 0.5 else 1 / factor
             node_random = Random(f"{seed}/node/{node_id}")
             # A spare node learns who the members are when it is added.
-            initial_conf = conf if node_id in voters else ConfState(())
-            node = SimNode(node_id, initial_conf, config.options, self.scheduler, node_random, self, rate)
+            initial_conf = conf if node_id in voters else ConfState(voters=())
+            node = SimNode(
+                node_id, initial_conf, config.options, self.scheduler, node_random, host=self, clock_rate=rate
+            )
             if node_id in voters:
-                node.conf = founding_conf  # the initial conf state to use if the node's disk is wiped
+                node.initial_conf = founding_conf  # used if the node's disk is wiped
             self.nodes[node_id] = node
-        self.network = Network(self.scheduler, Random(f"{seed}/network"), node_ids, self)
+        self.network = Network(self.scheduler, Random(f"{seed}/network"), node_ids, host=self)
         self.network.conditions = config.faults.conditions
         self.faults = Faults(self, Random(f"{seed}/faults"), config.faults)
         self.workload = Workload(self, Random(f"{seed}/workload"), config.call_interval_ticks, config.keys)
@@ -223,9 +233,10 @@ class SimCluster:
     def leader(self) -> NodeId:
         """Return the leader with the highest term, or 0 if there is no leader."""
         leaders = [(node.raft.term, node.id) for node in self.nodes.values() if node.up and leads(node)]
-        return max(leaders)[1] if leaders else 0
+        _, leader_id = max(leaders, default=(0, 0))
+        return leader_id
 
-    def members(self) -> list[SimNode]:
+    def stable_members(self) -> list[SimNode]:
         """Return the members according to the leader, or [] if there is no leader or the membership is changing."""
         leader = self.leader()
         if not leader:
@@ -242,7 +253,7 @@ class SimCluster:
         )
         return [] if is_changing else [self.nodes[member] for member in raft.conf.members()]
 
-    def note(self, text: str) -> None:
+    def add_to_trace(self, text: str) -> None:
         """Add a line to the trace."""
         if self._tracing:
             self.trace.append(f"{self.now_ticks:9.2f} {text}")
@@ -253,7 +264,7 @@ class SimCluster:
         """Start or restart a node."""
         node = self.nodes[node_id]
         node.start()
-        self.note(f"{node_id} starts, {describe_node(node)}")
+        self.add_to_trace(f"{node_id} starts, {describe_node(node)}")
         self.invariants.started(node)
         self.invariants.applied(node)
         self.network.node_up(node_id)
@@ -261,7 +272,7 @@ class SimCluster:
 
     def crash_node(self, node_id: NodeId) -> None:
         """Cut the power of a node."""
-        self.note(f"{node_id} crashes")
+        self.add_to_trace(f"{node_id} crashes")
         self.nodes[node_id].crash()
         self.network.node_down(node_id)
         self.faults.node_crashed(node_id)
@@ -270,7 +281,7 @@ class SimCluster:
 
     def send(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
         if self._tracing:
-            self.note(f"{node.id} -> {receiver}  {describe_any_message(message)}")
+            self.add_to_trace(f"{node.id} -> {receiver}  {describe_any_message(message)}")
         if not isinstance(message, LeaseRequest | LeaseReply):  # lease messages say nothing about the log
             self.invariants.sending(node, receiver, message)
         self.transmit(node, receiver, message)
@@ -280,16 +291,15 @@ class SimCluster:
         self.network.send(node.id, receiver, message, node.store)
 
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
-        self.note(f"{node.id} -> {receiver}  snapshot {meta.term}/{meta.index} begins")
+        self.add_to_trace(f"{node.id} -> {receiver}  snapshot {meta.term}/{meta.index} begins")
         term, receiver_node = node.raft.term, self.nodes[receiver]
-        # A node's `generation` counts its starts, so a changed value means that the node has restarted.
-        generation, receiver_generation = node.generation, receiver_node.generation
+        sender_start_count, receiver_start_count = node.start_count, receiver_node.start_count
 
         def is_sender_alive() -> bool:
-            return node.up and node.generation == generation
+            return node.up and node.start_count == sender_start_count
 
         def is_receiver_alive() -> bool:
-            return receiver_node.up and receiver_node.generation == receiver_generation
+            return receiver_node.up and receiver_node.start_count == receiver_start_count
 
         def is_connected() -> bool:
             return (node.id, receiver) not in self.network.cut and is_sender_alive() and is_receiver_alive()
@@ -297,47 +307,48 @@ class SimCluster:
         def on_transfer_done() -> None:
             # Even between connected nodes, 10% of transfers fail.
             if not is_connected() or self._random.random() >= 0.9:
-                report(False)
+                report(ok=False)
             elif conditions.snapshot_ticks > SNAPSHOT_TICKS:  # in runs with slow transfers, installing is slow too
                 self.scheduler.after(self._random.randint(0, max_delay), install)
             else:
                 install()
 
         def install() -> None:
-            # The receiver has the whole snapshot. Since the transfer began, the sender may have crashed, and leadership
-            # may have changed.
+            # The receiver has the whole snapshot, so it installs the snapshot even if the sender has crashed or
+            # leadership has changed in the meantime.
             if is_receiver_alive():
-                receiver_node.post(
+                receiver_node.post_event(
                     lambda: receiver_node.receive_snapshot(node.id, max(term, receiver_node.raft.term), meta, state)
                 )
-            report(is_connected())
+            report(ok=is_connected())
 
         def report(ok: bool) -> None:
             def notify_sender() -> None:
-                if node.generation == generation:
-                    node.post(lambda: node.raft.snapshot_sent(receiver, meta.index, ok))
+                if node.start_count == sender_start_count:
+                    node.post_event(lambda: node.raft.snapshot_sent(receiver, meta.index, ok))
 
-            if node.generation == generation:
+            if node.start_count == sender_start_count:
                 self.scheduler.after(self._random.randint(0, 2 * TICK), notify_sender)
 
         conditions = self.network.conditions
         max_delay = conditions.snapshot_ticks * TICK
         self.scheduler.after(self._random.randint(1, max_delay), on_transfer_done)
 
-    def persisting(self, node: SimNode, persist: Persist) -> None:
+    def before_persist(self, node: SimNode, persist: Persist) -> None:
         """Check a disk write that the node is about to start."""
         if self._tracing:
             entries = f"{persist.entries[0].index}..{persist.entries[-1].index}" if persist.entries else "no entries"
             install = f" install {persist.install.index}" if persist.install else ""
-            self.note(f"{node.id} persist #{persist.number} {persist.hard_state} {entries}{install}")
+            self.add_to_trace(f"{node.id} persist #{persist.number} {persist.hard_state} {entries}{install}")
         self.invariants.persisting(node, persist)
 
     def check_commit(self, node: SimNode) -> None:
         self.invariants.check_commit(node)
 
-    def applying(self, node: SimNode, apply: Apply) -> None:
+    def before_apply(self, node: SimNode, apply: Apply) -> None:
         """Check an entry that the node is about to apply, and record the model's answers to its commands."""
-        if not self.invariants.applying(node, apply.entry):  # another node applied this entry first
+        is_first_to_apply = self.invariants.applying(node, apply.entry)
+        if not is_first_to_apply:
             return
         entry, expected = apply.entry, list[_ExpectedAnswer]()
         for group in apply.groups:  # a group holds the commands from the clients of one node
@@ -346,8 +357,9 @@ class SimCluster:
                 session_alive = True
                 if operation is None:  # an internal command of the leader
                     answer = self.model.apply_leader_command(kind, payload, entry.term)
-                    stale_suffix = " of another term" if answer.result is not None else ""
-                    self.coordination_checker.count(f"{CommandKind(kind).name.lower()}{stale_suffix}")
+                    is_stale = answer.result is not None  # rejected, because it was proposed in another term
+                    stale_suffix = " of another term" if is_stale else ""
+                    self.coordination_checker.count_event(f"{CommandKind(kind).name.lower()}{stale_suffix}")
                 else:
                     if isinstance(operation.request, SessionCall):
                         session_alive = operation.request.session in self.model.sessions
@@ -358,10 +370,10 @@ class SimCluster:
         self._expected_answers[entry.index] = expected
         ended_leases, self.model.ended = self.model.ended, []
         for lease, expired in ended_leases:
-            self.note(f"lease    {lease} {'expires' if expired else 'is revoked'} in entry {entry.index}")
+            self.add_to_trace(f"lease    {lease} {'expires' if expired else 'is revoked'} in entry {entry.index}")
             self.coordination_checker.lease_ended(lease, expired, self.now_s)
 
-    def executed(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
+    def check_results(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
         """Compare the node's results for an entry with the model's answers."""
         expected = self._expected_answers.pop(apply.entry.index, None)
         if not expected:
@@ -376,52 +388,53 @@ class SimCluster:
                     "K1", f"the model answers {expected_answer}, but node {node.id} answers {answer}: {description}"
                 )
 
-    def applied(self, node: SimNode) -> None:
+    def after_apply(self, node: SimNode) -> None:
         self.invariants.applied(node)
 
-    def effects_done(self, node: SimNode) -> None:
+    def after_effects(self, node: SimNode) -> None:
         self.invariants.effects_done(node)
         self._effects_count += 1
         if self._effects_count % 16 == 0 and leads(node):
             self.invariants.check_progress(node)  # the leader must not overestimate its followers' logs
 
-    def returned(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
+    def deliver_outcome(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
         """Deliver an operation's outcome to its client."""
         if operation.outcome is Outcome.UNKNOWN:
-            return  # its deadline has passed, so the client no longer waits
+            return  # the operation has already timed out, so the client no longer waits
         if operation.kind is OperationKind.RENEW:  # lease renewals are not part of the history
             operation.outcome, operation.answer = outcome, answer
         else:
-            if operation.index > self.invariants.committed_max:
+            if operation.entry_index > self.invariants.highest_commit_index:
                 raise InvariantViolation(
-                    "D1", f"answered before a leader committed its entry {operation.index}: {operation}"
+                    "D1", f"answered before a leader committed its entry {operation.entry_index}: {operation}"
                 )
             self.history.returned(operation, outcome, answer)
             self.workload.remember_version(operation)
-        self.note(f"client   {operation}")
+        self.add_to_trace(f"client   {operation}")
         if operation.on_return is not None:
             on_return = operation.on_return
             # Defer the callback until the node has finished its current work.
             self.scheduler.after(0, lambda: on_return(operation))
 
-    def called(self, operation: SimOperation) -> None:
+    def record_call(self, operation: SimOperation) -> None:
         """Record that a client has sent an operation to a node."""
         if operation.kind is not OperationKind.RENEW:
             if operation.kind not in READS:
-                self._operation_of_payload[operations.encode_command(operation)[1]] = operation
+                _, payload = operations.encode_command(operation)
+                self._operation_of_payload[payload] = operation
             self.history.called(operation)
-        self.note(f"client   {operation}")
+        self.add_to_trace(f"client   {operation}")
 
-    def raft_event(self, node: SimNode, event: RaftEvent) -> None:
-        self.note(f"{node.id} event   {describe_event(event)}")
-        if event.kind == "store_lost":
+    def on_raft_event(self, node: SimNode, event: RaftEvent) -> None:
+        self.add_to_trace(f"{node.id} event   {describe_event(event)}")
+        if event.kind == "store_lost":  # `event.by` is the node that is said to have lost entries
             raise InvariantViolation(
                 "D8", f"node {node.id} wrongly reports that node {event.by} has lost entries: {event.detail}"
             )
         if event.kind == "leader_doubted":  # Raft asks the node to check whether its leader is still running
             self.refused(node.id, node.raft.leader)
 
-    def power_cut(self, node: SimNode) -> None:
+    def on_power_cut(self, node: SimNode) -> None:
         self.crash_node(node.id)
 
     # The `NetworkHost` interface: callbacks from the network.
@@ -431,29 +444,29 @@ class SimCluster:
 
     def arrived(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
         node = self.nodes[receiver]
-        node.post(lambda: node.receive(sender, message, store))
+        node.post_event(lambda: node.receive(sender, message, store))
 
     def connected(self, node: NodeId, peer: NodeId) -> None:
-        self.note(f"{node} connected to {peer}")
+        self.add_to_trace(f"{node} connected to {peer}")
         dialer, peer_node = self.nodes[node], self.nodes[peer]
         raft, store = dialer.raft, dialer.store
         term, last_index, knows_no_members = raft.term, raft.log.durable, not raft.conf.members()
-        # `node` expects `peer` to have this disk, and a log that reaches this index.
-        expected_store, expected_last = raft.expected_store(peer)
+        # According to the conf state of `node`, `peer` has this disk, and its log reaches at least this index.
+        expected_store, expected_last_index = raft.expected_store(peer)
 
         def accept() -> None:
-            if expected_store == peer_node.store.id and expected_last > peer_node.raft.log.durable:
+            if expected_store == peer_node.store.id and expected_last_index > peer_node.raft.log.durable:
                 raise InvariantViolation(
-                    "D8", f"node {node} wrongly expects entry {expected_last} on the intact disk of {peer}"
+                    "D8", f"node {node} wrongly expects entry {expected_last_index} on the intact disk of {peer}"
                 )
             peer_node.raft.peer_connected(node, store, term, last_index, blank=knows_no_members)
 
-        peer_node.post(accept)
-        dialer.post(lambda: dialer.connected(peer))
+        peer_node.post_event(accept)
+        dialer.post_event(lambda: dialer.connected(peer))
 
     def broken(self, node: NodeId, peer: NodeId) -> None:
         """Notify `node` that its connection with `peer` has broken."""
-        self.nodes[node].post(lambda: self.nodes[node].replica.disconnected(peer))
+        self.nodes[node].post_event(lambda: self.nodes[node].replica.disconnected(peer))
         self.refused(node, peer)
 
     def refused(self, node: NodeId, peer: NodeId) -> None:
@@ -461,13 +474,13 @@ class SimCluster:
         observer, network = self.nodes[node], self.network
         if peer == 0 or not observer.up or peer != observer.raft.leader:
             return
-        # A `firewalled` node refuses new connections although it is running.
+        # A running peer looks dead only if its firewall refuses new connections and no connection is still open.
         if self.nodes[peer].up and (peer not in network.firewalled or network.is_connected(node, peer)):
             return
-        # `evidence` is the probability that a refused connection convinces the node.
         if self._random.random() < self.config.faults.evidence:
             delay = self._random.randint(1, TICK)  # sometimes long enough for the peer to come back
-            self.scheduler.after(delay, lambda: observer.post(lambda: observer.replica.gone(peer)))
+            # Tell the node that its leader's process is dead.
+            self.scheduler.after(delay, lambda: observer.post_event(lambda: observer.replica.gone(peer)))
 
 
 def leads(node: SimNode) -> bool:
@@ -489,6 +502,7 @@ def describe_any_message(message: NodeMessage) -> str:
     """Return a one-line description of a message, for the trace."""
     if isinstance(message, Forward):  # client commands that a node passes on to the leader
         numbers = ", ".join(str(command.seq) for command in message.commands)
+        # `incarnation` is a random number that identifies one start of the sender's process.
         return f"Forward term={message.term} incarnation={message.incarnation & 0xFFFF:x} [{numbers}]"
     if isinstance(message, LeaseRequest | LeaseReply):
         return str(message)

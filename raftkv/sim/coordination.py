@@ -3,11 +3,14 @@
 `CoordinationModel` computes the correct answer to each command in the log. It shares no code with the state machine.
 
 `CoordinationChecker` checks that clients receive the state machine's answers. It also checks the lifetimes of leases
-and locks. It uses the simulator's clock (*true simulated time*), not the clock of a node or client.
+and locks. For that, it uses the simulator's clock (*true simulated time*), which does not drift as a node's clock does.
 
 A *session* deduplicates retried calls by caching their answers. A *guarded write* carries a lock's key and fencing
-token, and must fail if that lock is no longer held. An `Answer` holds the `revision` from a response's header, and the
-rest of the response as `result`.
+token, and must fail if that lock is no longer held.
+
+An `Answer` is a (revision, result) pair. The result is the response's payload, a `RefusalCode` if the command was
+rejected, or None if there is no payload. For a lock key, the result is True if the key was created or deleted as
+requested. Otherwise it is the key's current item.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, SessionExpire
-from raftkv.sim.history import Answer, InvariantViolation, Model, OperationKind, SimOperation
+from raftkv.sim.history import Answer, InvariantViolation, OperationKind, ReferenceModel, SimOperation
 from raftkv.sim.requests import (
     CloseSession,
     CreateLockKey,
@@ -31,7 +34,7 @@ from raftkv.sim.requests import (
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import RefusalCode
 
-UNSTORED_REFUSALS = (RefusalCode.SESSION_EXPIRED, RefusalCode.STALE_SEQUENCE, RefusalCode.SESSION_FULL)
+UNCACHED_REFUSALS = (RefusalCode.SESSION_EXPIRED, RefusalCode.STALE_SEQUENCE, RefusalCode.SESSION_FULL)
 """Sessions do not cache these errors, so a retry may get a different answer."""
 _SESSION_BITS = 20  # session id = (index of the opening entry << _SESSION_BITS) | counter within that entry
 _ANSWERS_MAX = 64  # how many answers a session stores
@@ -43,13 +46,13 @@ class _ModelSession:
     answers: dict[int, Answer] = field(default_factory=dict)  # by sequence number
 
 
-class CoordinationModel(Model):
+class CoordinationModel(ReferenceModel):
     """A minimal reference implementation of the key space, leases and sessions."""
 
     def __init__(self) -> None:
         super().__init__()
         self.leases: dict[int, dict[bytes, None]] = {}
-        """The keys of each lease."""
+        """Lease id -> the keys attached to that lease. The inner dict serves as an ordered set."""
         self.sessions: dict[int, _ModelSession] = {}
         self.ended: list[tuple[int, bool]] = []
         """(lease id, expired) for each removed lease; `expired` is False if it was revoked. The simulated cluster
@@ -64,11 +67,12 @@ class CoordinationModel(Model):
         if isinstance(request, SessionCall):
             return self._execute_call(request)
         if isinstance(request, OpenSession):
-            number = self._last_opened_sessions[1] if self._last_opened_sessions[0] == index else 0
+            previous_index, previous_count = self._last_opened_sessions
+            number = previous_count if previous_index == index else 0
             self._last_opened_sessions = (index, number + 1)
             session = index << _SESSION_BITS | number
             self.sessions[session] = _ModelSession()
-            return Answer(0, (session, request.ttl_ms))
+            return Answer(revision=0, result=(session, request.ttl_ms))
         assert isinstance(request, CloseSession), f"{request} is not a log command"
         self.sessions.pop(request.session, None)
         return Answer(self.revision, None)
@@ -91,6 +95,7 @@ class CoordinationModel(Model):
                     self.sessions.pop(session, None)
         else:
             assert kind == CommandKind.LEASE_CHECKPOINT, f"unexpected kind {kind} for a leader's internal command"
+            # A checkpoint saves the remaining TTLs of leases. The model does not track time, so it changes nothing.
             command = LeaseCheckpoints.FromString(payload)
         return Answer(self.revision, None if command.proposer_term == term else RefusalCode.STALE_TERM)
 
@@ -187,7 +192,7 @@ class CoordinationChecker:
         self.counts: dict[str, int] = {}
         """How often each kind of event has happened. The report prints these counts to show what the run has tested."""
 
-    def count(self, event: str) -> None:
+    def count_event(self, event: str) -> None:
         """Count an event."""
         self.counts[event] = self.counts.get(event, 0) + 1
 
@@ -206,13 +211,13 @@ class CoordinationChecker:
         if not alive and refusal is not RefusalCode.SESSION_EXPIRED:
             raise InvariantViolation("X3", f"the session of {request} has ended, but the answer was {answer}")
         if refusal is not None:
-            self.count(f"calls {refusal.name.lower()}")
-            if refusal in UNSTORED_REFUSALS:
+            self.count_event(f"calls {refusal.name.lower()}")
+            if refusal in UNCACHED_REFUSALS:
                 return
         call_id = (request.session, request.seq)
         first_answer = self._answers.get(call_id)
         if first_answer is not None:
-            self.count("calls repeated")
+            self.count_event("calls repeated")
             if first_answer.revision != answer.revision:
                 raise InvariantViolation(
                     "X1", f"{request} was executed at revision {first_answer.revision}, and then again with {answer}"
@@ -230,11 +235,12 @@ class CoordinationChecker:
                     "X1", f"{request} created revision {answer.revision}, but so did call {creator}"
                 )
             if isinstance(mutation, SimPut) and mutation.guard is not None:
-                self._check_guarded_write(mutation, mutation.guard[1])
+                _, token = mutation.guard
+                self._check_guarded_write(mutation, token)
 
     def _check_guarded_write(self, mutation: SimPut, token: int) -> None:
         """Check that no lock holder with a newer token wrote the key before this guarded write (L7)."""
-        self.count("guarded writes")
+        self.count_event("guarded writes")
         previous_token = self._write_tokens.get(mutation.key, 0)
         if token < previous_token:
             raise InvariantViolation("L7", f"{mutation} comes after a write with the newer token {previous_token}")
@@ -252,7 +258,7 @@ class CoordinationChecker:
 
     def granted(self, lease: int, sent_s: float, ttl_s: float) -> None:
         """Record an acknowledged lease grant, whose first attempt was sent at `sent_s`."""
-        self.count("leases granted")
+        self.count_event("leases granted")
         self._record_guarantee(lease, sent_s + ttl_s)
 
     def renewed(self, lease: int, sent_s: float, remaining_s: float, now_s: float) -> None:
@@ -263,13 +269,13 @@ class CoordinationChecker:
                 raise InvariantViolation(
                     "L5", f"lease {lease:x} was not found at {now_s:.3f}, but is valid until {valid_until_s:.3f}"
                 )
-            self.count("renewals refused")
+            self.count_event("renewals refused")
             return
         if lease_end is not None and lease_end.time_s < sent_s:
             raise InvariantViolation(
                 "L3", f"lease {lease:x} ended at {lease_end.time_s:.3f}; a renewal sent at {sent_s:.3f} succeeded"
             )
-        self.count("renewals")
+        self.count_event("renewals")
         self._record_guarantee(lease, sent_s + remaining_s)
 
     def _record_guarantee(self, lease: int, until_s: float) -> None:
@@ -278,8 +284,8 @@ class CoordinationChecker:
         self._check_not_early(lease)
 
     def lease_ended(self, lease: int, expired: bool, now_s: float) -> None:
-        """Record that a lease's expiry or revocation was applied for the first time on any node."""
-        self.count("leases expired" if expired else "leases revoked")
+        """Record that a lease has expired or was revoked. Call this when the first node applies that command."""
+        self.count_event("leases expired" if expired else "leases revoked")
         self._lease_ends[lease] = _LeaseEnd(now_s, expired)
         self._check_not_early(lease)
 
@@ -300,8 +306,8 @@ class CoordinationChecker:
             other for other in self._held_locks.get(name, ()) if other is not lock and other.deadline_s > now_s
         ]
         self._held_locks[name] = [*other_holders, lock]
-        if not lock.deadline_s:
-            self.count("locks taken")
+        if not lock.deadline_s:  # the client has just acquired the lock
+            self.count_event("locks taken")
             if lock.token <= self._holder_tokens.get(name, 0):
                 raise InvariantViolation(
                     "L1", f"{lock} was taken after a holder with token {self._holder_tokens[name]}"

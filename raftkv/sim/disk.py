@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from random import Random
 
 from raftkv.raft.types import Compacted, ConfState, Entry, HardState, Index, SnapshotMeta, Term
-from raftkv.sim.clock import TICK, Scheduler  # `TICK` is the number of scheduler time units per tick
+from raftkv.sim.clock import TICK, Scheduler
 from raftkv.state.store import MemoryStore
 
 
@@ -22,10 +22,10 @@ class SimLog:
     """A log in memory. It has the methods of `raftkv.storage.LogStore`, with the same assertions."""
 
     def __init__(self, conf: ConfState) -> None:
-        self.hard_state = HardState(0, 0, 0)
+        self.hard_state = HardState(term=0, vote=0, commit=0)
         self.state_name = "state-1"
-        """The name of the on-disk state that belongs to this log. Installing a snapshot switches to a new name."""
-        self._meta = SnapshotMeta(0, 0, conf)  # the end of the compacted prefix
+        """The name of the state that belongs to this log. Each received snapshot is stored under a new name."""
+        self._meta = SnapshotMeta(index=0, term=0, conf=conf)  # the end of the compacted prefix
         self._entries: list[Entry] = []
 
     def copy(self) -> SimLog:
@@ -118,10 +118,10 @@ class SimLog:
         assert meta.term == self.term(meta.index), f"cannot compact to {meta.index}: the entry has a different term"
         del self._entries[: meta.index - self._meta.index]
         self._meta = meta
-        self._raise_commit(meta.index)
+        self._advance_commit(meta.index)
 
     def install(self, meta: SnapshotMeta, hard_state: HardState | None, state_name: str) -> None:
-        """Install a received snapshot: `state_name` is now the current state. The log begins after `meta.index`."""
+        """Switch to the received snapshot stored under `state_name`. The log then begins after `meta.index`."""
         assert meta.index >= self._meta.index, f"snapshot {meta.index} is behind the compacted index {self._meta.index}"
         keeps_later_entries = meta.index <= self.last_index() and self.term(meta.index) == meta.term
         assert keeps_later_entries or meta.index >= self.hard_state.commit, f"snapshot {meta.index} contradicts the log"
@@ -137,7 +137,7 @@ class SimLog:
         commit = min(max(self.hard_state.commit, meta.index), self.last_index())
         self.hard_state = HardState(self.hard_state.term, self.hard_state.vote, commit)
 
-    def _raise_commit(self, index: Index) -> None:
+    def _advance_commit(self, index: Index) -> None:
         hard_state = self.hard_state
         self.hard_state = HardState(hard_state.term, hard_state.vote, max(hard_state.commit, index))
 
@@ -173,8 +173,8 @@ class SimDisk:
         """The log with only the synced writes, which are guaranteed to survive a crash."""
         self._unsynced: list[Write] = []  # writes that are complete but not synced
         self._queue: list[Write] = []  # writes that are not complete
-        self._generation = 0  # number of crashes; writes from before the last crash do not complete
-        self._busy = False  # whether the completion of some queued writes is scheduled
+        self._crash_count = 0  # used to ignore completions that were scheduled before a crash
+        self._completion_scheduled = False
         self.delay_ticks = 0.1
         """Average duration of a write."""
         self.stalled = False
@@ -206,8 +206,8 @@ class SimDisk:
 
     def crash(self) -> None:
         """Lose power. All synced writes survive, as does a random prefix of the unsynced writes."""
-        self._generation += 1
-        self._busy = False
+        self._crash_count += 1
+        self._completion_scheduled = False
         unsynced_writes = self._unsynced + self._queue
         surviving_count = self._random.choice(
             (0, 0, len(unsynced_writes), self._random.randint(0, len(unsynced_writes)))
@@ -220,19 +220,19 @@ class SimDisk:
 
     def _schedule_completion(self) -> None:
         """Schedule the completion of the next writes, unless it is already scheduled or the disk is stalled."""
-        if self._queue and not self._busy and not self.stalled:
-            self._busy = True
-            generation, count = self._generation, self._random.randint(1, len(self._queue))
+        if self._queue and not self._completion_scheduled and not self.stalled:
+            self._completion_scheduled = True
+            crash_count, write_count = self._crash_count, self._random.randint(1, len(self._queue))
             delay = int(self._random.expovariate(1 / (self.delay_ticks * TICK)))
-            self._scheduler.after(delay, lambda: self._complete(generation, count))
+            self._scheduler.after(delay, lambda: self._complete(crash_count, write_count))
 
-    def _complete(self, generation: int, count: int) -> None:
-        if generation != self._generation:
+    def _complete(self, crash_count: int, write_count: int) -> None:
+        if crash_count != self._crash_count:
             return
-        self._busy = False
+        self._completion_scheduled = False
         if self.stalled:
             return
-        group, self._queue = self._queue[:count], self._queue[count:]
+        group, self._queue = self._queue[:write_count], self._queue[write_count:]
         for write in group:
             write.change(self.visible)
         self._unsynced.extend(group)
@@ -241,7 +241,7 @@ class SimDisk:
                 write.change(self.durable)
             self._unsynced.clear()
         for write in group:
-            if generation == self._generation:  # a callback may crash the node
+            if crash_count == self._crash_count:  # a callback may crash the node
                 write.on_complete()
         self._schedule_completion()
 
@@ -265,7 +265,7 @@ class SimState:
             del self._unsynced[: -self.COPIES_MAX]
 
     def begin_sync(self) -> MemoryStore:
-        """Begin a sync. Returns a copy of the current state, to be passed to `synced` when the sync is complete."""
+        """Begin a sync. Return a copy of the state, to be passed to `synced` when the sync is complete."""
         return self.store.copy()
 
     def synced(self, store: MemoryStore) -> None:

@@ -4,7 +4,8 @@ Each run enables a random subset of the fault kinds, at random rates (swarm test
 run, the cluster would seldom get far enough for a rare fault to matter.
 
 A *store* is the identity of a disk. The conf state (the membership) lists the store of each voter, and a listed disk is
-*on record*. Votes and acknowledgements from other disks do not count, except as described in `raftkv.raft.stores`.
+*on record*. If a voter runs on any other disk, its votes and acknowledgements normally do not count, because that disk
+may lack earlier votes and entries. `raftkv.raft.stores` describes the exceptions.
 
 A new cluster is *formed* by its first conf change. Until then, every election and every commit needs all *founders*,
 a fixed majority of the initial members.
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
-from raftkv.sim.clock import TICK  # the length of a Raft tick in the scheduler's time units
+from raftkv.sim.clock import TICK
 from raftkv.sim.network import Link, NetworkConditions  # a `Link` is a (sender, receiver) pair
 
 if TYPE_CHECKING:
@@ -47,13 +48,13 @@ class FaultMix:
     stalled_disk: float = 0.0
     """A disk completes no writes for some time."""
     break_stream: float = 0.0
-    """The stream from one node to another breaks: see `raftkv.sim.network`."""
+    """The stream (a one-way connection) from one node to another breaks, and may lose its undelivered messages."""
     transfer: float = 0.0
     """The leader is asked to transfer its leadership."""
     campaign: float = 0.0
     """A node campaigns although its election timeout has not expired."""
     false_evidence: float = 0.0
-    """A node is falsely notified that the leader's process is dead."""
+    """A node gets false evidence of a crash: it is told that the leader's process is dead."""
     membership: float = 0.0
     """The leader is asked to add, demote or remove some nodes."""
     lost_disk: float = 0.0
@@ -78,7 +79,7 @@ class FaultMix:
     clock_spread: float = 0.0
     """Each node's clock runs at a rate between 1 / (1 + clock_spread) and 1 + clock_spread."""
     evidence: float = 1.0
-    """The fraction of refused connections that a node treats as proof that the leader's process is dead."""
+    """The probability that a node concludes from a refused connection that its leader's process is dead."""
 
     @classmethod
     def draw(cls, random: Random) -> FaultMix:
@@ -101,7 +102,7 @@ class FaultMix:
     def draw_newer_kinds(self, random: Random) -> None:
         """Choose random rates for `_NEWER_KINDS`, the fault kinds that were added to the simulator later.
 
-        Do not share `random` with `draw`. Sharing would change the runs of all existing seeds.
+        Do not pass the generator that `draw` uses. The extra draws would change the runs of all existing seeds.
         """
         self._draw_kinds(_NEWER_KINDS, random)
 
@@ -131,7 +132,7 @@ class Faults:
         self._kinds = [item.name for item in fields(mix) if item.name not in _SETTINGS and getattr(mix, item.name)]
         self._weights = [getattr(mix, kind) for kind in self._kinds]
         self._images: dict[NodeId, list[DiskImage]] = {}  # copies of data directories, taken while the node was down
-        self._founding_losses = 0  # how many disks were replaced before the cluster was formed
+        self._disks_lost_before_forming = 0  # how many disks were replaced before the cluster was formed
         self._absent_nodes: set[NodeId] = set()  # nodes that stay down until `_restart_minority`
 
     def start(self) -> None:
@@ -164,7 +165,7 @@ class Faults:
     def _readmit_all(self) -> None:
         """Have the leader accept the new disks of its members, one after another, as an operator would."""
         self._readmission()
-        if not self._cluster.members():  # there is no leader, or the membership is changing
+        if not self._cluster.stable_members():  # there is no leader, or the membership is changing
             self._cluster.scheduler.after(10 * TICK, self._readmit_all)
 
     def _schedule_next(self) -> None:
@@ -193,7 +194,7 @@ class Faults:
         return self._random.choice((1.0, 5.0, 20.0, 60.0)) * (0.5 + self._random.random())
 
     def _trace(self, text: str) -> None:
-        self._cluster.note(f"fault    {text}")
+        self._cluster.add_to_trace(f"fault    {text}")
 
     # The kinds of fault.
 
@@ -223,7 +224,7 @@ class Faults:
         node = self._cluster.nodes[node_id]
         if self.mix.lost_disk and self._random.random() < 0.5:
             images = self._images.setdefault(node_id, [])
-            images.append(node.image())
+            images.append(node.copy_disk())
             del images[:-3]
 
         def restart() -> None:
@@ -253,7 +254,7 @@ class Faults:
         if shape in ("alone", "leader alone"):
             isolated_node = self._leader_or_random_node() if shape == "leader alone" else random.choice(nodes)
             return {link for link in links if isolated_node in link}
-        if shape == "bridge":  # one node reaches all others, which are split into two halves
+        if shape == "bridge":  # two halves cannot reach each other, but both can reach one node, the bridge
             bridge = random.choice(nodes)
             half = {node for node in nodes if random.random() < 0.5}
             return {(a, b) for a, b in links if bridge not in (a, b) and (a in half) != (b in half)}
@@ -270,10 +271,10 @@ class Faults:
             return
         self._trace(f"pause {node.id}")
         node.pause()
-        generation = node.generation  # each restart changes the generation
+        start_count = node.start_count  # used to detect restarts
 
         def resume() -> None:
-            if node.up and node.paused and node.generation == generation:
+            if node.up and node.paused and node.start_count == start_count:
                 self._trace(f"resume {node.id}")
                 node.resume()
 
@@ -348,11 +349,11 @@ class Faults:
                 node.raft.transfer_leadership(target)
                 self._trace(f"transfer {leader} => {target}")
 
-        node.post(transfer)  # the node's event loop runs `transfer`
+        node.post_event(transfer)
 
     def _campaign(self) -> None:
         node = self._cluster.nodes[self._random_node()]
-        node.post(lambda: node.raft.campaign())
+        node.post_event(lambda: node.raft.campaign())
 
     def _membership(self) -> None:
         node, nodes, random = (
@@ -368,7 +369,7 @@ class Faults:
                 node.raft.propose_conf_change(change)
                 self._trace(f"change {describe_change(change)}")
 
-        node.post(propose)
+        node.post_event(propose)
 
     def _lost_disk(self) -> None:
         if self._random.random() < 0.5:
@@ -379,12 +380,11 @@ class Faults:
     def _stop_minority(self) -> None:
         """Stop a minority of the voters, as the first half of a scenario that tests disk loss.
 
-        Later, `_restart_minority` replaces the disk of one voter in the majority, crashes the rest of the majority, and
-        restarts the minority.
+        For example, with voters 1, 2 and 3, node 3 stops while nodes 1 and 2 commit more entries. Later,
+        `_restart_minority` replaces the disk of node 2, crashes node 1, and starts nodes 2 and 3.
 
-        At that point, no running node has the entries that were committed while the minority was down. The minority and
-        the node with the new disk may together be a majority. If votes from the new disk counted, this majority could
-        elect a leader that lacks those entries.
+        Nodes 2 and 3 are then a majority, although both may lack the latest committed entries. If the vote from the new
+        disk counted, they could elect a leader without those entries.
         """
         voters = self._cluster.invariants.conf.voters
         if self._absent_nodes or len(voters) < 3:
@@ -420,7 +420,7 @@ class Faults:
         image = self._random.choice(images) if images and self._random.random() < 0.5 else None
         content = f"a copy up to {image.log.last_index()}" if image else "nothing"
         self._trace(f"node {node.id} has a new disk with {content} on it")
-        # The checker keeps the old disk's synced log (`durable`).
+        # The checker keeps the old disk's synced log, to verify acknowledgements that were sent before the loss.
         self._cluster.invariants.disk_lost(node.id, node.store.id, node.disk.durable)
         node.replace_disk(image)
         return True
@@ -428,27 +428,33 @@ class Faults:
     def _can_lose_disk(self, node_id: NodeId) -> bool:
         """Return whether the cluster can tolerate losing this node's disk.
 
-        After the loss, a majority of the voters must still have their recorded disks.
+        After the loss, a majority of the voters must still have the disks that are on record.
 
-        While the cluster is being formed, this method also counts the loss in `_founding_losses`.
+        While the cluster is being formed, this method also counts the loss in `_disks_lost_before_forming`.
         """
         cluster, conf = self._cluster, self._cluster.invariants.conf
         if conf.founders:  # the cluster is still being formed
             if self._has_pending_conf_change():
                 return False  # the change may make this node the only voter
-            self._founding_losses += 1
-            return self._founding_losses <= (len(conf.voters) - 1) // 2
+            self._disks_lost_before_forming += 1
+            return self._disks_lost_before_forming <= (len(conf.voters) - 1) // 2
         if conf.joint or not conf.stores or self._has_pending_conf_change():
             return False
         if node_id not in conf.voters:
-            return self._remembers_founding(node_id) and all(self._knows_conf(voter) for voter in conf.voters)
-        records = {record.node: record.store for record in conf.stores}
-        if not all(self._has_record(voter) for voter in conf.voters) or not self._remembers_founding(node_id):
+            return self._other_founder_knows_of_forming(node_id) and all(
+                self._has_committed_latest_conf(voter) for voter in conf.voters
+            )
+        recorded_stores = {record.node: record.store for record in conf.stores}
+        if not all(self._has_store_records(voter) for voter in conf.voters):
             return False
-        voters_with_lost_disk = {voter for voter in conf.voters if cluster.nodes[voter].store.id != records[voter]}
+        if not self._other_founder_knows_of_forming(node_id):
+            return False
+        voters_with_lost_disk = {
+            voter for voter in conf.voters if cluster.nodes[voter].store.id != recorded_stores[voter]
+        }
         return len(voters_with_lost_disk | {node_id}) <= (len(conf.voters) - 1) // 2
 
-    def _has_record(self, voter: NodeId) -> bool:
+    def _has_store_records(self, voter: NodeId) -> bool:
         """Return whether a voter's synced log has the entry that first recorded the voters' stores.
 
         Without this entry, the voter would count votes and acknowledgements from any disk.
@@ -456,7 +462,7 @@ class Faults:
         node = self._cluster.nodes[voter]
         return node.disk.durable.last_index() >= self._cluster.invariants.first_conf_with_stores_index
 
-    def _knows_conf(self, voter: NodeId) -> bool:
+    def _has_committed_latest_conf(self, voter: NodeId) -> bool:
         """Return whether the commit index on a voter's disk covers the latest conf change.
 
         If not, the voter may restart with the previous conf state and need votes from former voters.
@@ -464,37 +470,37 @@ class Faults:
         log, index = self._cluster.nodes[voter].disk.durable, self._cluster.invariants.conf_index
         return max(log.hard_state.commit, log.first_index() - 1) >= index
 
-    def _remembers_founding(self, excluded_node: NodeId) -> bool:
+    def _other_founder_knows_of_forming(self, excluded_node: NodeId) -> bool:
         """Return whether a founder other than `excluded_node` knows that the cluster was formed.
 
         Without such a founder, the founders could form the cluster a second time.
         """
-        founders = self._cluster.nodes[1].conf.founders  # from the initial conf state
-        return any(self._has_record(founder) for founder in founders if founder != excluded_node)
+        founders = self._cluster.nodes[1].initial_conf.founders  # node 1 is always an initial member
+        return any(self._has_store_records(founder) for founder in founders if founder != excluded_node)
 
     def _has_pending_conf_change(self) -> bool:
         """Return whether any log has a conf change that no node has applied yet."""
-        applied_index = len(self._cluster.invariants.log)  # all entries that any node has applied
+        applied_index = len(self._cluster.invariants.applied_entries)
         for node in self._cluster.nodes.values():
             log = node.disk.visible  # this view includes unsynced writes
             if node.up and node.raft.log.has_conf_change(applied_index + 1, node.raft.log.last + 1):
                 return True
-            entries = log.entries(max(applied_index + 1, log.first_index()), log.last_index() + 1, 1 << 40)
+            entries = log.entries(max(applied_index + 1, log.first_index()), log.last_index() + 1, bytes_max=1 << 40)
             if any(entry.kind is EntryKind.CONF_CHANGE for entry in entries):
                 return True
         return False
 
     def _moved_disks(self) -> None:
         cluster, conf = self._cluster, self._cluster.invariants.conf
-        records = {record.node: record.store for record in conf.stores}
-        all_original = all(cluster.nodes[voter].store.id == records.get(voter) for voter in conf.voters)
+        recorded_stores = {record.node: record.store for record in conf.stores}
+        all_original = all(cluster.nodes[voter].store.id == recorded_stores.get(voter) for voter in conf.voters)
         if not all_original or conf.joint or self._has_pending_conf_change():
-            return  # a disk on record is lost and cannot be copied, or the membership is changing
+            return  # a voter has already lost the disk that is on record, or the membership is changing
         self._trace("all disks are copied to new ones")
         for node_id, node in cluster.nodes.items():
             if node.up:
                 cluster.crash_node(node_id)
-            node.replace_disk(node.image())
+            node.replace_disk(node.copy_disk())
 
     def _readmission(self) -> None:
         node = self._cluster.nodes[self._leader_or_random_node()]
@@ -509,7 +515,7 @@ class Faults:
                         self._trace(f"{peer} is readmitted")
                         return
 
-        node.post(propose)
+        node.post_event(propose)
 
     def _false_evidence(self) -> None:
         node = self._cluster.nodes[self._random_node()]
@@ -519,4 +525,4 @@ class Faults:
                 self._trace(f"{node.id} is told that leader {node.raft.leader} is dead")
                 node.replica.gone(node.raft.leader)
 
-        node.post(report_leader_dead)
+        node.post_event(report_leader_dead)

@@ -1,8 +1,8 @@
 """Records the operations of all clients, and checks that their history is linearizable.
 
-The log defines the order of the writes. `Model` executes them in that order. The model keeps its keys in a plain dict
-and shares no code with the state machine. Every answer to a client must equal the model's answer. A read's revision
-places the read among the writes.
+The Raft log defines the order of the writes, and `ReferenceModel` executes them in that order. This model keeps its
+keys in a plain dict and shares no code with the state machine. Every answer to a client must equal the model's answer.
+Reads are not in the log, so a read is compared with the model's state at the revision that the read reports.
 
 In addition, the history must agree with real time: once any client has seen a revision, an operation that begins later
 must not return an older revision.
@@ -80,7 +80,7 @@ class Answer(NamedTuple):
     revision: int
     """The revision in the response's header."""
     result: object
-    """The rest of the response, in a form that can be compared."""
+    """The rest of the response as a plain value, such as a `StoredItem`, or True for a successful compare-and-swap."""
 
 
 @dataclass(slots=True, eq=False)
@@ -99,8 +99,8 @@ class SimOperation:
     # The highest revision that any client had seen at call time. The answer must not be older.
     min_revision: int = 0
     model_answer: Answer | None = None  # None until the model has executed the operation
-    index: int = 0  # the log entry that contains the operation; 0 until it is applied
-    request: Request | None = None  # for COMMAND and RENEW
+    entry_index: int = 0  # the log entry that contains the operation; 0 until it is applied
+    request: Request | None = None  # the details of a COMMAND or RENEW
     on_return: Callable[[SimOperation], None] | None = None  # called once the outcome is known
 
     def __str__(self) -> str:
@@ -114,7 +114,7 @@ class SimOperation:
         return f"{description} on node {self.node}: {self.outcome.value} {self.answer or ''}".rstrip()
 
 
-class Model:
+class ReferenceModel:
     """A minimal reference implementation of the versioned key space, against which the state machine is checked."""
 
     def __init__(self) -> None:
@@ -181,28 +181,30 @@ class Model:
 class SimHistory:
     """All operations of a run. Its methods raise `InvariantViolation` at the first wrong answer."""
 
-    def __init__(self, model: Model | None = None) -> None:
-        self.model = model or Model()
+    def __init__(self, model: ReferenceModel | None = None) -> None:
+        self.model = model or ReferenceModel()
         self.operations: list[SimOperation] = []
-        self.newest_seen = 1
+        self.highest_seen_revision = 1
         """The newest revision that any client has seen in an answer."""
 
     def called(self, operation: SimOperation) -> None:
         """Record the start of an operation."""
-        # A COMMAND gets no lower bound, because a retry may receive an older, cached answer. The client checks that
-        # revision itself, against the start of the first attempt.
-        operation.min_revision = 0 if operation.kind is OperationKind.COMMAND else self.newest_seen
+        # A COMMAND gets no lower bound here, because a retry may receive the cached answer to an earlier attempt.
+        # Instead, the client compares the answer with the highest revision seen before its first attempt.
+        operation.min_revision = 0 if operation.kind is OperationKind.COMMAND else self.highest_seen_revision
         self.operations.append(operation)
 
     def applied(self, index: int, operations: Sequence[SimOperation]) -> None:
         """Execute the operations of the next log entry on the model."""
         for operation in operations:
             if operation.model_answer is not None:
-                raise InvariantViolation("X1", f"applied twice, in entries {operation.index} and {index}: {operation}")
+                raise InvariantViolation(
+                    "X1", f"applied twice, in entries {operation.entry_index} and {index}: {operation}"
+                )
             if operation.outcome is Outcome.FAILED:
                 raise InvariantViolation("K3", f"applied in entry {index} after it was reported as FAILED: {operation}")
             operation.model_answer = self.model.apply(operation, index)
-            operation.index = index
+            operation.entry_index = index
 
     def returned(self, operation: SimOperation, outcome: Outcome, answer: Answer | None = None) -> None:
         """Record and check the outcome that a client received. `answer` is set only for OK."""
@@ -211,7 +213,7 @@ class SimHistory:
         operation.outcome, operation.answer = outcome, answer
         if outcome is Outcome.FAILED and operation.model_answer is not None:
             raise InvariantViolation(
-                "K3", f"reported as FAILED, but was applied in entry {operation.index}: {operation}"
+                "K3", f"reported as FAILED, but was applied in entry {operation.entry_index}: {operation}"
             )
         if outcome is not Outcome.OK:
             return
@@ -226,7 +228,7 @@ class SimHistory:
             raise InvariantViolation(
                 "K1", f"stale answer, a client saw revision {operation.min_revision} before this call: {operation}"
             )
-        self.newest_seen = max(self.newest_seen, answer.revision)
+        self.highest_seen_revision = max(self.highest_seen_revision, answer.revision)
 
     def _check_read(self, operation: SimOperation, answer: Answer) -> None:
         revision, result = answer

@@ -1,7 +1,7 @@
 """The adapter between `LeaseManager` and a simulated node. `raftkv.server.lease_host` is its real counterpart.
 
-`LeaseManager` is the production code that expires leases and client sessions. The simulator replaces only its clock,
-messages and proposals.
+`LeaseManager` is the production code that expires leases and client sessions. It reaches its node through the
+`LeaseHost` interface, which lets the simulator supply the messaging and the proposals.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class InternalCall:
     def __init__(self, callback: ResultCallback) -> None:
         self.callback: ResultCallback | None = callback  # None once it has been called
 
-    def end(self, result: Result | None) -> None:
+    def complete(self, result: Result | None) -> None:
         """Invoke the callback with `result` (None if the outcome is unknown), unless it was already invoked."""
         callback, self.callback = self.callback, None
         if callback is not None:
@@ -52,7 +52,7 @@ class SimLeaseHost:
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        self._generation = node.generation  # the node's start count, used to detect restarts
+        self._start_count = node.start_count  # used to detect restarts
 
     @property
     def node_id(self) -> NodeId:
@@ -76,6 +76,7 @@ class SimLeaseHost:
     def submit_as_leader(self, kind: CommandKind, payload: bytes, then: ResultCallback) -> None:
         """Propose a command that is never forwarded to another leader, and call `then` with its result."""
         call = InternalCall(then)
+        # `replica` wraps Raft, and tracks the node's pending proposals and reads.
         self._set_timeout(call, self._node.replica.propose(kind, payload, call, leader_only=True))
 
     def read_barrier(self, then: Callable[[], None]) -> None:
@@ -89,17 +90,17 @@ class SimLeaseHost:
         self._set_timeout(call, self._node.replica.read(call))
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
-        """Answer a client's pending renewal with the lease's remaining time."""
+        """Answer `waiter`, a client's pending renewal, with the lease's remaining time."""
         assert isinstance(waiter, SimOperation)
-        self._node.renewed(waiter, time_left)
+        self._node.answer_renewal(waiter, time_left)
 
     def _set_timeout(self, call: InternalCall, pending: PendingCommand | PendingRead) -> None:
         """Complete `call` with an unknown outcome if it is still pending after `TIMEOUT_TICKS`."""
         node = self._node
 
         def on_timeout() -> None:
-            if node.generation == self._generation and call.callback is not None:
-                node.replica.abandon(pending)
-                call.end(None)
+            if node.start_count == self._start_count and call.callback is not None:
+                node.replica.abandon(pending)  # if the request is still queued, it is not sent
+                call.complete(None)
 
         node.after(self.TIMEOUT_TICKS * TICK, on_timeout)

@@ -1,9 +1,11 @@
-"""A simulated network. A *link* is a one-way path between two nodes. It carries one stream and can be cut.
+"""A simulated network. A *link* is a one-way path between two nodes, and can be cut.
 
-Messages on a stream arrive in order. When a stream breaks, a random suffix of its undelivered messages is lost. The
-earlier messages may still arrive, even after messages of the next stream. The two nodes notice the break at different
-times. The sender opens a new stream once both directions work again. A cut link buffers messages until the link is
-healed or its stream breaks.
+Each link carries one *stream*, the equivalent of a TCP connection. Messages on a stream arrive in order. A cut link
+buffers messages until the link is healed or its stream breaks.
+
+When a stream breaks, a random suffix of its undelivered messages is lost. The other undelivered messages still arrive,
+possibly after messages of the next stream. The two nodes notice the break at different times. The sender opens a new
+stream once neither direction between the two nodes is cut.
 
 Raft does not rely on ordered delivery (rule R16 of docs/invariants.md). To test this, some Raft messages travel outside
 the stream, and may arrive late, twice, or never.
@@ -39,7 +41,7 @@ class Envelope(NamedTuple):
     """A message, and the identity of its sender's disk."""
 
     message: NodeMessage
-    store: Store
+    store: Store  # the disk's identity
 
 
 class NetworkHost(Protocol):
@@ -76,8 +78,8 @@ class NetworkConditions:
     late_ticks: int = 1
     """Longest delay of a message outside the stream."""
     snapshot_ticks: int = SNAPSHOT_TICKS
-    """Maximum duration of a snapshot transfer. In runs with a value above the default, the installation can take this
-    long too."""
+    """Maximum duration of a snapshot transfer. If the value is above the default, installing a received snapshot is
+    slow too, and takes up to the same time."""
 
 
 @dataclass(slots=True, eq=False)
@@ -85,7 +87,7 @@ class _InFlightMessage:
     """A message that was sent on a stream."""
 
     envelope: Envelope
-    done: bool = False  # whether the message was delivered, lost, or rescheduled after a break
+    is_handled: bool = False  # whether the message was delivered, lost, or rescheduled after a break
 
 
 @dataclass(slots=True, eq=False)
@@ -106,7 +108,7 @@ class Network:
     """After a link was cut, its stream breaks within this time, because keepalives are not answered."""
     RECONNECT_TICKS_MAX = 3
     """The longest time between two attempts to open a stream."""
-    REPEAT_TICKS_MAX = 60
+    DUPLICATE_DELAY_TICKS_MAX = 60
     """A duplicated `Forward` arrives at most this long after the original."""
 
     def __init__(self, scheduler: Scheduler, random: Random, nodes: Sequence[NodeId], host: NetworkHost) -> None:
@@ -126,8 +128,8 @@ class Network:
     def send(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store = UNKNOWN_STORE) -> None:
         """Send a message. Messages sent on a closed stream are lost.
 
-        Once a new stream is open (`NetworkHost.connected`), the sender resends the forwarded commands, reads and lease
-        requests that the leader has not answered.
+        The nodes recover from such losses themselves. Once its new stream to the leader is open, a node resends its
+        unanswered commands, reads and lease requests.
         """
         stream = self._streams.get((sender, receiver))
         if stream is None:
@@ -168,42 +170,41 @@ class Network:
 
     def _arrive(self, stream: _LinkStream, sent_message: _InFlightMessage) -> None:
         """Deliver a message whose delay has elapsed, or buffer it if its link is cut."""
-        if sent_message.done:
+        if sent_message.is_handled:
             return
         if stream.link in self.cut or stream.held_back:
             stream.held_back.append(sent_message)
             return
         # Earlier messages may still be pending if the link has just healed. Deliver them first.
-        while not sent_message.done:
+        while not sent_message.is_handled:
             oldest_message = stream.in_flight.popleft()
-            if not oldest_message.done:
-                oldest_message.done = True
+            if not oldest_message.is_handled:
+                oldest_message.is_handled = True
                 self._deliver(stream, oldest_message.envelope)
 
     def _deliver(self, stream: _LinkStream, envelope: Envelope) -> None:
         self._host.arrived(*stream.link, *envelope)
         random, duplicated = self._random, self.conditions.duplicated
         if isinstance(envelope.message, Forward) and duplicated and random.random() < duplicated:
-            # Deliver a late duplicate. By then, the receiver may lead a later term.
-            delay = random.randint(1, self.REPEAT_TICKS_MAX * TICK)
+            # Deliver a late duplicate. When it arrives, the receiver may already be the leader of a later term.
+            delay = random.randint(1, self.DUPLICATE_DELAY_TICKS_MAX * TICK)
             self._scheduler.after(delay, lambda: self._arrive_outside_stream(stream.link, envelope))
 
     # Streams.
 
-    def is_connected(self, one: NodeId, other: NodeId) -> bool:
+    def is_connected(self, node: NodeId, peer: NodeId) -> bool:
         """Return whether there is an open stream between the two nodes in either direction."""
-        return self._streams[one, other].open or self._streams[other, one].open
+        return self._streams[node, peer].open or self._streams[peer, node].open
 
     def break_stream(self, sender: NodeId, receiver: NodeId) -> None:
-        """Break a stream. A random suffix of its in-flight messages is lost, and the earlier messages may arrive
-        late."""
+        """Break a stream. A random suffix of its in-flight messages is lost, and the rest may arrive late."""
         stream = self._streams[sender, receiver]
         if not stream.open:
             return
         random = self._random
         stream.open = False
         stream.generation += 1
-        undelivered = [sent_message for sent_message in stream.in_flight if not sent_message.done]
+        undelivered = [sent_message for sent_message in stream.in_flight if not sent_message.is_handled]
         surviving_count = 0 if stream.held_back else random.randint(0, len(undelivered))
         extra_delay_max = random.choice((0, TICK // 2, 10 * TICK, 50 * TICK))
         self._drop_messages(stream)
@@ -219,7 +220,7 @@ class Network:
     @staticmethod
     def _drop_messages(stream: _LinkStream) -> None:
         for sent_message in stream.in_flight:
-            sent_message.done = True
+            sent_message.is_handled = True
         stream.in_flight.clear()
         stream.held_back.clear()
         stream.last_arrival = 0
@@ -270,7 +271,7 @@ class Network:
             if link not in self.cut and stream.held_back:
                 held_back, stream.held_back = stream.held_back, []
                 for sent_message in held_back:
-                    self._arrive_after(stream, sent_message, 1)
+                    self._arrive_after(stream, sent_message, delay=1)
 
     def _break_if_cut(self, stream: _LinkStream, generation: int) -> None:
         link = stream.link

@@ -3,11 +3,13 @@
 `Replica` wraps `Raft`, and tracks the node's pending proposals and reads. The node handles each event (a tick, a
 message, a completed write, a request) when it arrives. Events produce `Effects`: writes, messages and entries to apply.
 
-A *turn* is one call of `Driver.run`, which executes the `Effects`. Several events may share a turn. A crash can occur
-between any two steps of a turn. A paused node queues its events in `_inbox`, but its disk continues to work.
+A *turn* is one call of `Driver.run`, which executes the `Effects` of one or more events. A crash can occur between any
+two I/O steps of a turn. A paused node queues its events in `_inbox`, but its disk continues to work.
 
-A `Persist` is one atomic write to the log. An `Apply` is one committed entry, with its commands in `groups`. A `Store`
-is the identity of a disk. The unrelated `MemoryStore` holds a state machine's data.
+A `Persist` is one atomic write to the log. An `Apply` is one committed entry, whose commands are grouped by the node
+that they came from. A `Store` is the identity of a disk. Despite the similar name, `MemoryStore` holds a state
+machine's data, which this module calls the *state*. A *waiter* is the client operation or internal call that waits for
+a result.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from raftkv.state.store import MemoryStore
 
 MISSED_TICKS_MAX = 5
 """After a pause, a process catches up on at most this many ticks, like the server's runtime."""
-LEASE_WORK_S = 0.1
+LEASE_CHECK_INTERVAL_S = 0.1
 """How often the leader checks for expired leases, like the server's runtime."""
 
 
@@ -61,22 +63,23 @@ class NodeOptions:
     read_retry_ticks: int
     """The timeout after which a read index request is retried."""
     batch_commands_min: int
-    """The minimum batch size while earlier entries are uncommitted. 1 means that commands are proposed immediately."""
+    """While an entry is uncommitted, new commands wait until this many have accumulated. With 1, they never wait."""
     entry_bytes_max: int
     """The maximum size of an entry that holds several commands."""
-    shares_turns: bool
+    merges_turns: bool
     """Whether events that arrive shortly after one another share a turn."""
     tick_s: float = 0.01
-    """Length of a tick on the clock for leases and sessions. With longer ticks, a lease expires after fewer ticks."""
+    """Length of a tick, as seen by lease and session timers. With longer ticks, a lease expires after fewer ticks."""
     unapplied_bytes_max: int = 0
     """How many bytes of committed entries the driver may buffer before applying them. 0 disables buffering."""
     shortcut_chance: float = 0.0
     """The probability of taking a *shortcut* when one is possible. One shortcut is to write synchronously to an idle
     disk. The other is to finish a turn early, and leave the remaining `Effects` to the next turn."""
     commit_notice_chance: float = 0.0
-    """The probability that a leader broadcasts its commit index right after applying entries. A follower can also
-    subscribe to such commit notices. On each tick, the follower randomly subscribes or unsubscribes with probability
-    `commit_notice_chance / 10`."""
+    """The probability that a leader broadcasts its commit index (a *commit notice*) right after applying entries.
+
+    A follower can also subscribe to commit notices. With probability `commit_notice_chance / 10` per tick, it flips a
+    coin to decide whether it is subscribed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,31 +101,31 @@ class NodeHost(Protocol):
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
         """Begin to send a snapshot to another node."""
 
-    def persisting(self, node: SimNode, persist: Persist) -> None:
+    def before_persist(self, node: SimNode, persist: Persist) -> None:
         """Check a write that the node is about to start."""
 
     def check_commit(self, node: SimNode) -> None:
         """Check the node's commit index, before a new value has any effect."""
 
-    def applying(self, node: SimNode, apply: Apply) -> None:
+    def before_apply(self, node: SimNode, apply: Apply) -> None:
         """Check a committed entry that the node is about to apply."""
 
-    def executed(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
+    def check_results(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
         """Check the results of an entry's commands. `results` groups them by the node that they came from."""
 
-    def applied(self, node: SimNode) -> None:
+    def after_apply(self, node: SimNode) -> None:
         """Check the node's state after it has applied entries or installed a snapshot."""
 
-    def effects_done(self, node: SimNode) -> None:
+    def after_effects(self, node: SimNode) -> None:
         """Check the node after it has executed one `Effects`."""
 
-    def returned(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
+    def deliver_outcome(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
         """Deliver an operation's outcome to its client."""
 
-    def raft_event(self, node: SimNode, event: RaftEvent) -> None:
+    def on_raft_event(self, node: SimNode, event: RaftEvent) -> None:
         """Handle an event reported by the node's `Raft`."""
 
-    def power_cut(self, node: SimNode) -> None:
+    def on_power_cut(self, node: SimNode) -> None:
         """Crash a node that has lost power during a turn."""
 
 
@@ -151,7 +154,7 @@ class SimNode:
         self._random = random
         self._host = host
         self.clock = NodeClock(scheduler, self._tick, clock_rate)
-        self.conf = conf
+        self.initial_conf = conf
         """The membership that an empty disk starts with."""
         self.store = Store(random.getrandbits(63) | 1)
         """The identity of the node's disk."""
@@ -162,8 +165,8 @@ class SimNode:
         self.machine = StateMachine(self._state.store)
         self.up = False
         self.paused = False
-        self.generation = 0
-        """Number of starts. Most events that were scheduled in an earlier generation are ignored."""
+        self.start_count = 0
+        """Number of starts. Scheduled events compare it with a saved value to detect that the node has restarted."""
         self.steps_to_crash = 0
         """The number of steps until a simulated power failure; 0 if none is scheduled."""
         self._inbox: list[Callable[[], None]] = []  # events that arrived during a pause
@@ -178,7 +181,7 @@ class SimNode:
         self._compacting = False  # whether the sync before a compaction is in progress
         self._ticks = 0
         # These generators are separate, because more draws from `_random` would change the runs of existing seeds.
-        self._notice_random = Random(node_id)
+        self._commit_notice_random = Random(node_id)
         self._shortcut_random = Random(node_id)
         self.lease_clock_rate = 1.0
         """The rate of the lease clock relative to true time. It stays close to 1.0, whereas `clock` may drift
@@ -201,7 +204,7 @@ class SimNode:
         """Start the process, which recovers from its disk."""
         assert not self.up
         self.up, self.paused = True, False
-        self.generation += 1
+        self.start_count += 1
         log = self.disk.visible  # the log with all completed writes
         self.machine = StateMachine(self._state.store)
         random = Random(self._random.getrandbits(64))
@@ -215,9 +218,8 @@ class SimNode:
             batch_commands_min=options.batch_commands_min,
             entry_bytes_max=options.entry_bytes_max,
         )
-        # The lambda returns whether a client has stopped waiting.
         self.leases = LeaseManager(
-            SimLeaseHost(self), self._lease_clock, incarnation, lambda waiter: waiter not in self.calls
+            SimLeaseHost(self), self._lease_clock, incarnation, is_abandoned=lambda waiter: waiter not in self.calls
         )
         self.driver = Driver(self.replica, self.leases, self, unapplied_bytes_max=options.unapplied_bytes_max)
         self._turn_scheduled = self._compacting = False
@@ -240,9 +242,9 @@ class SimNode:
             self._switch_state(name)
         calls, self.calls = self.calls, {}
         for operation in calls:
-            self._host.returned(operation, Outcome.UNKNOWN, None)
+            self._host.deliver_outcome(operation, Outcome.UNKNOWN, answer=None)
 
-    def image(self) -> DiskImage:
+    def copy_disk(self) -> DiskImage:
         """Copy the data directory. The node must be down."""
         assert not self.up
         return DiskImage(self.store, self.disk.durable.copy(), self._state.store.copy())
@@ -253,7 +255,7 @@ class SimNode:
         store_id = self._random.getrandbits(63) | 1
         # A copied disk gets a new id, and remembers the original's id.
         self.store = image.store.renewed(store_id) if image else Store(store_id)
-        self.disk = SimDisk(self._scheduler, self._random, self.conf)
+        self.disk = SimDisk(self._scheduler, self._random, self.initial_conf)
         state = MemoryStore()
         if image is not None:
             self.disk.durable = image.log.copy()
@@ -274,58 +276,61 @@ class SimNode:
         for _ in range(self._random.randint(0, MISSED_TICKS_MAX)):
             self._inbox.insert(self._random.choice((0, len(self._inbox))), self._tick)
         inbox, self._inbox = self._inbox, []
-        generation = self.generation
+        start_count = self.start_count
         for handle_event in inbox:
-            if self.generation == generation and self.up:
+            if self.start_count == start_count and self.up:
                 handle_event()
-        if self.up and self.generation == generation:
+        if self.up and self.start_count == start_count:
             self.clock.start()
             self.schedule_turn()
 
     # Events and turns.
 
-    def post(self, handle_event: Callable[[], None], *, at_once: bool = False) -> None:
-        """Handle an event, and then run or schedule a turn. A node that is down drops the event."""
+    def post_event(self, handle_event: Callable[[], None], *, run_turn_now: bool = False) -> None:
+        """Handle an event, and then schedule a turn. With `run_turn_now`, run the turn immediately instead.
+
+        A node that is down drops the event, and a paused node queues it.
+        """
         if not self.up:
             return
         if self.paused:
-            self._inbox.append(lambda: self.post(handle_event, at_once=at_once))
+            self._inbox.append(lambda: self.post_event(handle_event, run_turn_now=run_turn_now))
             return
         handle_event()
-        if at_once:
+        if run_turn_now:
             self.run_turn()
         else:
             self.schedule_turn()
 
     def after(self, delay: int, handle_event: Callable[[], None]) -> None:
-        """Post an event after `delay` time units (`TICK` per tick), even if the node has restarted by then."""
-        self._scheduler.after(delay, lambda: self.post(handle_event))
+        """Post an event after `delay` scheduler time units, even if the node has restarted by then."""
+        self._scheduler.after(delay, lambda: self.post_event(handle_event))
 
     def _lease_clock(self) -> float:
         return self.lease_clock_offset_s + self._scheduler.now / TICK * self.options.tick_s * self.lease_clock_rate
 
     def _tick(self) -> None:
-        self.post(self._handle_tick, at_once=True)
+        self.post_event(self._handle_tick, run_turn_now=True)
 
     def _handle_tick(self) -> None:
         self.driver.tick()
         self._ticks += 1
-        if self._notice_random.random() < self.options.commit_notice_chance / 10:
-            self.raft.set_wants_commit_notice(self._notice_random.random() < 0.5)
-        if self._ticks % max(1, round(LEASE_WORK_S / self.options.tick_s)) == 0:
-            self.leases.work()
+        if self._commit_notice_random.random() < self.options.commit_notice_chance / 10:
+            self.raft.set_wants_commit_notice(self._commit_notice_random.random() < 0.5)
+        if self._ticks % max(1, round(LEASE_CHECK_INTERVAL_S / self.options.tick_s)) == 0:
+            self.leases.work()  # on the leader, proposes the expiries that are due
 
     def schedule_turn(self) -> None:
         """Schedule a turn unless one is pending. All events that arrive until then share that turn."""
         if self._turn_scheduled:
             return
         self._turn_scheduled = True
-        delay = self._random.choice((0, 0, 1, 5)) if self.options.shares_turns else 0
-        generation = self.generation
-        self._scheduler.after(delay, lambda: self._run_scheduled_turn(generation))
+        delay = self._random.choice((0, 0, 1, 5)) if self.options.merges_turns else 0
+        start_count = self.start_count
+        self._scheduler.after(delay, lambda: self._run_scheduled_turn(start_count))
 
-    def _run_scheduled_turn(self, generation: int) -> None:
-        if self.up and self.generation == generation and self._turn_scheduled:
+    def _run_scheduled_turn(self, start_count: int) -> None:
+        if self.up and self.start_count == start_count and self._turn_scheduled:
             if self.paused:
                 self._inbox.append(self.run_turn)
             else:
@@ -340,7 +345,7 @@ class SimNode:
         except PowerCut:
             if self.raft.role is Role.LEADER:
                 self._host.check_commit(self)  # followers may already have received the new commit index
-            self._host.power_cut(self)
+            self._host.on_power_cut(self)
 
     def _crash_point(self) -> None:
         """Count one step of the turn, and raise `PowerCut` if `steps_to_crash` reaches zero."""
@@ -354,16 +359,16 @@ class SimNode:
     def begin_write(self, persist: Persist) -> bool:
         """Start a background write, or return False to make the driver call `write` instead."""
         self._crash_point()
-        self._host.persisting(self, persist)
+        self._host.before_persist(self, persist)
         # `persist.install` describes a received snapshot that this write installs, if any.
-        if persist.install is None and not (self.disk.pending or self.disk.stalled) and self._draw_shortcut():
+        if persist.install is None and not (self.disk.pending or self.disk.stalled) and self._should_take_shortcut():
             return False
-        number, generation = persist.number, self.generation
+        write_number, start_count = persist.number, self.start_count
         hard_state, entries, meta = persist.hard_state, persist.entries, persist.install
 
         def done() -> None:
-            if generation == self.generation:
-                self.post(lambda: self.driver.persisted(number), at_once=True)
+            if start_count == self.start_count:
+                self.post_event(lambda: self.driver.persisted(write_number), run_turn_now=True)
 
         if meta is None:
             self.disk.write(lambda log: log.append(hard_state, entries), done)
@@ -397,21 +402,21 @@ class SimNode:
     def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
         """Apply committed entries in one write of the state."""
         for apply in applies:
-            self._host.applying(self, apply)
+            self._host.before_apply(self, apply)
             if apply.entry.kind is EntryKind.CONF_CHANGE:
                 self.raft.apply_conf_change(apply.entry)
         results = self.machine.apply_many([(apply.entry.index, apply.entry.term, apply.groups) for apply in applies])
         self._state.written()
         for apply, results_by_group in zip(applies, results, strict=True):
-            self._host.executed(self, apply, results_by_group)
-        self._host.applied(self)
+            self._host.check_results(self, apply, results_by_group)
+        self._host.after_apply(self)
         self._compact_if_due()
         self._crash_point()
         return results
 
     def applied(self) -> None:
-        """Sometimes send the new commit index to all followers at once: see `NodeOptions.commit_notice_chance`."""
-        if self._notice_random.random() < self.options.commit_notice_chance:
+        """After entries were applied, sometimes broadcast the commit index: see `NodeOptions.commit_notice_chance`."""
+        if self._commit_notice_random.random() < self.options.commit_notice_chance:
             self.raft.notify_commit_to_all()
 
     def installed(self, meta: SnapshotMeta) -> None:
@@ -419,7 +424,7 @@ class SimNode:
         self._switch_state(self._installing_names.pop(meta.index))
         self.machine = StateMachine(self._state.store)
         assert (self.machine.applied_index, self.machine.applied_term) == (meta.index, meta.term)
-        self._host.applied(self)
+        self._host.after_apply(self)
 
     def send_snapshot(self, peer: NodeId, index: Index) -> None:
         """Send a snapshot of the current state."""
@@ -431,17 +436,20 @@ class SimNode:
 
     def report(self, event: RaftEvent) -> None:
         """Forward a Raft event to the simulator."""
-        self._host.raft_event(self, event)
+        self._host.on_raft_event(self, event)
 
     def must_pause(self) -> bool:
-        """Check the invariants after each `Effects`. Sometimes return True to end the turn early."""
-        self._host.effects_done(self)
-        if not self._draw_shortcut():
+        """Return True, at random, to end the turn early. The driver calls this after each `Effects`.
+
+        This is also the point at which the simulator checks the node's invariants.
+        """
+        self._host.after_effects(self)
+        if not self._should_take_shortcut():
             return False
         self.schedule_turn()
         return True
 
-    def _draw_shortcut(self) -> bool:
+    def _should_take_shortcut(self) -> bool:
         """Return whether to take a shortcut this time: see `NodeOptions.shortcut_chance`."""
         return self.options.shortcut_chance > 0 and self._shortcut_random.random() < self.options.shortcut_chance
 
@@ -456,7 +464,7 @@ class SimNode:
 
     # Clients and messages.
 
-    def call(self, operation: SimOperation) -> None:
+    def receive_operation(self, operation: SimOperation) -> None:
         """Receive an operation from a client."""
         if operation.kind in READS:
             self.calls[operation] = None
@@ -464,7 +472,7 @@ class SimNode:
         elif operation.kind is OperationKind.RENEW:
             assert isinstance(operation.request, KeepAlive)
             self.calls[operation] = None
-            self.leases.ask(operation.request.lease, operation, renew=True)
+            self.leases.ask(operation.request.lease, waiter=operation, renew=True)
         else:
             kind, payload = operations.encode_command(operation)
             self.calls[operation] = self.replica.propose(kind, payload, operation)
@@ -480,30 +488,30 @@ class SimNode:
         pending = self.calls.pop(operation)
         definitely_failed = pending is None or pending.term == 0  # term 0: not yet proposed or forwarded
         if pending is not None:
-            self.replica.abandon(pending)
-        self._host.returned(operation, Outcome.FAILED if definitely_failed else Outcome.UNKNOWN, None)
+            self.replica.abandon(pending)  # if the command is still queued, it is not sent
+        self._host.deliver_outcome(operation, Outcome.FAILED if definitely_failed else Outcome.UNKNOWN, answer=None)
 
     def answer(self, answers: Answers) -> None:
         """Answer the clients, and the internal calls of the `LeaseManager`."""
         for waiter, result in answers.results:  # commands that were applied
             if isinstance(waiter, InternalCall):
-                waiter.end(result)  # type: ignore[arg-type]  # an `InternalCall` gets a `Result`
+                waiter.complete(result)  # type: ignore[arg-type]  # an `InternalCall` gets a `Result`
                 continue
             assert isinstance(waiter, SimOperation)
             self._complete_operation(waiter, Outcome.OK, operations.to_answer(result))
         for waiter in answers.reads:  # reads that may be served now
             if isinstance(waiter, InternalCall):
-                waiter.end(Done(self.machine.revision))
+                waiter.complete(Done(self.machine.revision))  # an empty success result
                 continue
             assert isinstance(waiter, SimOperation)
             if waiter in self.calls:  # the replica also serves reads whose clients have given up
                 self._complete_operation(waiter, Outcome.OK, operations.serve_read(self.machine, waiter))
         for waiter in answers.unknown:  # commands whose outcome is unknown
             if isinstance(waiter, InternalCall):
-                waiter.end(None)
+                waiter.complete(None)
                 continue
             assert isinstance(waiter, SimOperation)
-            self._complete_operation(waiter, Outcome.UNKNOWN, None)
+            self._complete_operation(waiter, Outcome.UNKNOWN, answer=None)
 
     def send_lease(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
         """Send a message about leases."""
@@ -523,17 +531,17 @@ class SimNode:
         self.replica.connected(peer)
         self.leases.connected(peer)
 
-    def renewed(self, operation: SimOperation, time_left: LeaseTimeLeft) -> None:
+    def answer_renewal(self, operation: SimOperation, time_left: LeaseTimeLeft) -> None:
         """Answer a client's lease renewal with the remaining time that the leader reported."""
         if operation in self.calls:
-            # `Answer` takes (revision, result). `granted_ms` is the full TTL, or 0 if the lease does not exist.
-            self._complete_operation(
-                operation, Outcome.OK, Answer(0, time_left.remaining_ms if time_left.granted_ms else 0)
-            )
+            lease_exists = bool(time_left.granted_ms)
+            remaining_ms = time_left.remaining_ms if lease_exists else 0
+            self._complete_operation(operation, Outcome.OK, Answer(revision=0, result=remaining_ms))
 
     def _complete_operation(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
-        if self.calls.pop(operation, False) is not False:
-            self._host.returned(operation, outcome, answer)
+        if operation in self.calls:
+            del self.calls[operation]
+            self._host.deliver_outcome(operation, outcome, answer)
         elif outcome is Outcome.OK:
             raise AssertionError(f"an answer without a waiting client: {operation}")
 
@@ -545,34 +553,35 @@ class SimNode:
         if self._compacting or applied_index - log.first_index() + 1 < options.compact_entries + options.keep_entries:
             return
         self._compacting = True
-        state, generation, state_copy = self._state, self.generation, self._state.begin_sync()
+        # Sync the state first. Until then, a crash could roll the state back and require these entries again.
+        state, start_count, state_copy = self._state, self.start_count, self._state.begin_sync()
         delay = self._random.randint(1, 3 * TICK)
 
-        def synced() -> None:
-            if generation != self.generation:
+        def on_synced() -> None:
+            if start_count != self.start_count:
                 return
             state.synced(state_copy)
-            self.post(lambda: self._compact(state, applied_index - options.keep_entries))
+            self.post_event(lambda: self._compact(state, applied_index - options.keep_entries))
 
-        self._scheduler.after(delay, synced)
+        self._scheduler.after(delay, on_synced)
 
     def _compact(self, state: SimState, index: Index) -> None:
         self._compacting = False
-        log, generation = self.disk.visible, self.generation
+        log, start_count = self.disk.visible, self.start_count
         if state is not self._state or index < self.raft.status().first:
             return  # a received snapshot has replaced the state or the beginning of the log
         meta = SnapshotMeta(index, log.term(index), self.raft.conf_at(index))
 
         def done() -> None:
-            if generation == self.generation:
-                self.post(lambda: self.raft.compacted(index))
+            if start_count == self.start_count:
+                self.post_event(lambda: self.raft.compacted(index))
 
         self.disk.write(lambda log: log.compact(meta), done)
 
-    def receive_snapshot(self, sender: NodeId, term: Term, meta: SnapshotMeta, store: MemoryStore) -> None:
+    def receive_snapshot(self, sender: NodeId, term: Term, meta: SnapshotMeta, state: MemoryStore) -> None:
         """Save a fully received snapshot on this node's disk, and notify the replica."""
         self._last_state_number += 1
         name = f"state-{self._last_state_number}"
-        self._received_states[name] = store
+        self._received_states[name] = state
         self._received_names[meta.index] = name
         self.replica.receive(sender, InstallSnapshot(term, meta))

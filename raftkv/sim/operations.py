@@ -1,6 +1,7 @@
 """Encodes simulated client operations as commands, and converts their results to comparable `Answer` tuples.
 
-An `Answer` holds the revision from a response's header, and the rest of the response in a simplified form.
+An `Answer` is a (revision, result) pair. The revision comes from the response's header. The result is the rest of the
+response in a simplified form, or None if there is nothing else to compare.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Done, PutDone, Refusal
 
+_OPERATION_ID_TAG = 1000 << 3  # the protobuf tag of a varint field with the number 1000
 _COMMAND_KINDS = {
     OperationKind.PUT: CommandKind.PUT,
     OperationKind.DELETE: CommandKind.DELETE_RANGE,
@@ -35,13 +37,14 @@ _COMMAND_KINDS = {
 def encode_command(operation: SimOperation) -> tuple[CommandKind, bytes]:
     """Return the command kind and payload for a write.
 
-    An extra field holds the operation's id, so each payload is unique. The state machine ignores that field.
+    The operation's id is appended as an extra protobuf field, so that the simulator can tell from a payload in the log
+    which operation it belongs to. The state machine ignores that field.
     """
-    if operation.request is not None:  # a session request
+    if operation.request is not None:  # opens or closes a session, or writes within a session
         kind, data = encode(operation.request)
     else:
         kind, data = _COMMAND_KINDS[operation.kind], _encode_payload(operation)
-    return kind, data + _varint(1000 << 3) + _varint(operation.id)  # the tag of field 1000, and its value
+    return kind, data + _varint(_OPERATION_ID_TAG) + _varint(operation.id)
 
 
 def _encode_payload(operation: SimOperation) -> bytes:
@@ -94,14 +97,15 @@ def to_answer(result: object) -> Answer:
 
 
 def _to_lease_or_session_answer(result: object) -> Answer:
-    if isinstance(result, Refusal):
+    if isinstance(result, Refusal):  # the state machine rejected the command
         return Answer(result.revision, result.code)
     if isinstance(result, SessionOpened):
-        return Answer(0, (result.session, result.ttl_ms))
+        return Answer(revision=0, result=(result.session, result.ttl_ms))
     if isinstance(result, LeaseGrantResponse):
         return Answer(result.header.revision, (result.ID, result.ttl_ms))
     if isinstance(result, LeaseRevokeResponse):
         return Answer(result.header.revision, None)
+    # `Done` is the result of a command that has no response, such as a lease expiry.
     assert isinstance(result, Done), f"unexpected result {result}"
     return Answer(result.revision, None)
 

@@ -70,8 +70,10 @@ Mutation = SimPut | CreateLockKey | DeleteLockKey | GrantLease | RevokeLease
 class SessionCall:
     """One attempt of a mutation within a client session.
 
-    All attempts have the same sequence number, `seq`, so that only one is executed. The client has the answers to all
-    calls numbered below `first_incomplete`, so the cluster can forget those answers.
+    A *session* lets the cluster recognize retries. All attempts of a call have the same sequence number, `seq`. The
+    cluster executes one attempt, and caches its answer for the other attempts.
+
+    The client has received the answers to all calls numbered below `first_incomplete`, so the cluster can discard them.
     """
 
     session: int
@@ -122,10 +124,13 @@ def _encode_mutation(mutation: Mutation) -> tuple[CommandKind, bytes]:
     if isinstance(mutation, RevokeLease):
         return CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=mutation.lease).SerializeToString()
     if isinstance(mutation, SimPut):
-        guards = [Guard(key=mutation.guard[0], token=mutation.guard[1])] if mutation.guard else []
+        guards = []
+        if mutation.guard:
+            lock_key, token = mutation.guard
+            guards.append(Guard(key=lock_key, token=token))
         return CommandKind.PUT, PutRequest(key=mutation.key, value=mutation.value, guards=guards).SerializeToString()
     if isinstance(mutation, CreateLockKey):
-        create_revision = 0
+        create_revision = 0  # the key must not exist yet
         change = RequestOp(request_put=PutRequest(key=mutation.key, value=mutation.value, lease=mutation.lease))
     else:
         create_revision = mutation.token

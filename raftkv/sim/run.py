@@ -3,6 +3,9 @@
 The first phase injects faults and checks safety after each step. The second phase heals all faults and checks that the
 cluster makes progress. Finally, all nodes must have the same state. Violation ids such as V1 refer to
 docs/invariants.md.
+
+*Coordination* means sessions, leases and locks. A *session call* is a write that the client retries until it gets an
+answer, and that the cluster executes only once.
 """
 
 from __future__ import annotations
@@ -24,8 +27,8 @@ RECOVERY_TICKS = 300
 """Within this many ticks after the last fault, every member must serve a write and a read, and every client must get
 its answer. `_recovery_ticks` adds time for unfinished work. For scale, an election timeout is 10 to 20 ticks."""
 LEASE_END_TTLS = 2
-"""An unrenewed lease must expire within RECOVERY_TICKS plus this many TTLs. The second TTL covers the leader's grace
-period and a leader change, which resets the lease to its last checkpoint."""
+"""An unrenewed lease must expire within RECOVERY_TICKS plus this many TTLs. One TTL is not enough, because the
+leader adds a grace period, and because a new leader resumes the countdown from the last value recorded in the log."""
 
 
 class SeedFailed(AssertionError):
@@ -75,7 +78,7 @@ def run_seed(
     """
     cluster = SimCluster(seed, SimConfig.draw(seed, nodes, coordination=coordination), trace=trace)
     try:
-        drive(cluster, ticks)
+        run_phases(cluster, ticks)
     except Exception as error:
         replay_command = f"python -m raftkv.sim --seed {seed} --ticks {ticks:g}" + (
             f" --nodes {nodes}" if nodes else ""
@@ -93,7 +96,7 @@ def run_seed(
         nodes=len(cluster.nodes),
         ticks=cluster.now_ticks,
         events=cluster.scheduler.events,
-        entries=len(cluster.invariants.log),
+        entries=len(cluster.invariants.applied_entries),
         acknowledged=history.count(Outcome.OK),
         unknown=history.count(Outcome.UNKNOWN),
         failed=history.count(Outcome.FAILED),
@@ -103,7 +106,7 @@ def run_seed(
     )
 
 
-def drive(cluster: SimCluster, ticks: float) -> None:
+def run_phases(cluster: SimCluster, ticks: float) -> None:
     """Run the cluster with faults for this many ticks, then without faults until all checks are done."""
     clients = cluster.coordinating_clients
     cluster.start()
@@ -116,22 +119,24 @@ def drive(cluster: SimCluster, ticks: float) -> None:
     if clients is not None:
         clients.stop()
     cluster.faults.stop()
-    cluster.note("faults end")
+    cluster.add_to_trace("faults end")
     if clients is not None:
         check_coordination(cluster, clients)
     check_progress(cluster)
     check_agreement(cluster)
     if clients is not None:
         # A *ledger* is a key that only one client writes. Its version counts the executed writes.
-        clients.check_ledgers(cluster.members()[0].machine)
+        clients.check_ledgers(cluster.stable_members()[0].machine)
 
 
 def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> None:
     """Check after the last fault that every session call is answered and every lease expires."""
     # A call may need several attempts: some nodes are no longer members, and some answers are lost.
     call_timeout_ticks = _recovery_ticks(cluster) + 10 * (clients.config.deadline_ticks + RETRY_TICKS_MAX)
-    if not cluster.run_until(lambda: not clients.unanswered, call_timeout_ticks):
-        raise InvariantViolation("V1", f"{clients.unanswered} calls are still unanswered long after the last fault")
+    if not cluster.run_until(lambda: not clients.unanswered_calls, call_timeout_ticks):
+        raise InvariantViolation(
+            "V1", f"{clients.unanswered_calls} calls are still unanswered long after the last fault"
+        )
     lease_timeout_s = LEASE_END_TTLS * max(clients.config.ttls_ms) / 1000
     # `cluster.model` is the reference implementation of the state machine. It has applied the same log as the nodes.
     if not cluster.run_until(
@@ -145,52 +150,54 @@ def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> Non
 def _recovery_ticks(cluster: SimCluster) -> float:
     """Return the time limit for recovery after the last fault.
 
-    The cluster first executes unfinished operations and log entries. In some runs, the flow-control windows are so
-    small that this backlog shrinks by only one item per tick. In runs with slow snapshot transfers, a member may also
-    still be waiting for a snapshot.
+    The cluster must first work off its backlog of operations and log entries. In some runs, the flow-control windows
+    are so small that the backlog shrinks by only one item per tick. In runs with slow snapshot transfers, a member may
+    also still be waiting for a snapshot.
     """
     nodes = cluster.nodes.values()
-    # `node.calls` holds the operations that the node has yet to answer.
-    backlog = sum(len(node.calls) for node in nodes) + max(node.raft.log.last - node.raft.commit for node in nodes)
+    unanswered_count = sum(len(node.calls) for node in nodes)
+    uncommitted_count = max(node.raft.log.last - node.raft.commit for node in nodes)
+    backlog = unanswered_count + uncommitted_count
     extra_snapshot_ticks = cluster.config.faults.conditions.snapshot_ticks - SNAPSHOT_TICKS
     return RECOVERY_TICKS + backlog + 2 * extra_snapshot_ticks
 
 
 def check_progress(cluster: SimCluster) -> None:
     """Check after the last fault that every member serves a write and a read, and every client gets its answer."""
-    deadline = cluster.scheduler.now + _recovery_ticks(cluster) * TICK  # `TICK` is one tick in scheduler time units
+    deadline = cluster.scheduler.now + _recovery_ticks(cluster) * TICK  # in scheduler time units
 
     def remaining_ticks() -> float:
         return (deadline - cluster.scheduler.now) / TICK
 
-    # `members()` is empty until there is a leader and the membership is stable.
-    if not cluster.run_until(lambda: bool(cluster.members()), remaining_ticks()):
+    if not cluster.run_until(lambda: bool(cluster.stable_members()), remaining_ticks()):
         raise InvariantViolation(
             "V1", "long after the last fault, there is no leader or the membership is still changing"
         )
-    for node in cluster.members():
+    for node in cluster.stable_members():
         for kind in (OperationKind.PUT, OperationKind.READ):
             _check_served(cluster, node.id, kind, remaining_ticks)
 
-    def settled() -> bool:
-        nodes = cluster.members()
+    def all_answered_and_caught_up() -> bool:
+        nodes = cluster.stable_members()
         all_answered = not any(node.calls for node in nodes)
         return all_answered and len({node.machine.applied_index for node in nodes}) == 1
 
-    if not cluster.run_until(settled, remaining_ticks()):
-        calls = [str(operation) for node in cluster.members() for operation in node.calls]
+    if not cluster.run_until(all_answered_and_caught_up, remaining_ticks()):
+        calls = [str(operation) for node in cluster.stable_members() for operation in node.calls]
         raise InvariantViolation("V1", f"still not settled long after the last fault; unanswered: {calls}")
 
 
 def _check_served(cluster: SimCluster, node_id: int, kind: OperationKind, remaining_ticks: Callable[[], float]) -> None:
     while True:
-        operation = cluster.workload.make(kind, b"last")
-        assert cluster.workload.call(node_id, operation, 10 * RECOVERY_TICKS), f"node {node_id} is not up"
+        operation = cluster.workload.new_operation(kind, key=b"last")
+        was_sent = cluster.workload.send_operation(node_id, operation, deadline_ticks=10 * RECOVERY_TICKS)
+        assert was_sent, f"node {node_id} is not up"
         if not cluster.run_until(lambda: operation.outcome is not Outcome.PENDING, remaining_ticks()):  # noqa: B023
             raise InvariantViolation("V1", f"no progress long after the last fault; waiting: {operation}")
         if operation.outcome is Outcome.OK:
             return
-        # If the node has received a snapshot that includes the write, it cannot know the result. So try again.
+        # A write may end as UNKNOWN even without faults: a node that receives the write as part of a snapshot never
+        # sees its result. Retry in that case only.
         if operation.outcome is not Outcome.UNKNOWN or kind is OperationKind.READ:
             raise InvariantViolation("V1", f"failed although the faults have ended: {operation}")
 
@@ -198,11 +205,11 @@ def _check_served(cluster: SimCluster, node_id: int, kind: OperationKind, remain
 def check_agreement(cluster: SimCluster) -> None:
     """Check that each member's state equals the result of replaying the log on a new state machine (S1)."""
     replayed_machine = StateMachine(MemoryStore())
-    for entry in cluster.invariants.log:  # all entries that any node has applied
+    for entry in cluster.invariants.applied_entries:
         groups = decode_batch(entry.data) if entry.kind is EntryKind.NORMAL else []
         replayed_machine.apply(entry.index, entry.term, groups)
     expected = list(replayed_machine.dump())
-    for node in cluster.members():
+    for node in cluster.stable_members():
         if list(node.machine.dump()) != expected:
             raise InvariantViolation("S1", f"the state of node {node.id} differs from the result of replaying the log")
         model, machine = cluster.model, node.machine

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftkv.sim.clock import TICK  # scheduler time units per tick
+from raftkv.sim.clock import TICK
 from raftkv.sim.history import OperationKind, Outcome, SimOperation, StoredItem
 
 if TYPE_CHECKING:
@@ -53,14 +53,14 @@ class Workload:
             return
         nodes = sorted(self._cluster.nodes)
         for _ in range(self._random.randint(1, self._burst_max)):
-            self.call(self._random.choice(nodes), self._draw_operation(), self._deadline_ticks)
+            self.send_operation(self._random.choice(nodes), self._draw_operation(), self._deadline_ticks)
         self._schedule_next()
 
     def _draw_operation(self) -> SimOperation:
-        kind = self._random.choices(_KINDS, (5, 1, 3, 3, 1))[0]
-        return self.make(kind, self._random.choice(self._keys))
+        kind = self._random.choices(_KINDS, weights=(5, 1, 3, 3, 1))[0]
+        return self.new_operation(kind, self._random.choice(self._keys))
 
-    def make(self, kind: OperationKind, key: bytes) -> SimOperation:
+    def new_operation(self, kind: OperationKind, key: bytes) -> SimOperation:
         """Create an operation. Each write has a unique value, so that a read's result identifies the write."""
         operation = SimOperation(self._next_id, kind, key)
         self._next_id += 1
@@ -72,31 +72,31 @@ class Workload:
             operation.expected_version = self._versions.get(key, 0)
         return operation
 
-    def call(self, node_id: int, operation: SimOperation, deadline_ticks: int) -> bool:
+    def send_operation(self, node_id: int, operation: SimOperation, deadline_ticks: int) -> bool:
         """Send an operation to a node. Returns False, and sends nothing, if the node is down."""
         node = self._cluster.nodes[node_id]
         if not node.up:
             return False
         operation.node = node_id
-        self._cluster.called(operation)  # record the start of the operation
-        generation = node.generation  # changes if the node restarts
+        self._cluster.record_call(operation)
+        start_count = node.start_count  # used to detect restarts
 
-        def call() -> None:
-            # A paused node may read the request after its deadline.
+        def deliver_to_node() -> None:
+            # A node that was paused may get here after the operation has timed out. It then ignores the operation.
             if operation.outcome is Outcome.PENDING:
-                node.call(operation)
+                node.receive_operation(operation)
 
-        def expire() -> None:
+        def on_deadline() -> None:
             if operation.outcome is not Outcome.PENDING:
                 return
-            if node.generation == generation and node.up and not node.paused and operation in node.calls:
-                node.post(lambda: node.time_out(operation), at_once=True)
+            if node.start_count == start_count and node.up and not node.paused and operation in node.calls:
+                node.post_event(lambda: node.time_out(operation), run_turn_now=True)
             else:  # the node cannot answer, and may have executed the operation before it stopped
-                self._cluster.returned(operation, Outcome.UNKNOWN, None)  # record the end of the operation
+                self._cluster.deliver_outcome(operation, Outcome.UNKNOWN, answer=None)
 
-        node.post(call)
+        node.post_event(deliver_to_node)
         jitter = 0.5 + self._random.random()
-        self._cluster.scheduler.after(int(deadline_ticks * TICK * jitter), expire)
+        self._cluster.scheduler.after(int(deadline_ticks * TICK * jitter), on_deadline)
         return True
 
     def remember_version(self, operation: SimOperation) -> None:

@@ -20,20 +20,20 @@ from typing import Any
 from raftkv.raft.messages import Append
 from raftkv.sim.playground import paxos
 from raftkv.sim.playground.paxos_stage import PaxosStage
-from raftkv.sim.playground.raft import AS_IN_RAFTKV, AS_IN_THE_PAPER, RaftStage
+from raftkv.sim.playground.raft import PAPER_CONFIG, RAFTKV_CONFIG, RaftStage
 from raftkv.sim.playground.stage import FAULTS, Stage
 
 Script = Iterator[float | Callable[[], object]]
-PAUSE_MS = 50
+ROUND_TRIP_MS = 50
 """A delay long enough for one request and its response."""
 
 
 @dataclass(frozen=True, slots=True)
 class Lesson:
-    """One lesson. `stage` creates the simulation from a seed, and `script` controls that simulation."""
+    """One lesson. `make_stage` creates the simulation from a seed, and `script` controls that simulation."""
 
     title: str
-    stage: Callable[[int], Stage]
+    make_stage: Callable[[int], Stage]
     script: Callable[[Any], Script]
     length_ms: int
 
@@ -56,7 +56,7 @@ def _free_play(stage: Stage) -> Script:
 def _random_faults(stage: Stage) -> Script:
     stage.end_script()
     yield from _explain(stage, "Random faults occur, as determined by the seed. All are healed after two seconds.")
-    random, names = Random(stage.random.random()), list(stage.processes)
+    random, names = Random(stage.random.random()), list(stage.process_states)
     while stage.now_ms < 2000:
         yield random.randint(20, 250)
         action = random.choice(("kill", "kill", "pause", "mend", "mend", "mend", *FAULTS))
@@ -70,23 +70,23 @@ def _random_faults(stage: Stage) -> Script:
 def _heal_all(stage: Stage) -> None:
     stage.act("heal")
     for action in ("restart", "resume"):
-        stage.act(action, ",".join(stage.processes))
+        stage.act(action, ",".join(stage.process_states))
 
 
 def _elect(stage: RaftStage, name: str) -> Script:
     """Make a node campaign until it is the leader. A restarted node may need an extra attempt to learn the term."""
     while not stage.leads(name):
         stage.act("campaign", name)
-        yield PAUSE_MS
+        yield ROUND_TRIP_MS
 
 
 def _logs_equal(stage: RaftStage, leader: str) -> bool:
-    running = [name for name, process in stage.processes.items() if process == "up"]
-    return all(stage.log_of(name) == stage.log_of(leader) for name in running)
+    running = [name for name, process in stage.process_states.items() if process == "up"]
+    return all(stage.log_terms(name) == stage.log_terms(leader) for name in running)
 
 
 # The logs of Figure 7, one per node. Each number is the term of an entry.
-FIGURE_7 = (
+FIGURE_7_LOGS = (
     (1, 1, 1, 4, 4, 5, 5, 6, 6, 6),
     (1, 1, 1, 4, 4, 5, 5, 6, 6),
     (1, 1, 1, 4),
@@ -103,7 +103,7 @@ def _figure_7(stage: RaftStage) -> Script:
         "Crashes have left seven different logs. Compared with n1, nodes n2 and n3 are missing entries, n4 and n5 "
         "have extra entries, and n6 and n7 have both problems. They are (a) to (f) in the paper.",
     )
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     stage.act("campaign", "n1")
     yield lambda: stage.leads("n1")
     yield from _explain(
@@ -115,13 +115,14 @@ def _figure_7(stage: RaftStage) -> Script:
     yield from _explain(
         stage, "Every log now matches the leader's. No dropped entry was committed, so no client lost a write."
     )
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
 
 
 def _drop_appends(stage: RaftStage, *, allowed_receivers: tuple[str, ...] = (), max_index: int = 0) -> None:
-    """Let only `allowed_receivers` receive entries, and only up to `max_index`.
+    """Drop all appends, except those that bring `allowed_receivers` the entries up to `max_index`.
 
-    These nodes still get appends that do not match their logs. The leader needs the rejections to find missing entries.
+    An allowed receiver also gets any append that it will reject because its log does not match. The leader needs those
+    rejections to find out which entries the receiver lacks.
     """
 
     def should_drop(_: str, receiver: str, message: object) -> bool:
@@ -136,15 +137,15 @@ def _drop_appends(stage: RaftStage, *, allowed_receivers: tuple[str, ...] = (), 
 def _figure_8(stage: RaftStage, *, committed: bool) -> Script:
     """Play Figure 8. With `committed`, it ends in case (e), which commits entry 2. Otherwise it ends in case (d)."""
     yield from _explain(stage, "Is an entry safe once a majority has it? Watch entry 2 in the logs.")
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     _drop_appends(stage, allowed_receivers=("n2",), max_index=2)
     yield from _elect(stage, "n1")
-    yield lambda: stage.log_of("n2") == [1, 2]  # the terms of its entries
+    yield lambda: stage.log_terms("n2") == [1, 2]
     yield from _explain(stage, "(a) n1 leads term 2. Its entry 2 has reached only n2.")
     stage.act("kill", "n1")
     _drop_appends(stage)
     yield from _elect(stage, "n5")
-    yield lambda: stage.log_of("n5") == [1, 3]
+    yield lambda: stage.log_terms("n5") == [1, 3]
     yield from _explain(
         stage,
         "(b) n5 leads term 3 with the votes of n3 and n4. It has a different entry 2, which reaches no other node.",
@@ -152,7 +153,7 @@ def _figure_8(stage: RaftStage, *, committed: bool) -> Script:
     stage.act("kill", "n5")
     stage.act("restart", "n1")
     _drop_appends(stage, allowed_receivers=("n2", "n3"), max_index=3 if committed else 2)
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     yield from _elect(stage, "n1")
     yield lambda: stage.raft("n1").progress[3].match >= 2  # n3 has acknowledged entry 2
     yield from _explain(
@@ -165,15 +166,15 @@ def _figure_8(stage: RaftStage, *, committed: bool) -> Script:
         yield from _explain(
             stage, "(e) This time, entry 3 of term 4 reaches a majority too. That commits both entries."
         )
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     stage.act("kill", "n1")
     stage.act("restart", "n5")
     stage.should_drop = None
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     if committed:
         for _ in range(2):
             stage.act("campaign", "n5")
-            yield PAUSE_MS
+            yield ROUND_TRIP_MS
         yield from _explain(stage, "n5 cannot win: n2 and n3 have a later entry and refuse. Entry 2 is safe forever.")
     else:
         yield from _elect(stage, "n5")
@@ -183,7 +184,7 @@ def _figure_8(stage: RaftStage, *, committed: bool) -> Script:
             "(d) n5 has won, because its last term, 3, is later than 2. It has overwritten entry 2, although a "
             "majority had it. This is why a leader counts replicas only to commit entries from its own term.",
         )
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
 
 
 def _split_vote(stage: RaftStage) -> Script:
@@ -191,10 +192,10 @@ def _split_vote(stage: RaftStage) -> Script:
     yield from _explain(
         stage, "n5 is down, and the timers of n1 and n2 expire at the same moment. Each needs three votes."
     )
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     stage.should_drop = lambda sender, receiver, _: (sender, receiver) in {("n1", "n3"), ("n2", "n4")}
     stage.act("campaign", "n1,n2")
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     yield from _explain(
         stage,
         "Each candidate gets two votes. A node votes only once per term, so term 1 has no leader. "
@@ -218,34 +219,40 @@ def _paxos(stage: PaxosStage) -> Script:
     yield from _explain(
         stage, "Phase 1 is done: a majority will accept no proposal below number 1. In phase 2, p1 sends its value."
     )
-    yield lambda: stage.chosen
+    yield lambda: stage.chosen  # set once a majority has accepted a proposal
     stage.act("kill", "p1")
     yield from _explain(stage, "Tea is chosen, but p1 dies before finding out. No node knows about the choice.")
-    yield PAUSE_MS
+    yield ROUND_TRIP_MS
     stage.should_drop = None
     stage.act("campaign", "p2")
     yield lambda: stage.proposers["p2"].value
     yield from _explain(
         stage, "Any two majorities share an acceptor, so p2 finds out about tea and must give up coffee."
     )
-    yield lambda: stage.proposers["p2"].learned
+    yield lambda: stage.proposers["p2"].learned  # set once p2 knows the chosen value
     yield from _explain(
         stage, "Tea it is. Raft does the same for a whole log: a term is a proposal number, and an election is phase 1."
     )
 
 
-# With AS_IN_THE_PAPER, nodes skip pre-vote and send one entry per message.
-_FIVE_NODES = partial(RaftStage, logs=[()] * 5, rules=AS_IN_RAFTKV)
-_PAPER_STAGE = partial(RaftStage, rules=AS_IN_THE_PAPER)
-_FIGURE_8 = partial(_PAPER_STAGE, logs=[(1,)] * 5, term=1, commit=1)
+# With PAPER_CONFIG, nodes skip pre-vote and send one entry per message.
+_FIVE_NODE_STAGE = partial(RaftStage, logs=[()] * 5, raft_config=RAFTKV_CONFIG)
+_PAPER_STAGE = partial(RaftStage, raft_config=PAPER_CONFIG)
+_FIGURE_8_STAGE = partial(_PAPER_STAGE, logs=[(1,)] * 5, term=1, commit=1)
 
 LESSONS = {
-    "raft": Lesson("Free play", _FIVE_NODES, _free_play, 2000),
-    "split-vote": Lesson("A split vote", partial(_PAPER_STAGE, logs=[()] * 5), _split_vote, 1000),
-    "figure-7": Lesson("Figure 7: logs that differ", partial(_PAPER_STAGE, logs=FIGURE_7, term=7), _figure_7, 450),
-    "figure-8": Lesson("Figure 8: a majority is not enough", _FIGURE_8, partial(_figure_8, committed=False), 740),
-    "figure-8e": Lesson("Figure 8 (e): what is enough", _FIGURE_8, partial(_figure_8, committed=True), 1000),
-    "raft-chance": Lesson("Raft under random faults", _FIVE_NODES, _random_faults, 3500),
-    "paxos": Lesson("Paxos: tea or coffee", PaxosStage, _paxos, 220),
-    "paxos-chance": Lesson("Paxos under random faults", PaxosStage, _random_faults, 3500),
+    "raft": Lesson("Free play", _FIVE_NODE_STAGE, _free_play, length_ms=2000),
+    "split-vote": Lesson("A split vote", partial(_PAPER_STAGE, logs=[()] * 5), _split_vote, length_ms=1000),
+    "figure-7": Lesson(
+        "Figure 7: logs that differ", partial(_PAPER_STAGE, logs=FIGURE_7_LOGS, term=7), _figure_7, length_ms=450
+    ),
+    "figure-8": Lesson(
+        "Figure 8: a majority is not enough", _FIGURE_8_STAGE, partial(_figure_8, committed=False), length_ms=740
+    ),
+    "figure-8e": Lesson(
+        "Figure 8 (e): what is enough", _FIGURE_8_STAGE, partial(_figure_8, committed=True), length_ms=1000
+    ),
+    "raft-chance": Lesson("Raft under random faults", _FIVE_NODE_STAGE, _random_faults, length_ms=3500),
+    "paxos": Lesson("Paxos: tea or coffee", PaxosStage, _paxos, length_ms=220),
+    "paxos-chance": Lesson("Paxos under random faults", PaxosStage, _random_faults, length_ms=3500),
 }

@@ -4,7 +4,7 @@
        An acceptor promises to reject lower-numbered proposals, and reports the last proposal that it has accepted.
     2. With promises from a majority, the proposer sends `Accept`. It must use the value of the highest-numbered
        proposal that the acceptors reported. If they reported none, the proposer uses its own value.
-       An acceptor accepts the proposal, unless it has promised a higher number meanwhile.
+       An acceptor accepts the proposal, unless it has meanwhile answered a `Prepare` with a higher number.
 
 Once a majority has accepted the same proposal, its value is *chosen*. See: Lamport, Paxos Made Simple, section 2.
 """
@@ -95,7 +95,7 @@ class Proposer:
         self._numbers = numbers
         self._majority = majority  # how many acceptors form a majority
         self._highest_seen = number
-        # Acceptor -> its last accepted proposal. There is no dict until `prepare` is called.
+        # Each acceptor that has promised -> its last accepted proposal. None until the first `prepare`.
         self._promises: dict[str, Proposal | None] | None = None
         self._accepted_by: set[str] = set()
 

@@ -10,7 +10,7 @@ from raftkv.dashboard.recording import NodeState
 from raftkv.sim.clock import Scheduler
 from raftkv.sim.history import InvariantViolation
 from raftkv.sim.playground import paxos
-from raftkv.sim.playground.stage import DISK_MS, FAST_CLOCK, MS, SLOW_DISK_MS, Stage
+from raftkv.sim.playground.stage import FAST_CLOCK_RATE, SLOW_WRITE_MS, UNITS_PER_MS, WRITE_MS, Stage
 
 PREFERRED_VALUES = {"p1": "tea", "p2": "coffee"}  # proposer -> the value that it wants chosen
 ACCEPTORS = ("a1", "a2", "a3")
@@ -33,11 +33,10 @@ class PaxosStage(Stage):
     The base class simulates time, messages and faults, and records the run for the web page. Its `narrate` method adds
     a sentence to the recording; `major=True` highlights that sentence.
 
-    `checks` describes the safety checks. A failed check raises `InvariantViolation` with the id of the equivalent
-    Raft rule in docs/invariants.md.
+    A failed safety check raises `InvariantViolation` with the id of the equivalent Raft rule in docs/invariants.md.
     """
 
-    checks = (
+    check_descriptions = (
         "At most one value per proposal number",
         "A later proposal has the chosen value",
         "All proposers learn the same value",
@@ -51,8 +50,8 @@ class PaxosStage(Stage):
         self._stored_acceptors = {name: paxos.Acceptor() for name in ACCEPTORS}
         self.proposers = {name: self._new_proposer(name) for name in PREFERRED_VALUES}
         self.acceptors = {name: paxos.Acceptor() for name in ACCEPTORS}
-        self.chosen: paxos.Proposal | None = None
-        self._values: dict[int, str] = {}  # proposal number -> proposed value
+        self.chosen: paxos.Proposal | None = None  # the lowest-numbered proposal that a majority has accepted
+        self._proposed_values: dict[int, str] = {}  # proposal number -> proposed value
         self._accepted_by: defaultdict[paxos.Proposal, set[str]] = defaultdict(set)
         self._kill_counts: Counter[str] = Counter()  # by node; used to discard events from before a kill
         self._inboxes: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)  # events queued at paused nodes
@@ -72,9 +71,9 @@ class PaxosStage(Stage):
         proposer = self.proposers[name]
         caption = f"proposes {proposer.value}" if proposer.value else f"wants {proposer.preferred_value}"
         state = NodeState(role="proposer", term=proposer.number, caption=caption)
-        if proposer.learned:
+        if proposer.learned:  # the proposer knows which value was chosen
             state["caption"] = f"learned {proposer.learned}"
-        elif name in self._timers and self.processes[name] == "up":
+        elif name in self._timers and self.process_states[name] == "up":
             state["timer"] = self._timers[name]
         return state
 
@@ -94,10 +93,10 @@ class PaxosStage(Stage):
             self._prepare(name)
 
     def conditions_changed(self) -> None:
-        """Start any missing retry timers. Called after `faults`, `processes` or `scripted` has changed."""
+        """Start any missing retry timers. Called after `faults`, `process_states` or `scripted` has changed."""
         for name in self.proposers:
             # Timers do not run while a predefined script controls the simulation.
-            if not self.scripted and self.processes[name] == "up" and name not in self._timers:
+            if not self.scripted and self.process_states[name] == "up" and name not in self._timers:
                 self._start_timer(name)
 
     # Simulated processes: events, disk writes, timers and messages.
@@ -107,7 +106,7 @@ class PaxosStage(Stage):
         kill_count = self._kill_counts[name]
 
         def post() -> None:
-            if kill_count == self._kill_counts[name] and self.processes[name] == "paused":
+            if kill_count == self._kill_counts[name] and self.process_states[name] == "paused":
                 self._inboxes[name].append(handle)
             elif kill_count == self._kill_counts[name]:
                 handle()
@@ -115,13 +114,13 @@ class PaxosStage(Stage):
         self.scheduler.after(delay, post)
 
     def _after_write(self, name: str, on_written: Callable[[], None]) -> None:
-        # MS converts milliseconds to the scheduler's time units.
-        duration = MS * (SLOW_DISK_MS if self.has_fault("slow-disk", name) else DISK_MS)
+        """Simulate a disk write on node `name`, and call `on_written` when it is durable."""
+        duration = UNITS_PER_MS * (SLOW_WRITE_MS if self.has_fault("slow-disk", name) else WRITE_MS)
         self._disk_idle_at[name] = max(self._disk_idle_at[name], self.scheduler.now + duration)
         self._after(self._disk_idle_at[name] - self.scheduler.now, name, on_written)
 
     def _start_timer(self, name: str) -> None:
-        wait_ms = int(self.random.randint(*RETRY_MS) / (FAST_CLOCK if self.has_fault("clock", name) else 1))
+        wait_ms = int(self.random.randint(*RETRY_MS) / (FAST_CLOCK_RATE if self.has_fault("clock", name) else 1))
         self._timers[name] = (self.now_ms, self.now_ms + wait_ms)
 
         def retry() -> None:
@@ -129,7 +128,7 @@ class PaxosStage(Stage):
                 self._prepare(name)
                 self._start_timer(name)
 
-        self._after(wait_ms * MS, name, retry)
+        self._after(wait_ms * UNITS_PER_MS, name, retry)
 
     def _send(self, sender: str, receiver: str, message: paxos.Request | paxos.Reply) -> None:
         def handle() -> None:
@@ -140,7 +139,11 @@ class PaxosStage(Stage):
 
         text = f"{message.number}: {message.value}" if isinstance(message, paxos.Accept) else str(message.number)
         self.send(
-            (sender, receiver), message, _DISPLAY_KINDS[type(message)], text, lambda: self._after(0, receiver, handle)
+            (sender, receiver),
+            message,
+            _DISPLAY_KINDS[type(message)],
+            text,
+            deliver=lambda: self._after(0, receiver, handle),
         )
 
     # Protocol steps and their safety checks.
@@ -182,7 +185,7 @@ class PaxosStage(Stage):
         proposer = self.proposers[name]
         previously_learned = proposer.learned
         if request := proposer.receive(acceptor, reply):
-            if self._values.setdefault(request.number, request.value) != request.value:
+            if self._proposed_values.setdefault(request.number, request.value) != request.value:
                 raise InvariantViolation("R1", f"proposal {request.number} has two values")
             self._check_later_proposals()
             self.narrate(f"{name} has a majority of promises and proposes {request.value}", name)
@@ -202,6 +205,7 @@ class PaxosStage(Stage):
             self._check_later_proposals()
 
     def _check_later_proposals(self) -> None:
-        for number, value in self._values.items():
+        """Check that every proposal numbered above the chosen proposal has the chosen value."""
+        for number, value in self._proposed_values.items():
             if self.chosen is not None and number > self.chosen.number and value != self.chosen.value:
                 raise InvariantViolation("R4", f"proposal {number} has {value}, but {self.chosen.value} is chosen")

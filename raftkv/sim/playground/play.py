@@ -8,7 +8,7 @@ from typing import Any
 from raftkv.sim.history import InvariantViolation
 from raftkv.sim.playground.lessons import LESSONS, Script
 from raftkv.sim.playground.paxos_stage import PaxosStage
-from raftkv.sim.playground.stage import ACTIONS, MS, Stage
+from raftkv.sim.playground.stage import ACTIONS, UNITS_PER_MS, Stage
 
 LENGTH_MS_MAX = 30_000
 ACTIONS_MAX = 500
@@ -30,11 +30,12 @@ class _ScriptRunner:
         stage.conditions_changed()
 
     def advance(self, until_ms: float) -> None:
+        """Simulate up to this time. Between events, resume the script and record the nodes' states for the replay."""
         while True:
             while self._script is not None and self._can_resume():
                 self._wait_for(next(self._script, None))
             self._stage.record_states()
-            if not self._stage.scheduler.step(round(until_ms * MS)):  # MS is the scheduler's time units per millisecond
+            if not self._stage.scheduler.step(round(until_ms * UNITS_PER_MS)):
                 return
 
     def end_script(self) -> None:
@@ -49,7 +50,7 @@ class _ScriptRunner:
         elif callable(delay_or_condition):
             self._can_resume = delay_or_condition
         else:
-            resume_at = scheduler.now + round(delay_or_condition * MS)
+            resume_at = scheduler.now + round(delay_or_condition * UNITS_PER_MS)
             # A no-op event makes the scheduler stop at exactly that time.
             scheduler.after(resume_at - scheduler.now, lambda: None)
             self._can_resume = lambda: scheduler.now >= resume_at
@@ -61,8 +62,8 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
     The result also describes the invariants that were checked ("checks"), and any violation that stopped the run.
 
     Args:
-        actions: (time in milliseconds, action, target) tuples; see `Stage.act`. The first action stops the lesson's
-            script, because the script's narration would no longer be accurate.
+        actions: (time in milliseconds, action, target) tuples, such as (500, "kill", "n1"). The first action stops
+            the lesson's script, because the script's narration would no longer be accurate.
         length_ms: run for at least this long.
     Raises:
         ValueError: an argument is invalid. The message names the argument.
@@ -74,15 +75,15 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
     if not all(0 <= time_ms <= LENGTH_MS_MAX for time_ms in (length_ms, *(time_ms for time_ms, _, _ in actions))):
         raise ValueError(f"time: must be between 0 and {LENGTH_MS_MAX} ms")
     lesson = LESSONS[name]
-    stage = lesson.stage(seed)
-    run, violation = _ScriptRunner(stage, lesson.script(stage)), ""
+    stage = lesson.make_stage(seed)
+    runner, violation = _ScriptRunner(stage, lesson.script(stage)), ""
     try:
         for time_ms, action, target in sorted(actions, key=lambda timed_action: timed_action[0]):
-            run.advance(time_ms)
-            run.end_script()
+            runner.advance(time_ms)
+            runner.end_script()
             stage.act(action, target)
             length_ms = max(length_ms, time_ms + AFTER_ACTION_MS)
-        run.advance(min(max(length_ms, lesson.length_ms), LENGTH_MS_MAX))
+        runner.advance(min(max(length_ms, lesson.length_ms), LENGTH_MS_MAX))
     except InvariantViolation as error:
         violation = str(error)
         stage.narrate(f"A check has failed: {violation}", major=True)
@@ -92,6 +93,6 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
         "end": stage.now_ms,
         "algorithm": "paxos" if isinstance(stage, PaxosStage) else "raft",
         "actions": ACTIONS,
-        "checks": stage.checks,
+        "checks": stage.check_descriptions,
         "violation": violation,
     }

@@ -1,7 +1,7 @@
 """The playground's Raft simulation. It runs the real Raft code on simulated nodes, with all invariant checks.
 
 The playground is the interactive simulator behind `raftkv sim`. A `Stage` is one simulation run, and
-`Stage.processes` tells whether each node is "up", "paused" or "down".
+`Stage.process_states` tells whether each node is "up", "paused" or "down".
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from raftkv.sim.faults import FaultMix
 from raftkv.sim.history import OperationKind, Outcome, SimOperation
 from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.node import NodeOptions, SimNode
-from raftkv.sim.playground.stage import DISK_MS, FAST_CLOCK, MS, SLOW_DISK_MS, Stage
+from raftkv.sim.playground.stage import FAST_CLOCK_RATE, SLOW_WRITE_MS, UNITS_PER_MS, WRITE_MS, Stage
 
-LOG_TERMS = 16  # how many of a node's latest entries are displayed
+DISPLAYED_ENTRIES = 16  # how many of a node's latest entries are displayed
 WRITE_EVERY_MS = 250
 WRITE_DEADLINE_TICKS = 60
-TICK_MS = TICK / MS  # TICK and MS are in scheduler time units
+TICK_MS = TICK / UNITS_PER_MS
 
-AS_IN_RAFTKV = RaftConfig(election_ticks=15)
+RAFTKV_CONFIG = RaftConfig(election_ticks=15)
 """The settings of a real node, but with a shorter election timeout so that the viewer waits less."""
-AS_IN_THE_PAPER = RaftConfig(election_ticks=15, pre_vote=False, check_quorum=False, append_bytes_max=1)
+PAPER_CONFIG = RaftConfig(election_ticks=15, pre_vote=False, check_quorum=False, append_bytes_max=1)
 """Basic Raft as in the paper: no pre-vote, no check-quorum, and one entry per message."""
 
 
@@ -42,7 +42,7 @@ def _node_name(node: NodeId) -> str:
 class RaftStage(Stage):
     """A simulated cluster whose nodes start in `term`. `logs` gives each node's initial log as a list of terms."""
 
-    checks = (
+    check_descriptions = (
         "At most one leader in a term",
         "A leader has every committed entry",
         "All nodes apply the same entries",
@@ -51,9 +51,9 @@ class RaftStage(Stage):
     )
 
     def __init__(
-        self, seed: int, logs: Sequence[Sequence[int]], rules: RaftConfig, *, term: int = 0, commit: int = 0
+        self, seed: int, logs: Sequence[Sequence[int]], raft_config: RaftConfig, *, term: int = 0, commit: int = 0
     ) -> None:
-        self.cluster = _StageCluster(seed, _config(len(logs), rules), self)
+        self.cluster = _StageCluster(seed, _config(len(logs), raft_config), self)
         self.nodes = {_node_name(node.id): node for node in self.cluster.nodes.values()}
         super().__init__(seed, list(self.nodes), self.cluster.scheduler)
         self._timers: dict[str, tuple[float, float]] = {}  # node name -> last result of `_election_timer`
@@ -62,8 +62,8 @@ class RaftStage(Stage):
             # the logs would not match the Raft paper's figures.
             node.store = UNKNOWN_STORE
             entries = [Entry(index, entry_term, EntryKind.NORMAL, b"") for index, entry_term in enumerate(terms, 1)]
-            for log in (node.disk.visible, node.disk.durable):
-                log.append(HardState(term, 0, commit), entries)
+            for log in (node.disk.visible, node.disk.durable):  # the log as readers see it, and its synced part
+                log.append(HardState(term, vote=0, commit=commit), entries)
         self.cluster.start()
         self._write_periodically()
 
@@ -75,10 +75,10 @@ class RaftStage(Stage):
         """Return whether a node believes that it leads."""
         return self.raft(name).role is Role.LEADER
 
-    def log_of(self, name: str) -> list[int]:
+    def log_terms(self, name: str) -> list[int]:
         """Return the terms of the last entries on a node's disk."""
         log = self.nodes[name].disk.visible
-        return [log.term(index + 1) for index in range(max(0, log.last_index() - LOG_TERMS), log.last_index())]
+        return [log.term(index + 1) for index in range(max(0, log.last_index() - DISPLAYED_ENTRIES), log.last_index())]
 
     def state_of(self, name: str) -> NodeState:
         node, raft = self.nodes[name], self.raft(name)
@@ -87,23 +87,24 @@ class RaftStage(Stage):
             term=raft.term,
             last=node.disk.visible.last_index(),
             commit=raft.commit,
-            lag=max(0, self.cluster.invariants.committed_max - node.machine.applied_index),
-            log=self.log_of(name),
+            lag=max(0, self.cluster.invariants.highest_commit_index - node.machine.applied_index),
+            log=self.log_terms(name),
         )
         # Timers do not run during a scripted lesson.
-        if self.processes[name] == "up" and not self.scripted and not self.leads(name):
+        if self.process_states[name] == "up" and not self.scripted and not self.leads(name):
             state["timer"] = self._election_timer(name)
         return state
 
     def _election_timer(self, name: str) -> tuple[float, float]:
         """Return the start and expiry time of a node's election timer, in milliseconds."""
         raft, tick_ms = self.raft(name), TICK_MS / self.nodes[name].clock.rate
-        # A node that has a leader uses an adaptive timeout.
+        # While a node has a leader, it uses an adaptive timeout, once it has learned one from past heartbeats.
         timeout = (raft.leader and raft.learned_timeout.ticks) or raft.election_timeout
         start_ms = self.now_ms - raft.election_elapsed * tick_ms
         expiry_ms = start_ms + timeout * tick_ms
         # The node counts whole ticks, so the computed times drift between ticks. Ignore such small changes.
-        if name not in self._timers or abs(expiry_ms - self._timers[name][1]) > 1.5 * tick_ms:
+        _, shown_expiry_ms = self._timers.get(name, (None, None))
+        if shown_expiry_ms is None or abs(expiry_ms - shown_expiry_ms) > 1.5 * tick_ms:
             self._timers[name] = (round(start_ms, 1), round(expiry_ms, 1))
         return self._timers[name]
 
@@ -120,18 +121,18 @@ class RaftStage(Stage):
             case "resume":
                 node.resume()
             case "campaign":
-                node.post(node.raft.campaign)
+                node.post_event(node.raft.campaign)
             case "write":
                 self._write(name)
 
     def conditions_changed(self) -> None:
-        """Update the links, disks and clocks after the faults, `processes` or `scripted` have changed."""
+        """Update the links, disks and clocks after the faults, `process_states` or `scripted` have changed."""
         cut_links = self.links_with("partition", "cut")
         self.cluster.network.set_cut((self.nodes[sender].id, self.nodes[receiver].id) for sender, receiver in cut_links)
         for name, node in self.nodes.items():
-            node.disk.delay_ticks = (SLOW_DISK_MS if self.has_fault("slow-disk", name) else DISK_MS) / TICK_MS
-            node.clock.rate = FAST_CLOCK if self.has_fault("clock", name) else 1.0
-            if self.processes[name] == "up" and not self.scripted:
+            node.disk.delay_ticks = (SLOW_WRITE_MS if self.has_fault("slow-disk", name) else WRITE_MS) / TICK_MS
+            node.clock.rate = FAST_CLOCK_RATE if self.has_fault("clock", name) else 1.0
+            if self.process_states[name] == "up" and not self.scripted:
                 node.clock.start()
             else:
                 node.clock.stop()
@@ -139,37 +140,42 @@ class RaftStage(Stage):
     def _write_periodically(self) -> None:
         if not self.scripted and (leader := self.cluster.leader()):
             self._write(_node_name(leader))
-        self.scheduler.after(WRITE_EVERY_MS * MS, self._write_periodically)
+        self.scheduler.after(WRITE_EVERY_MS * UNITS_PER_MS, self._write_periodically)
 
     def _write(self, name: str) -> None:
         def on_return(operation: SimOperation) -> None:
             outcome = {
-                Outcome.OK: f"is committed as entry {operation.index}",
+                Outcome.OK: f"is committed as entry {operation.entry_index}",
                 Outcome.FAILED: "has failed and was not applied",
             }.get(operation.outcome, "gets no answer; it may still be applied")
             self.narrate(f"Write {operation.id} {outcome}", name)
 
-        operation = self.cluster.workload.make(OperationKind.PUT, b"key")
+        operation = self.cluster.workload.new_operation(OperationKind.PUT, key=b"key")
         operation.on_return = on_return
         self.narrate(f"A client sends write {operation.id} to {name}", name)
-        self.cluster.workload.call(self.nodes[name].id, operation, WRITE_DEADLINE_TICKS)
+        self.cluster.workload.send_operation(self.nodes[name].id, operation, WRITE_DEADLINE_TICKS)
 
 
-def _config(nodes: int, rules: RaftConfig) -> SimConfig:
+def _config(nodes: int, raft_config: RaftConfig) -> SimConfig:
     """Return a configuration without random faults or compaction. Only timeouts detect a dead leader."""
     options = NodeOptions(
-        raft=rules,
+        raft=raft_config,
         compact_entries=1 << 30,
         keep_entries=0,
         read_retry_ticks=20,
         batch_commands_min=1,
         entry_bytes_max=1 << 20,
-        shares_turns=False,  # do not wait for further events in order to batch their I/O
+        merges_turns=False,  # do not wait for further events in order to batch their I/O
     )
-    # `0`: there are no spare nodes.
-    # `evidence=0.0`: a refused connection never counts as proof that the leader is dead.
-    # `founded=False`: skip the bootstrap entry that records each voter's disk.
-    return SimConfig(nodes, options, 0, FaultMix(evidence=0.0), call_interval_ticks=1.0, keys=1, founded=False)
+    return SimConfig(
+        nodes,
+        options,
+        spares=0,
+        faults=FaultMix(evidence=0.0),  # a refused connection never counts as proof that the leader is dead
+        call_interval_ticks=1.0,
+        keys=1,
+        has_founders=False,  # skip the bootstrap entry that records each voter's disk
+    )
 
 
 class _StageCluster(SimCluster):
@@ -181,27 +187,36 @@ class _StageCluster(SimCluster):
 
     def transmit(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
         kind, text = MESSAGE_KINDS.get(type(message).__name__, ""), ""
-        link = (_node_name(node.id), _node_name(receiver))
+        sender_name, receiver_name = _node_name(node.id), _node_name(receiver)
+        link = (sender_name, receiver_name)
         if isinstance(message, VoteReply | PreVoteReply) and not message.granted:
             kind = "refusal"
-            self._stage.narrate(sentence(NodeEvent(0, link[1], "vote_refused", peer=link[0])), link[0])
+            refusal_event = NodeEvent(at=0, node=receiver_name, kind="vote_refused", peer=sender_name)
+            self._stage.narrate(sentence(refusal_event), sender_name)
         elif isinstance(message, AppendReply) and message.rejected:
             kind = "refusal"
         elif isinstance(message, Append) and message.entries:
             text = f"#{message.entries[-1].index}"
         self._stage.send(link, message, kind, text, lambda: self.arrived(node.id, receiver, message, node.store))
 
-    def persisting(self, node: SimNode, persist: Persist) -> None:
-        super().persisting(node, persist)
+    def before_persist(self, node: SimNode, persist: Persist) -> None:
+        super().before_persist(node, persist)
         if persist.entries and persist.entries[0].index <= node.disk.visible.last_index():
             name = _node_name(node.id)
             self._stage.narrate(
                 f"{name} replaces its entries from {persist.entries[0].index} onward with the leader's", name
             )
 
-    def raft_event(self, node: SimNode, event: RaftEvent) -> None:
-        super().raft_event(node, event)
+    def on_raft_event(self, node: SimNode, event: RaftEvent) -> None:
+        super().on_raft_event(node, event)
         name = _node_name(node.id)
-        # `event.by` is the other node involved in the event.
-        if text := sentence(NodeEvent(0, name, event.kind, event.term, _node_name(event.leader), _node_name(event.by))):
+        node_event = NodeEvent(
+            at=0,
+            node=name,
+            kind=event.kind,
+            term=event.term,
+            leader=_node_name(event.leader),
+            peer=_node_name(event.by),
+        )
+        if text := sentence(node_event):  # empty for events that the page does not show
             self._stage.narrate(text, name, major=event.kind == "became_leader" and not self._stage.scripted)

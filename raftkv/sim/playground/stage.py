@@ -1,7 +1,8 @@
 """`Stage`, the base class of the Raft and Paxos playground simulations.
 
 It handles time, message delivery and faults, and produces the recording that the web page plays back. Normally, timers
-start the campaigns and automatic clients issue the writes. A *script* can do both instead, to demonstrate a scenario.
+start the election campaigns, and automatic clients issue the writes. To demonstrate a particular scenario, a *script*
+can trigger campaigns and writes instead.
 
 Scripts rely on the order in which messages arrive. Messages therefore bypass `raftkv.sim.network`, whose delays vary
 too much.
@@ -16,22 +17,22 @@ from random import Random
 from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording
 from raftkv.sim.clock import TICK, Scheduler
 
-MS = TICK // 10
+UNITS_PER_MS = TICK // 10
 """Scheduler units in a millisecond."""
-FLIGHT_MS = (12, 15)  # minimum and maximum message latency
+LATENCY_RANGE_MS = (12, 15)  # minimum and maximum message latency
 DELAY_MS = 100  # extra latency under the "delay" fault
-DROP_SHARE = 0.3  # fraction of messages lost under the "drop" fault
-DISK_MS, SLOW_DISK_MS = 1, 100  # duration of a write: normally, and under the "slow-disk" fault
-FAST_CLOCK = 4.0  # clock rate under the "clock" fault
+DROP_FRACTION = 0.3  # fraction of messages lost under the "drop" fault
+WRITE_MS, SLOW_WRITE_MS = 1, 100  # duration of a write: normally, and under the "slow-disk" fault
+FAST_CLOCK_RATE = 4.0  # clock rate under the "clock" fault
 
 # kind of fault -> narration template
 FAULTS = {
     "partition": "{nodes} and the others cannot reach each other",
     "cut": "Messages from {first} to {last} are lost",
     "delay": f"Messages to and from {{nodes}} take {DELAY_MS} ms longer",
-    "drop": f"{DROP_SHARE:.0%} of the messages to and from {{nodes}} are lost",
-    "slow-disk": f"The disk of {{nodes}} takes {SLOW_DISK_MS} ms per write",
-    "clock": f"The clock of {{nodes}} runs {FAST_CLOCK:g} times as fast",
+    "drop": f"{DROP_FRACTION:.0%} of the messages to and from {{nodes}} are lost",
+    "slow-disk": f"The disk of {{nodes}} takes {SLOW_WRITE_MS} ms per write",
+    "clock": f"The clock of {{nodes}} runs {FAST_CLOCK_RATE:g} times as fast",
 }
 # action -> (process states in which it applies, resulting state, narration template)
 _NODE_ACTIONS = {
@@ -48,12 +49,12 @@ ACTIONS = (*_NODE_ACTIONS, *FAULTS, "heal")
 class Stage(abc.ABC):
     """One simulation run. A subclass provides the nodes, and raises `InvariantViolation` when a check fails."""
 
-    checks: tuple[str, ...]  # the invariants in words, such as "At most one leader in a term"
+    check_descriptions: tuple[str, ...]  # the invariants in words, such as "At most one leader in a term"
 
     def __init__(self, seed: int, names: Sequence[str], scheduler: Scheduler) -> None:
         self.scheduler = scheduler
         self.random = Random(f"{seed}/stage")
-        self.processes = dict.fromkeys(names, "up")  # node name -> "up", "paused" or "down"
+        self.process_states = dict.fromkeys(names, "up")  # node name -> "up", "paused" or "down"
         self.faults: list[RecordedFault] = []
         self.recording = Recording(title="", start=0, end=0, states=[], faults=[], flights=[], steps=[])
         self.scripted = False
@@ -74,20 +75,20 @@ class Stage(abc.ABC):
 
     @abc.abstractmethod
     def conditions_changed(self) -> None:
-        """Update the nodes after `faults`, `processes` or `scripted` has changed."""
+        """Update the nodes after `faults`, `process_states` or `scripted` has changed."""
 
     @property
     def now_ms(self) -> float:
         """Simulated time."""
-        return self.scheduler.now / MS
+        return self.scheduler.now / UNITS_PER_MS
 
     def narrate(self, text: str, node: str = "", *, major: bool = False) -> None:
         """Add a line of narration to the recording. `major` marks an important event."""
         self.recording["steps"].append(RecordedStep(at=self.now_ms, node=node, text=text, major=major))
 
     def record_states(self) -> None:
-        """Record the state of each node that has changed."""
-        for name, process in self.processes.items():
+        """Record each node's state, if that state has changed since it was last recorded."""
+        for name, process in self.process_states.items():
             state = self.state_of(name) | NodeState(name=name, process=process)
             if state != self._recorded_states.get(name):
                 self._recorded_states[name] = state
@@ -109,20 +110,23 @@ class Stage(abc.ABC):
     def send(self, link: tuple[str, str], message: object, kind: str, text: str, deliver: Callable[[], None]) -> None:
         """Call `deliver` when the message arrives, unless it is lost.
 
-        `kind` and `text` set how the message is drawn and labelled. A message with an empty `kind` is not shown.
+        The web page draws the message in the style `kind`, with `text` as its label. An empty `kind` hides the message.
         """
         sender, receiver = link
-        latency_ms = self.random.uniform(*FLIGHT_MS) + (DELAY_MS if link in self.links_with("delay") else 0)
-        arrival = max(self._last_arrival.get(link, 0), self.scheduler.now + int(latency_ms * MS))
+        latency_ms = self.random.uniform(*LATENCY_RANGE_MS) + (DELAY_MS if link in self.links_with("delay") else 0)
+        arrival = max(self._last_arrival.get(link, 0), self.scheduler.now + int(latency_ms * UNITS_PER_MS))
         self._last_arrival[link] = arrival
-        is_lost = link in self.links_with("drop") and self.random.random() < DROP_SHARE
+        is_lost = link in self.links_with("drop") and self.random.random() < DROP_FRACTION
         is_lost = is_lost or (self.should_drop is not None and self.should_drop(sender, receiver, message))
-        flight = Flight(sender=sender, receiver=receiver, kind=kind, sent=self.now_ms, arrived=arrival / MS, text=text)
+        # A `Flight` is the recording of one message.
+        flight = Flight(
+            sender=sender, receiver=receiver, kind=kind, sent=self.now_ms, arrived=arrival / UNITS_PER_MS, text=text
+        )
         if kind:
             self.recording["flights"].append(flight)
 
         def arrive() -> None:
-            if is_lost or link in self.links_with("partition", "cut") or self.processes[receiver] == "down":
+            if is_lost or link in self.links_with("partition", "cut") or self.process_states[receiver] == "down":
                 flight["lost"] = True
             else:
                 deliver()
@@ -145,8 +149,8 @@ class Stage(abc.ABC):
         elif action in _NODE_ACTIONS:
             allowed_states, new_state, text = _NODE_ACTIONS[action]
             for name in self._parse_target(target):
-                if self.processes[name] in allowed_states:
-                    self.processes[name] = new_state
+                if self.process_states[name] in allowed_states:
+                    self.process_states[name] = new_state
                     if text:
                         self.narrate(text.format(name), name, major=not self.scripted)
                     self.act_on_node(action, name)
@@ -156,12 +160,17 @@ class Stage(abc.ABC):
 
     def _parse_target(self, target: str) -> list[str]:
         names = target.replace(":", ",").split(",")
-        if not set(names) <= self.processes.keys():
-            raise ValueError(f"target: {target!r} must name one or more of {', '.join(self.processes)}")
+        if not set(names) <= self.process_states.keys():
+            raise ValueError(f"target: {target!r} must name one or more of {', '.join(self.process_states)}")
         return names
 
     def _add_fault(self, kind: str, names: list[str]) -> None:
-        links = [(sender, receiver) for sender in self.processes for receiver in self.processes if sender != receiver]
+        links = [
+            (sender, receiver)
+            for sender in self.process_states
+            for receiver in self.process_states
+            if sender != receiver
+        ]
         if kind == "cut":
             links = [link for link in links if link == (names[0], names[-1])]
         elif kind in ("partition", "delay", "drop"):
