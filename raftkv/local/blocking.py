@@ -4,7 +4,7 @@
         client = raftkv.Client(cluster.endpoints)
 
 Each method delegates to an `AsyncLocalCluster`, whose event loop runs in a background thread. That thread spawns the
-nodes and must outlive them. Linux kills the nodes when the thread exits (PR_SET_PDEATHSIG).
+nodes. It must outlive them, because Linux kills the nodes when their spawning thread exits (PR_SET_PDEATHSIG).
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class LocalCluster:
         try:
             self._run(self._cluster.start(timeout_s=timeout_s))
         except BaseException:
-            # Stopping the background thread would kill the nodes of a running cluster.
+            # `start` also fails if the cluster is already running. Stopping the thread would then kill its nodes.
             if not was_running:
                 self._stop_loop()
             raise

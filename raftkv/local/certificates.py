@@ -17,7 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 VALID_FOR: Final = timedelta(days=3650)
 LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
 NODE_NAME: Final = "raftkv-node"
-"""The common name in node certificates. Peers require this name, so a client cannot impersonate a node."""
+"""The common name in node certificates. Peer ports accept only this name, so a client cannot impersonate a node."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,12 +65,12 @@ class ControlServer:
         if len(os.fsencode(self._path)) > _SOCKET_PATH_MAX:
             self._path = Path(tempfile.mkdtemp(prefix="raftkv-control-")) / self._socket_file
         self._path.unlink(missing_ok=True)
-        previous_umask = os.umask(0o177)
+        previous_umask = os.umask(0o177)  # create the socket with mode 0600
         try:
             self._server = await asyncio.start_unix_server(self._serve, self._path, limit=_LINE_BYTES_MAX)
         finally:
             os.umask(previous_umask)
-        self.cluster.announce(str(self._path))  # the state file now holds the path
+        self.cluster.announce(str(self._path))  # records this process and its socket in the state file
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -132,7 +132,7 @@ class ControlServer:
         if operation == "status":
             return [row.as_dict() for row in await cluster.status()]
         if operation == "overview":
-            # The overview has the process states and the injected faults. Unlike "status", it calls no node.
+            # The overview lists the process states and the injected faults. Unlike "status", it needs no RPCs.
             return cluster.overview()
         if operation == "faults":
             return [fault.as_dict() for fault in cluster.faults]
@@ -172,7 +172,8 @@ async def operate(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
 def ask(directory: Path, operation: str, *, timeout_s: float = 60.0, **arguments: Any) -> Any:
     """Run an operation, such as "kill", on the cluster in `directory`, and return the supervisor's result.
 
-    During an upgrade, two supervisors exist. If connecting to the new one fails, the request goes to the old one.
+    During an upgrade, there are two supervisors. The request goes to the new supervisor, or to the old supervisor if
+    the new one is unreachable.
 
     Raises:
         ClusterNotRunning: no supervisor is running.

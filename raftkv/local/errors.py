@@ -13,7 +13,7 @@ class LocalClusterError(Exception):
 
 
 class PortInUse(LocalClusterError):
-    """A node's port is already taken. `use` is the port's purpose, such as "n1, clients"."""
+    """A node's port is already taken. `use` names the node and the kind of traffic, as in "n1, clients"."""
 
     def __init__(self, port: int, use: str, host: str) -> None:
         self.port = port

@@ -32,15 +32,15 @@ from raftkv.user_text import read_toml, variable
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
-# This folder is deleted with the cluster, so its name must not clash with a user's own "tls" folder.
+# This folder is deleted with the cluster. It is not named "tls", because a user may have a folder of that name.
 TLS_FOLDER = "cluster-tls"
 STATE_FILE = "cluster.json"
 LOCK_FILE = "cluster.lock"
 UPGRADE_LOCK_FILE = "upgrade.lock"
 SUPERVISOR_LOG_FILE = "supervisor.log"
-VERSION = 1  # format version of the state file
-# Hint appended to error messages about an unusable cluster directory.
-_CHOOSE_DIRECTORY = "choose a cluster directory with --dir or RAFTKV_CLUSTER_DIR"
+STATE_FILE_VERSION = 1
+# Appended to error messages about an unusable cluster directory.
+_CHOOSE_DIRECTORY_HINT = "choose a cluster directory with --dir or RAFTKV_CLUSTER_DIR"
 DEFAULT_BASE_PORT = 2379
 """etcd's default client port, so that clients reach the first node without any configuration."""
 
@@ -128,7 +128,7 @@ class Layout:
     def save(self, supervisor: dict[str, Any] | None) -> None:
         """Write the state file atomically. `supervisor` holds the running supervisor's pid and socket, or is None."""
         content = {
-            "version": VERSION,
+            "version": STATE_FILE_VERSION,
             "host": self.host,
             "tls": self.tls,
             "nodes": [
@@ -161,7 +161,7 @@ class Topology:
     nodes: int | None = None
     """The number of nodes."""
     base_port: int | None = None
-    """The first port: see `nodes_from_port`."""
+    """The first of the nodes' consecutive ports."""
     host: str = "127.0.0.1"
     arguments: tuple[str, ...] = ()
     """Extra arguments for every `raftkv node`."""
@@ -196,7 +196,7 @@ def read_topology(path: Path) -> Topology:
     for key, value in content.items():
         expected_type = _TOPOLOGY_TYPES.get(key)
         if expected_type is None:
-            suggestions = difflib.get_close_matches(key, _TOPOLOGY_TYPES, 1) or [", ".join(_TOPOLOGY_TYPES)]
+            suggestions = difflib.get_close_matches(key, _TOPOLOGY_TYPES, n=1) or [", ".join(_TOPOLOGY_TYPES)]
             raise LocalClusterError(f"{path}: unknown key {key!r} (known: {suggestions[0]})")
         if type(value) is not expected_type:
             type_name = "a table" if expected_type is dict else expected_type.__name__
@@ -234,8 +234,8 @@ def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | No
     path = directory / STATE_FILE
     try:
         content = json.loads(path.read_text())
-        if content["version"] != VERSION:
-            raise LocalClusterError(f"{path}: unsupported version {content['version']} (expected {VERSION})")
+        if content["version"] != STATE_FILE_VERSION:
+            raise LocalClusterError(f"{path}: unsupported version {content['version']} (expected {STATE_FILE_VERSION})")
         nodes = tuple(NodeSpec(node["name"], node["client_port"], node["peer_port"]) for node in content["nodes"])
         return Layout(directory, content["host"], nodes, content.get("tls", False)), content["supervisor"]
     except FileNotFoundError:
@@ -264,9 +264,11 @@ def create_directory(directory: Path) -> None:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         is_writable = os.access(directory, os.W_OK | os.X_OK)
     except OSError as error:
-        raise LocalClusterError(f"{directory} cannot be created ({error.strerror}): {_CHOOSE_DIRECTORY}") from error
+        raise LocalClusterError(
+            f"{directory} cannot be created ({error.strerror}): {_CHOOSE_DIRECTORY_HINT}"
+        ) from error
     if not is_writable:
-        raise LocalClusterError(f"{directory} cannot be written to: {_CHOOSE_DIRECTORY}")
+        raise LocalClusterError(f"{directory} cannot be written to: {_CHOOSE_DIRECTORY_HINT}")
 
 
 def default_directory() -> Path:
@@ -281,4 +283,4 @@ def default_directory() -> Path:
         state_home = variable("XDG_STATE_HOME") or Path.home() / ".local" / "state"
         return Path(state_home).expanduser() / "raftkv" / "cluster"
     except RuntimeError:
-        raise LocalClusterError(f"this user has no home directory: {_CHOOSE_DIRECTORY}") from None
+        raise LocalClusterError(f"this user has no home directory: {_CHOOSE_DIRECTORY_HINT}") from None

@@ -3,8 +3,9 @@
 On Linux, the kernel sends the node SIGKILL when its parent dies (PR_SET_PDEATHSIG). This works even if the node is
 paused. On other systems, the supervisor holds the write end of a pipe, and the node kills itself when it reads EOF.
 
-The supervisor sets `RAFTKV_LIFELINE=parent=PID[,fd=N][,faults=M]` in the node's environment. N is the read end of the
-pipe. M is the descriptor of a socket for fault injection commands. Older raftkv versions ignore M.
+The supervisor sets `RAFTKV_LIFELINE=parent=PID[,fd=N][,faults=M]` in the node's environment. N and M are file
+descriptors: N is the read end of the pipe, and M is a socket for fault injection commands. Older raftkv versions
+ignore M.
 
 `python -m raftkv` calls `attach` at the very start, so this module must load fast and imports only the standard
 library.
@@ -22,9 +23,9 @@ ENVIRONMENT_VARIABLE = "RAFTKV_LIFELINE"
 _PR_SET_PDEATHSIG = 1  # the option's number in Linux's <sys/prctl.h>
 
 
-def variable_value(parent: int, descriptor: int | None = None, faults: int | None = None) -> str:
-    """Build the RAFTKV_LIFELINE value. `parent` is a pid, `descriptor` is the pipe, and `faults` is the socket."""
-    fields = {"parent": parent, "fd": descriptor, "faults": faults}
+def variable_value(parent_pid: int, pipe_fd: int | None = None, fault_socket_fd: int | None = None) -> str:
+    """Build the value of RAFTKV_LIFELINE."""
+    fields = {"parent": parent_pid, "fd": pipe_fd, "faults": fault_socket_fd}
     return ",".join(f"{name}={value}" for name, value in fields.items() if value is not None)
 
 

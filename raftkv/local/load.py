@@ -51,7 +51,7 @@ class LoadVerdict:
 
     @property
     def kept(self) -> bool:
-        """Whether every acknowledged write was found."""
+        """Whether every acknowledged write was found, and no unexpected key exists."""
         return not self.lost and self.found == self.acknowledged
 
 
@@ -93,7 +93,7 @@ class Load:
         self._pause_s = pause_s
         self._value_bytes = value_bytes
         self._acknowledged: dict[str, tuple[bytes, int]] = {}  # key -> (value, revision)
-        self._keys: list[str] = []  # readers choose from these acknowledged keys
+        self._acknowledged_keys: list[str] = []  # a list, so that readers can pick a random key
         self._unconfirmed_writes: dict[str, bytes] = {}  # key -> value, for writes in flight or with an unknown outcome
         self._tasks: list[asyncio.Task[None]] = []
         self._write_acknowledged = asyncio.Event()
@@ -192,7 +192,7 @@ class Load:
                 del self._unconfirmed_writes[key]
                 self.writes.append((sent_at, time.monotonic()))
                 self._acknowledged[key] = (value, result.revision)
-                self._keys.append(key)
+                self._acknowledged_keys.append(key)
                 self._write_acknowledged.set()
             await asyncio.sleep(self._pause_s)
 
@@ -203,9 +203,9 @@ class Load:
         client = self._clients[task_index % len(self._clients)]
         while True:
             await asyncio.sleep(self._pause_s)
-            if not self._keys:
+            if not self._acknowledged_keys:
                 continue
-            key = self._random.choice(self._keys)
+            key = self._random.choice(self._acknowledged_keys)
             sent_at = time.monotonic()
             try:
                 item = await client.get(key)
@@ -228,4 +228,5 @@ def percentile(values: list[float], share: float) -> float:
     if not values:
         return 0.0
     ordered = sorted(values)
-    return ordered[min(len(ordered), max(1, math.ceil(share * len(ordered) - 1e-9))) - 1]
+    rank = math.ceil(share * len(ordered) - 1e-9)  # the 1e-9 keeps a rounding error from raising the rank by one
+    return ordered[min(len(ordered), max(1, rank)) - 1]

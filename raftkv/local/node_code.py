@@ -52,11 +52,11 @@ class CodeOrigin:
         if self.command:
             if shutil.which(self.command[0]) is None:
                 raise LocalClusterError(f"the node command {self.command[0]} is not an executable file")
-            return NodeCode(self.command, shlex.join(self.command))
+            return NodeCode(self.command, description=shlex.join(self.command))
         python = self.python or sys.executable
         version, package = _find_installation(python) if self.python else (__version__, Path(__file__).parents[1])
         copy = _copy_package(package, version, directory / CODE_FOLDER)
-        return NodeCode((python, str(copy), "node"), f"raftkv {version}", copy)
+        return NodeCode((python, str(copy), "node"), description=f"raftkv {version}", copy=copy)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -114,7 +114,7 @@ def _find_installation(python: str) -> tuple[str, Path]:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise LocalClusterError(f"--python: {python} cannot be run: {error}") from error
     output_lines = result.stdout.splitlines()[-2:]
-    if result.returncode or len(output_lines) < 2:  # a program other than Python might also exit with 0
+    if result.returncode or len(output_lines) < 2:  # the exit code is not enough: `python` may be any program
         errors = result.stderr.strip().splitlines() or ["no error output"]
         raise LocalClusterError(f"--python: {python} cannot import raftkv: {errors[-1]}")
     version, file = output_lines

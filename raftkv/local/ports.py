@@ -1,7 +1,7 @@
 """Reserves ports for nodes, so that a port is still free when its node restarts.
 
 Ports are chosen outside the kernel's ephemeral range. Otherwise an outgoing connection could take a node's port while
-the node is down for a second.
+the node is briefly down.
 
 Other processes of the same user, such as parallel test runs, must not choose the same ports. To reserve port N, a
 process locks byte N of a shared file. The kernel releases the lock when the process exits, so reservations never go
@@ -20,6 +20,7 @@ import tempfile
 import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.local.errors import LocalClusterError, PortInUse
 
@@ -35,8 +36,12 @@ _EPHEMERAL_DEFAULT = (32768, 60999)  # Linux's default, if the file cannot be re
 #   same port.
 _mutex = threading.Lock()
 _locked_ports: set[int] = set()  # ports locked by this process
-# The open lock file, as (pid, descriptor). A forked child has a different pid and inherits no locks.
-_descriptor: tuple[int, int] | None = None
+_lock_file: _LockFile | None = None  # None until the file is first needed
+
+
+class _LockFile(NamedTuple):
+    pid: int  # the process that opened the file; a forked child inherits no locks, and opens the file again
+    descriptor: int
 
 
 class PortReservation:
@@ -140,12 +145,13 @@ def _candidates() -> list[int]:
 
 def _lock_descriptor() -> int:
     """Return the descriptor of the lock file. Each process opens the file once."""
-    global _descriptor
-    if _descriptor is None or _descriptor[0] != os.getpid():
+    global _lock_file
+    if _lock_file is None or _lock_file.pid != os.getpid():
         path = Path(tempfile.gettempdir()) / f"raftkv-ports-{os.getuid()}.lock"
-        _descriptor = (os.getpid(), os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600))
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
+        _lock_file = _LockFile(os.getpid(), descriptor)
         _locked_ports.clear()
-    return _descriptor[1]
+    return _lock_file.descriptor
 
 
 def _lock(port: int) -> bool:
@@ -154,7 +160,7 @@ def _lock(port: int) -> bool:
     if port in _locked_ports:
         return False
     try:
-        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)  # one byte at offset `port`
     except OSError:
         return False
     _locked_ports.add(port)

@@ -6,7 +6,7 @@
     paused                     resume                      running
     running or paused          kill, terminate or crash    exited
 
-These transitions rely only on signals and `wait`, so they work even if the node hangs. Each node runs in its own POSIX
+These transitions rely only on signals and waitpid, so they work even if the node hangs. Each node runs in its own POSIX
 session. Ctrl-C therefore reaches only the parent process (the supervisor), which can shut the nodes down cleanly.
 """
 
@@ -83,7 +83,7 @@ class NodeProcess:
             **os.environ,
             "PYTHONUNBUFFERED": "1",
             **self.environment,
-            # This variable makes the node die with this process, and tells the node which descriptors it inherited.
+            # This variable tells the node to exit when the supervisor dies, and which descriptors it has inherited.
             lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid(), read_end, fault_socket.fileno()),
         }
         try:
@@ -113,34 +113,34 @@ class NodeProcess:
         """
         self.start()
 
-    def send(self, number: int) -> bool:
+    def send_signal(self, signal_number: int) -> bool:
         """Send a signal. Return False if the process has already exited."""
         if not self.alive:
             return False
         assert self._popen is not None
-        self._popen.send_signal(number)
+        self._popen.send_signal(signal_number)
         return True
 
     def kill(self) -> bool:
         """Send SIGKILL, which also works on a paused process. Return False if the process has already exited."""
-        return self.send(signal.SIGKILL)
+        return self.send_signal(signal.SIGKILL)
 
     def terminate(self) -> bool:
         """Send SIGTERM, and resume the process if it is paused. Return False if the process has already exited."""
-        was_sent = self.send(signal.SIGTERM)
+        was_sent = self.send_signal(signal.SIGTERM)
         if self.paused:
             self.resume()
         return was_sent
 
     def pause(self) -> bool:
         """Send SIGSTOP. Return False if the process has already exited."""
-        self.paused = self.send(signal.SIGSTOP) or self.paused
+        self.paused = self.send_signal(signal.SIGSTOP) or self.paused
         return self.alive
 
     def resume(self) -> bool:
         """Send SIGCONT. Return False if the process has already exited."""
         self.paused = False
-        return self.send(signal.SIGCONT)
+        return self.send_signal(signal.SIGCONT)
 
     async def wait_exit(self, timeout_s: float) -> bool:
         """Wait for the process to exit. Return False on timeout."""
@@ -157,7 +157,7 @@ class NodeProcess:
         if not self.alive:
             code = self.exit_code
             assert code is not None, f"{self.name} was never started"
-            raise NodeExited(self.name, code, self.last_line(), self.log)
+            raise NodeExited(self.name, code, self.last_log_line(), self.log)
 
     async def end(self, grace_s: float = 10.0) -> None:
         """Shut down the process and wait for it to exit.
@@ -167,7 +167,7 @@ class NodeProcess:
         self.kill() if self.is_stopped() else self.terminate()
         if not await self.wait_exit(grace_s):
             self.kill()
-            await self.wait_exit(5.0)
+            await self.wait_exit(timeout_s=5.0)
 
     def kill_now(self) -> None:
         """Kill the process and reap it. This needs no event loop, so it works while the supervisor exits."""
@@ -197,7 +197,8 @@ class NodeProcess:
             stat = (_PROC / str(self.pid) / "stat").read_text()
         except OSError:
             return False
-        return stat.rpartition(")")[2].split()[0] in ("T", "t")  # `state` in proc(5): stopped by a signal or a debugger
+        state = stat.rpartition(")")[2].split()[0]  # the field after the command name; see proc(5)
+        return state in ("T", "t")  # stopped by a signal, or by a debugger
 
     def rss_bytes(self) -> int | None:
         """Return the resident memory size, or None if the process is not running or the size is unavailable."""
@@ -206,13 +207,14 @@ class NodeProcess:
             return None
         try:
             if _HAS_PROC:
-                return int((_PROC / str(pid) / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+                resident_pages = int((_PROC / str(pid) / "statm").read_text().split()[1])
+                return resident_pages * os.sysconf("SC_PAGE_SIZE")
             ps = subprocess.run(["ps", "-o", "rss=", "-p", str(pid)], capture_output=True, text=True, check=True)
             return int(ps.stdout) * 1024
         except (OSError, ValueError, IndexError, subprocess.SubprocessError):
             return None
 
-    def last_line(self, length_max: int = 400) -> str:
+    def last_log_line(self, length_max: int = 400) -> str:
         """Return the last line logged since the most recent start. After a crash, this usually gives the reason."""
         try:
             with self.log.open("rb") as log:

@@ -29,7 +29,7 @@ _CHANNEL_OPTIONS = (
     ("grpc.enable_retries", 0),
 )
 _AUTH_ERROR_CODES = ("UNAUTHENTICATED", "PERMISSION_DENIED")
-# `Probe.write` grants a test lease and then revokes it. If the revocation fails, the lease expires after this time.
+# `Probe.check_write` grants a test lease and revokes it. If the revocation fails, the lease expires after this time.
 _TEST_LEASE_TTL_S = 10
 
 M = TypeVar("M", bound="Message")
@@ -42,7 +42,7 @@ class NoAnswer(LocalClusterError):
 class NotAllowed(NoAnswer):
     """A node rejected a call because authentication is enabled.
 
-    The supervisor has no password. It can authenticate only with a client certificate, which requires TLS.
+    The supervisor has no password, so it can authenticate only in a cluster with TLS, by its client certificate.
     """
 
 
@@ -129,7 +129,7 @@ class Probe:
         request = maintenance_pb2.MoveLeaderRequest(targetID=member_id)
         await self._call("Maintenance/MoveLeader", request, maintenance_pb2.MoveLeaderResponse, timeout_s)
 
-    async def write(self, timeout_s: float) -> None:
+    async def check_write(self, timeout_s: float) -> None:
         """Check that this node can commit writes, by granting and revoking a lease. No keys are changed.
 
         Raises:
@@ -186,6 +186,7 @@ class Probe:
                 result.set_exception(NoAnswer("the connection was closed"))
             elif call.exception() is not None:
                 reason = call.details() or call.code().name
+                # A call without any credentials fails with INVALID_ARGUMENT, so it is recognized by its error text.
                 is_auth_error = call.code().name in _AUTH_ERROR_CODES or reason.endswith("user name is empty")
                 result.set_exception(NotAllowed(reason) if is_auth_error else NoAnswer(reason))
             else:
@@ -221,7 +222,8 @@ def leader_of(statuses: Mapping[str, maintenance_pb2.StatusResponse | None]) -> 
         for name, status in statuses.items()
         if status is not None and status.leader == status.header.member_id != 0
     ]
-    return max(leaders)[1] if leaders else None
+    _, leader_name = max(leaders, default=(0, None))
+    return leader_name
 
 
 def is_healthy(statuses: Mapping[str, maintenance_pb2.StatusResponse | None]) -> bool:
@@ -282,6 +284,6 @@ def make_rows(
     return rows
 
 
-def summary(rows: Sequence[NodeRow]) -> str:
+def summarize_rows(rows: Sequence[NodeRow]) -> str:
     """Summarize the rows in one line, for error messages."""
     return ", ".join(f"{row.name} {row.role if row.process == 'running' else row.process}" for row in rows)

@@ -1,6 +1,7 @@
 """`AsyncLocalCluster`: starts, watches, signals and stops the node processes of one cluster.
 
-The process that runs the `AsyncLocalCluster` is called the cluster's supervisor.
+The process that runs the `AsyncLocalCluster` is called the cluster's supervisor. The *state file*, cluster.json in the
+cluster's directory, stores the *layout* (the nodes and their ports) and a record that identifies the supervisor.
 
     async with AsyncLocalCluster(nodes=5) as cluster:
         await cluster.kill("leader")
@@ -46,7 +47,7 @@ from raftkv.local.faults.injector import Injector
 from raftkv.local.faults.kinds import Fault, make_fault
 from raftkv.local.layout import Layout, NodeSpec
 from raftkv.local.process import NodeProcess
-from raftkv.local.status import NoAnswer, NodeRow, NotAllowed, Probe, is_healthy, leader_of, make_rows, summary
+from raftkv.local.status import NoAnswer, NodeRow, NotAllowed, Probe, is_healthy, leader_of, make_rows, summarize_rows
 from raftkv.local.upgrade import NODE_TIMEOUT_S, StepCallback, Upgrade
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ _POLL_S = 0.025  # polling interval while waiting for the cluster to reach a sta
 _STATUS_TIMEOUT_S = 0.5  # timeout of one Status call
 _LEADER_TIMEOUT_S = 10.0  # how long `resolve` waits for a leader
 _DISK_CHECK_S = 0.5  # time that a node needs to notice that its disk has free space again
-_PORT_ATTEMPTS = 3  # the limit on start attempts when other processes take the chosen ports
+_PORT_ATTEMPTS = 3  # how often `start` tries if other processes take the chosen ports
 _TEMPORARY_PREFIX = "raftkv-"  # temporary cluster directories are named raftkv-PID-RANDOM
 
 _clusters_to_kill: weakref.WeakSet[AsyncLocalCluster] = weakref.WeakSet()  # clusters that the atexit handler kills
@@ -182,16 +183,16 @@ class AsyncLocalCluster:
             NotReady: the nodes did not agree on a leader in time.
         """
         for attempt in range(1, _PORT_ATTEMPTS + 1):
-            is_new = self._prepare()
+            is_new_cluster = self._prepare()
             try:
                 for process in self._processes.values():
                     process.start()
                 await self.wait_healthy(timeout_s=timeout_s)
                 return
             except BaseException as error:
-                has_port_conflict = is_new and isinstance(error, NodeExited) and self._has_port_conflict()
+                has_port_conflict = is_new_cluster and isinstance(error, NodeExited) and self._has_port_conflict()
                 self.kill_now()
-                self._release(remove=is_new)
+                self._release(remove=is_new_cluster)
                 # Retry with new ports only if another process took an automatically chosen port.
                 if not has_port_conflict or self._base_port or attempt == _PORT_ATTEMPTS:
                     raise
@@ -222,7 +223,7 @@ class AsyncLocalCluster:
             await asyncio.gather(*(process.wait_exit(grace_s) for process in running))
         for process in running:
             process.kill()
-        await asyncio.gather(*(process.wait_exit(5.0) for process in running))
+        await asyncio.gather(*(process.wait_exit(timeout_s=5.0) for process in running))
 
     def kill_now(self) -> None:
         """Kill every node and reap it, without an event loop."""
@@ -241,7 +242,7 @@ class AsyncLocalCluster:
         Unlike `status`, this makes no RPCs. It is therefore cheap, but reports every node's role as "silent".
         """
         return {
-            "nodes": [row.as_dict() for row in self._make_rows({})],
+            "nodes": [row.as_dict() for row in self._make_rows(statuses={})],
             "faults": [fault.as_dict() for fault in self.faults],
         }
 
@@ -311,7 +312,7 @@ class AsyncLocalCluster:
         names: list[str] = []
         for word in (part.strip() for part in target.split(",")):
             if word in ("leader", "followers"):
-                leader = await self._await_leader()
+                leader = await self._wait_leader_or_none()
                 if leader is None:
                     raise UnknownNode(word, self.names, "there is currently no leader")
                 names += [leader] if word == "leader" else [name for name in self.names if name != leader]
@@ -325,7 +326,7 @@ class AsyncLocalCluster:
 
     async def kill(self, target: str) -> list[str]:
         """Send SIGKILL and wait for the processes to exit. Return the names of the killed nodes."""
-        return await self._signal_and_wait(target, NodeProcess.kill, 5.0)
+        return await self._signal_and_wait(target, NodeProcess.kill, grace_s=5.0)
 
     async def stop(self, target: str, *, grace_s: float = 10.0) -> list[str]:
         """Like `kill`, but send SIGTERM first, and SIGKILL only to nodes that still run after `grace_s`."""
@@ -334,7 +335,7 @@ class AsyncLocalCluster:
     async def pause(self, target: str) -> list[str]:
         """Send SIGSTOP and return the names of the paused nodes. Their connections stay open but unresponsive."""
         paused = [name for name in await self.resolve(target) if self._processes[name].pause()]
-        await asyncio.gather(*(self._processes[name].wait_stopped(5.0) for name in paused))
+        await asyncio.gather(*(self._processes[name].wait_stopped(timeout_s=5.0) for name in paused))
         return paused
 
     async def resume(self, target: str) -> list[str]:
@@ -349,9 +350,9 @@ class AsyncLocalCluster:
         A paused node is stopped with SIGKILL.
 
         Args:
-            wait: whether to wait for the restarted nodes. With active faults, the wait ends when those nodes accept
-                connections. Without faults, the wait ends when all running nodes agree on a leader, and is skipped if
-                no majority is running.
+            wait: whether to wait for the restarted nodes. With active faults, wait until those nodes accept
+                connections. Without faults, wait until all running nodes agree on a leader. If too few nodes are
+                running to elect a leader, that second wait is skipped.
             command: a new start command for these nodes. None keeps their current command.
 
         Raises:
@@ -411,7 +412,7 @@ class AsyncLocalCluster:
             process = self._processes[name]
             if not await process.wait_exit(grace_s):
                 process.kill()
-                await process.wait_exit(5.0)
+                await process.wait_exit(timeout_s=5.0)
         return signalled_names
 
     # ---- faults ----
@@ -433,7 +434,8 @@ class AsyncLocalCluster:
             LocalClusterError: an argument is invalid, or the nodes do not support fault injection.
         """
         fault = await make_fault(kind, target, amount, self.resolve)
-        # Only network faults have `links`. These faults involve all nodes, because all peer connections use proxies.
+        # Only network faults have `links`. They need support from every node, because the first network fault
+        # reroutes all peer connections through proxies.
         injector = await self._injector_for(self.names if fault.links else fault.nodes)
         return await injector.add(fault)
 
@@ -446,7 +448,8 @@ class AsyncLocalCluster:
             LocalClusterError: no fault has this id, or the alarm could not be cleared. In the second case, the fault
                 has still been removed.
         """
-        removed_faults = await (await self._injector_for(())).remove(id)
+        injector = await self._injector_for(names=())
+        removed_faults = await injector.remove(id)
         if "full-disk" in {fault.kind for fault in removed_faults} - {fault.kind for fault in self.faults}:
             await self._clear_space_alarms()
         return removed_faults
@@ -464,11 +467,11 @@ class AsyncLocalCluster:
         """Return the fault injector, after checking that the named nodes support fault injection."""
         for name in names:
             channel = self._processes[name].fault_channel
-            # A node that supports fault injection answers on its fault channel (a socket) before it listens for
-            # clients. So a listening node that has not answered lacks that support.
-            if not channel.has_answered and await self._is_listening(name):
-                channel.deliver()  # reads any pending acknowledgement and updates `has_answered`
-                if not channel.has_answered:
+            # A node that supports fault injection acknowledges its settings on the fault channel (a socket) before it
+            # listens for clients. So if a node listens but has not acknowledged, it lacks that support.
+            if not channel.has_acknowledged and await self._is_listening(name):
+                channel.send_and_poll()  # updates `has_acknowledged`
+                if not channel.has_acknowledged:
                     raise LocalClusterError(
                         f"{name} does not support fault injection because it runs an older raftkv or another program"
                     )
@@ -480,7 +483,7 @@ class AsyncLocalCluster:
         while True:
             await asyncio.sleep(_DISK_CHECK_S)
             try:
-                leader = await self._await_leader()
+                leader = await self._wait_leader_or_none()
                 if leader is None:
                     raise NoAnswer("there is no leader")
                 return await self._probes[leader].clear_space_alarms(_LEADER_TIMEOUT_S)
@@ -523,7 +526,8 @@ class AsyncLocalCluster:
     def new_process(self, name: str, command: Sequence[str]) -> NodeProcess:
         """Create, but do not start, a process that runs the named node with `command`."""
         node = next(node for node in self.layout.nodes if node.name == name)
-        # During an upgrade, a new supervisor copies `_arguments` from a running node, including any TLS flags.
+        # `_arguments` may already contain the TLS flags, because a supervisor that takes over during an upgrade copies
+        # its arguments from a running node.
         tls_flags = [flag for flag in self.layout.tls_arguments() if flag not in self._arguments]
         command_line = [*command, *self.layout.arguments(node), *tls_flags, *self._arguments]
         process = NodeProcess(name, command_line, self.layout.log(name), self._environment)
@@ -549,7 +553,7 @@ class AsyncLocalCluster:
         running = sum(process.alive and not process.paused for process in self._processes.values())
         return running > len(self._processes) // 2
 
-    async def _await_leader(self) -> str | None:
+    async def _wait_leader_or_none(self) -> str | None:
         """Wait for a leader and return its name. Return None on timeout, or if too few nodes run for a quorum."""
         deadline = time.monotonic() + _LEADER_TIMEOUT_S
         while True:
@@ -577,7 +581,7 @@ class AsyncLocalCluster:
         """Return whether the node accepts connections on its client port."""
         node = next(node for node in self.layout.nodes if node.name == name)
         try:
-            _, writer = await asyncio.wait_for(asyncio.open_connection(self._host, node.client_port), 1.0)
+            _, writer = await asyncio.wait_for(asyncio.open_connection(self._host, node.client_port), timeout=1.0)
         except (OSError, TimeoutError):
             return False
         writer.close()
@@ -592,7 +596,7 @@ class AsyncLocalCluster:
         deadline = time.monotonic() + timeout_s
         while not await condition():
             if time.monotonic() >= deadline:
-                raise NotReady(state_description, timeout_s, summary(await self.status()))
+                raise NotReady(state_description, timeout_s, summarize_rows(await self.status()))
             await asyncio.sleep(_POLL_S)
 
     def _prepare(self) -> bool:
@@ -622,8 +626,8 @@ class AsyncLocalCluster:
             for node in self._layout.nodes:
                 self._processes[node.name] = self.new_process(node.name, self._command)
                 self._probes[node.name] = Probe(self._layout.client(node), self.tls)
-            # Record this process as the supervisor in the state file. None means that it has no control socket yet.
-            self._layout.save(supervisor_record.of_this_process(None))
+            # Record this process as the supervisor in the state file.
+            self._layout.save(supervisor_record.of_this_process(control_socket=None))
         except BaseException:
             self._layout = None
             self._release(remove=False)
@@ -693,7 +697,7 @@ class AsyncLocalCluster:
 
     def _remove_from_state_file(self, layout: Layout) -> None:
         """Remove this supervisor's record from the state file."""
-        layout.save(None)
+        layout.save(supervisor=None)
 
 
 def remove_cluster(layout: Layout) -> None:
@@ -773,7 +777,7 @@ def _remove_temporary_directories() -> None:
 
 
 def _leave_clusters_to_parent() -> None:
-    """After a fork, close the child's copies of the locks, and keep the child from killing the nodes at exit."""
+    """In a forked child, close the inherited lock descriptors, and prevent the nodes from being killed at exit."""
     for cluster in list(_clusters_to_kill):
         if cluster._lock_fd is not None:
             os.close(cluster._lock_fd)

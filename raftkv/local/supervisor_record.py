@@ -36,6 +36,7 @@ def start_time(pid: int) -> str | None:
     except OSError:
         return None
     try:
+        # Keep the fields after the command name, which is in parentheses and may contain spaces.
         fields = (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
     except OSError:
         raise ProcessLookupError(pid) from None
@@ -50,10 +51,11 @@ def is_alive(supervisor: dict[str, Any]) -> bool:
         return True
     pid = int(supervisor["pid"])
     with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.kill(pid, 0)
+        os.kill(pid, 0)  # signal 0 only checks that the process exists
         if supervisor.get("born"):
             return bool(start_time(pid) == supervisor["born"])
-        # A record without a start time is from an older version, or from a system without /proc.
+        # A record without a start time is from an older version, or from a system without /proc. The pid may
+        # have been reused, so check the control socket too, if there is one.
         return not supervisor["socket"] or _accepts_connections(supervisor["socket"])
     return False
 

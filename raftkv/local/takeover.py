@@ -9,7 +9,8 @@ port reservations and the state file (cluster.json).
 The former supervisor may run any older raftkv version. The successor therefore relies only on the control socket
 requests that all versions support: "status", "restart" and "down". The "faults" request is optional.
 
-Until the takeover completes, the state file lists both supervisors, so that CLI commands can reach whichever is
+The state file holds the cluster's *layout* (its nodes and ports), and a *record* with the supervisor's pid and control
+socket. Until the takeover completes, it has records of both supervisors, so that CLI commands can reach whichever is
 running.
 """
 
@@ -69,13 +70,13 @@ class FormerSupervisor:
         pid: int | None = pids[name]
         return pid
 
-    async def end(self, successor: int | None) -> None:
+    async def shut_down(self, successor_pid: int | None) -> None:
         """Ask this supervisor to stop its nodes and exit. Kill it if the request fails.
 
-        `successor` is the pid of the supervisor that took over, or None if the whole cluster is shutting down.
+        `successor_pid` is the pid of the supervisor that took over, or None if the whole cluster is shutting down.
         """
         try:
-            await self.ask("down", remove=False, successor=successor, timeout_s=_DOWN_TIMEOUT_S)
+            await self.ask("down", remove=False, successor=successor_pid, timeout_s=_DOWN_TIMEOUT_S)
         except LocalClusterError:
             with contextlib.suppress(psutil.NoSuchProcess):
                 self.process.kill()
@@ -88,7 +89,7 @@ class AdoptedProcess(NodeProcess):
     """
 
     def __init__(self, name: str, log: Path, pid: int | None, former: FormerSupervisor) -> None:
-        super().__init__(name, (), log)
+        super().__init__(name, command=(), log=log)
         self._former = former
         self._process = None if pid is None else psutil.Process(pid)
 
@@ -113,7 +114,7 @@ class AdoptedProcess(NodeProcess):
     def check_alive(self) -> None:
         """If the process has exited, raise LocalClusterError with the last line of its log."""
         if not self.alive:
-            raise LocalClusterError(f"node {self.name} has exited: {self.last_line()} (log: {self.log})")
+            raise LocalClusterError(f"node {self.name} has exited: {self.last_log_line()} (log: {self.log})")
 
     def start(self) -> None:
         """Always raise LocalClusterError. Use `start_again`, which goes through the former supervisor."""
@@ -127,22 +128,22 @@ class AdoptedProcess(NodeProcess):
         try:
             await self._former.ask("restart", target=self.name)
         except LocalClusterError as error:
-            # The node may have started despite the error. After a restart, the former supervisor waits for one of its
-            # own nodes to be the leader. That wait times out if the leader is one of the successor's nodes.
+            # The node may have started despite the error. After a restart, the former supervisor waits until it sees a
+            # leader, but it looks only at its own nodes. So the wait times out if the successor runs the leader.
             restart_error = error
         pid = await self._former.pid_of(self.name)
         if pid is None:
             raise restart_error or LocalClusterError(
-                f"node {self.name} exited immediately: {self.last_line()} (log: {self.log})"
+                f"node {self.name} exited immediately: {self.last_log_line()} (log: {self.log})"
             )
         self._process = psutil.Process(pid)
 
-    def send(self, number: int) -> bool:
+    def send_signal(self, signal_number: int) -> bool:
         """Send a signal. Return False if the process has already exited."""
         if self._process is None or not self.alive:
             return False
         with contextlib.suppress(psutil.NoSuchProcess):
-            self._process.send_signal(number)
+            self._process.send_signal(signal_number)
             return True
         return False
 
@@ -196,10 +197,11 @@ class SuccessorSupervisor(AsyncLocalCluster):
             for row in rows:
                 log = layout.log(row["name"])
                 self._processes[row["name"]] = AdoptedProcess(row["name"], log, row["pid"], self._former)
+                # A probe is a gRPC client for one node. `row["client"]` is the node's client address.
                 self._probes[row["name"]] = Probe(row["client"], layout.client_tls())
             self._arguments = _common_arguments([row["pid"] for row in rows if row["pid"]])
             self._layout, self._host = layout, layout.host
-            self.kill_at_exit()
+            self.kill_at_exit()  # registers an atexit handler for the nodes that this supervisor starts
         except BaseException:
             self.release_upgrade_lock()
             raise
@@ -213,14 +215,14 @@ class SuccessorSupervisor(AsyncLocalCluster):
         raise ClusterNotRunning(self._cluster_directory)
 
     def announce(self, socket: str) -> None:
-        """Record this process and its control socket in the state file. A running former supervisor stays listed."""
+        """Add this process and its control socket to the state file, keeping a running former supervisor's record."""
         record = supervisor_record.of_this_process(socket)
         self.layout.save(record if self._former is None else _with_successor(self._former_record, record))
 
     async def take_over(self) -> None:
         """Replace the former supervisor, which has no nodes left."""
         assert self._former is not None
-        await self._former.end(os.getpid())
+        await self._former.shut_down(successor_pid=os.getpid())
         # Hold the upgrade lock until the directory lock is acquired. Otherwise `cluster down --remove` could delete the
         # data of running nodes.
         upgrade_lock, self._lock_fd = self._lock_fd, None
@@ -229,7 +231,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
                 try:
                     self._lock_fd = take_lock(self._cluster_directory)
                 except ClusterRunning:
-                    # A concurrent `cluster up` holds the lock, but will soon fail because the ports are in use.
+                    # A concurrent `cluster up` holds the lock. That command will soon fail, as the ports are in use.
                     await asyncio.sleep(_POLL_S)
         finally:
             if upgrade_lock is not None:
@@ -242,7 +244,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
 
     async def close(self, *, grace_s: float | None = None) -> None:
         """Stop the nodes that this supervisor has started, and release ports and files. Safe to call repeatedly."""
-        await self.end_upgrade()
+        await self.end_upgrade()  # cancels a running upgrade and waits for its rollback
         self._processes = {
             name: process for name, process in self._processes.items() if not isinstance(process, AdoptedProcess)
         }
@@ -251,7 +253,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
     async def shut_down_former(self) -> None:
         """Shut down the former supervisor and its nodes, if it is still running. Used to stop the whole cluster."""
         if self._former is not None:
-            await self._former.end(successor=None)
+            await self._former.shut_down(successor_pid=None)
             self._former, self._former_record = None, None
 
     def _remove_from_state_file(self, layout: Layout) -> None:

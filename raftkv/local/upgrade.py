@@ -126,7 +126,7 @@ class Upgrade:
         followers = [name for name in remaining_names if name != leader]
         if followers:
             return followers[0]
-        if self._old_processes:
+        if self._old_processes:  # empty in a single-node cluster, where no other node can take over
             await self._transfer_leadership(leader)
         return leader
 
@@ -140,11 +140,11 @@ class Upgrade:
             candidate = max(candidates, key=lambda row: row.commit or 0, default=None)
             if candidate is not None and candidate.member_id is not None:
                 try:
-                    # A probe is a gRPC client for one node.
+                    # `probe` returns a gRPC client for one node.
                     await self._cluster.probe(leader).move_leader(candidate.member_id, _CALL_TIMEOUT_S)
                 except NotAllowed:
-                    # Authentication is enabled, and we have no credentials. Skip the explicit transfer, because the
-                    # leader transfers leadership by itself when it shuts down.
+                    # Authentication is enabled, and we have no credentials. The request can be skipped, because the
+                    # leader also transfers leadership when it shuts down.
                     return
                 except NoAnswer as error:
                     reason = str(error)  # the leader was too busy, or has lost leadership
@@ -183,7 +183,7 @@ class Upgrade:
             reason = f"{name} has applied {row.applied} of {target_index} entries"
             if (row.applied or 0) >= target_index:
                 try:
-                    return await self._cluster.probe(name).write(_CALL_TIMEOUT_S)
+                    return await self._cluster.probe(name).check_write(_CALL_TIMEOUT_S)
                 except NotAllowed:
                     # We have no credentials for the test write. The node has caught up, so treat it as ready.
                     return None
@@ -194,7 +194,7 @@ class Upgrade:
             await asyncio.sleep(_POLL_S)
 
     async def _roll_back(self) -> str:
-        """Restart the upgraded nodes with the old command: first the followers in reverse order, then the leader.
+        """Restart the upgraded nodes with the old command, in the reverse order of their upgrade, but the leader last.
 
         Return a description of the resulting cluster state, for the `UpgradeFailed` message.
         """

@@ -1,4 +1,4 @@
-"""A socket that carries fault injection settings from a local cluster's supervisor to a node.
+"""A socket that carries fault injection settings to a node from its supervisor (the parent process).
 
 Each update is one JSON line. In the node, `raftkv.injected` applies the update and acknowledges it with one byte.
 """
@@ -19,10 +19,10 @@ class FaultChannel:
         self._socket: socket.socket | None = None
         self._sent_settings: dict[str, Any] | None = None
         self._pending_acks = 0  # updates sent but not yet acknowledged
-        self.has_answered = False
-        """Whether the process has acknowledged any update, as of the last `deliver` call.
+        self.has_acknowledged = False
+        """Whether the process has acknowledged any update, as of the last `send_and_poll` call.
 
-        etcd and older raftkv versions never answer, because they lack fault injection.
+        This stays False if the process runs etcd or an older raftkv version, because those lack fault injection.
         """
 
     def open(self) -> socket.socket:
@@ -30,12 +30,12 @@ class FaultChannel:
         self.close()
         self._socket, node_socket = socket.socketpair()
         self._socket.setblocking(False)
-        self._sent_settings, self._pending_acks, self.has_answered = None, 0, False
-        self.deliver()
+        self._sent_settings, self._pending_acks, self.has_acknowledged = None, 0, False
+        self.send_and_poll()
         return node_socket
 
-    def deliver(self) -> bool:
-        """Send `settings` if they changed, without blocking. Return whether the node has acknowledged them."""
+    def send_and_poll(self) -> bool:
+        """Send `settings` if they have changed, and return whether the node has acknowledged them. Never blocks."""
         if self._socket is None:
             return False
         with contextlib.suppress(BlockingIOError, ConnectionError):
@@ -45,7 +45,7 @@ class FaultChannel:
                 self._pending_acks += 1
             if acks := self._socket.recv(4096):
                 self._pending_acks -= len(acks)
-                self.has_answered = True
+                self.has_acknowledged = True
         return self._sent_settings == self.settings and not self._pending_acks
 
     def close(self) -> None:

@@ -3,8 +3,8 @@
 Disk, clock and memory faults are sent as settings to `raftkv.injected`, which runs inside each node process.
 
 Network faults use one TCP proxy per link, where a link is an ordered pair of nodes (sender, receiver). A node sends
-Raft messages only over connections that it opened. Each proxy therefore carries messages in one direction only, and can
-disrupt that direction without parsing the traffic.
+Raft messages only over connections that it opened itself. Each proxy therefore carries messages in one direction only,
+and can disrupt that direction without parsing the traffic.
 
 Nodes connect directly until the first network fault starts the proxies. The proxies then stay in place.
 """
@@ -38,7 +38,9 @@ def conditions_of(faults: Iterable[Fault]) -> Conditions:
     # A fault's amount is a number of seconds for "delay", and a probability for "drop" and "reset".
     amounts = {fault.kind: fault.amount for fault in faults}
     is_cut = "partition" in amounts or "cut" in amounts
-    return Conditions(is_cut, amounts.get("delay", 0.0), amounts.get("drop", 0.0), amounts.get("reset", 0.0))
+    return Conditions(
+        is_cut, delay_s=amounts.get("delay", 0.0), drop=amounts.get("drop", 0.0), reset=amounts.get("reset", 0.0)
+    )
 
 
 class Injector:
@@ -87,17 +89,17 @@ class Injector:
     async def cut_power(self, names: Sequence[str]) -> None:
         """Simulate a power cut on the named nodes.
 
-        The nodes first record their disk syncs for `power.WINDOW_S` seconds. They are then killed, and the writes that
-        they did not sync are discarded.
+        The nodes first record their disk syncs for `power.TRACKING_WINDOW_S` seconds. They are then killed, and the
+        writes that they did not sync are discarded.
         """
         async with self._lock:
             self._unsynced_writes = {name: power.UnsyncedWrites(self._layout.data(name)) for name in names}
             try:
                 await self._apply()
-                await asyncio.sleep(power.WINDOW_S)
+                await asyncio.sleep(power.TRACKING_WINDOW_S)
                 for name in names:
                     self._get_process(name).kill()
-                for name in names:  # no await here, so a node cannot be restarted before its writes are discarded
+                for name in names:  # this loop must not await, or a node could restart before its writes are discarded
                     self._get_process(name).kill_now()  # unlike `kill`, this blocks until the process has exited
                     self._unsynced_writes[name].discard()
             finally:
@@ -133,6 +135,7 @@ class Injector:
         self._proxies, self._proxy_ports = None, {}
 
     def _forget_dead_proxies(self) -> None:
+        """If the proxy process has died, drop its routes and all network faults."""
         if self._proxies is not None and not self._proxies.alive:
             self.close()
             self.faults = tuple(fault for fault in self.faults if not fault.links)
@@ -154,6 +157,7 @@ class Injector:
                 self._proxy_ports |= {link: ports[self._links.index(link)] for link in rerouted_links}
                 deadline = time.monotonic() + _RECONNECT_TIMEOUT_S
                 expected_links = {link for link in rerouted_links if all(map(self._is_running, link))}
+                # Wait until each of these links has a connection through its proxy.
                 while expected_links - await self._apply() and time.monotonic() < deadline:  # noqa: ASYNC110
                     await asyncio.sleep(_POLL_S)
         except BaseException:
@@ -173,8 +177,8 @@ class Injector:
         if self._proxies is None:
             return set()
         conditions = [conditions_of(fault for fault in self.faults if link in fault.links) for link in self._links]
-        # `ProxyProcess.set` applies the conditions, and returns the number of connections of each proxy.
-        return set(itertools.compress(self._links, await self._proxies.set(conditions)))
+        connection_counts = await self._proxies.set_conditions(conditions)
+        return set(itertools.compress(self._links, connection_counts))
 
     def _send_settings(self) -> list[str]:
         """Send each node its settings, and return the running nodes that have not acknowledged them yet.
@@ -185,8 +189,9 @@ class Injector:
         for name in self._layout.names:
             channel = self._get_process(name).fault_channel
             channel.settings = self.settings(name)
-            # Do not wait for a node that has no faults and has never answered. It may not support fault injection.
-            if not channel.deliver() and (channel.settings or channel.has_answered) and self._is_running(name):
+            is_confirmed = channel.send_and_poll()
+            # A node that has never acknowledged may not support fault injection. Wait for it only if it has settings.
+            if not is_confirmed and (channel.settings or channel.has_acknowledged) and self._is_running(name):
                 unconfirmed_nodes.append(name)
         return unconfirmed_nodes
 

@@ -17,7 +17,7 @@ from typing import Any
 from raftkv.durations import parse_seconds, seconds_text
 from raftkv.local.errors import LocalClusterError
 
-Resolve = Callable[[str], Awaitable[list[str]]]
+ResolveTarget = Callable[[str], Awaitable[list[str]]]
 """A function that expands a target, such as "n1,leader" or "all", into node names."""
 
 
@@ -26,51 +26,63 @@ class Unit:
     """The parser, formatter and valid range for one type of fault amount, such as a duration."""
 
     parse: Callable[[str], float | None]
-    show: Callable[[float], str]
-    least: float  # inclusive lower bound
-    most: float  # inclusive upper bound
+    format: Callable[[float], str]
+    minimum: float  # inclusive
+    maximum: float  # inclusive
     expected: str  # describes the valid values, for help and error messages
 
-    def read(self, field: str, amount: object) -> float:
-        """Parse `amount` and check its range. On failure, raise a LocalClusterError prefixed with `field`."""
+    def parse_checked(self, label: str, amount: object) -> float:
+        """Parse `amount` and check its range. On failure, raise a LocalClusterError prefixed with `label`."""
         with contextlib.suppress(ValueError):
             number = self.parse(str(amount).strip())
-            if number is not None and self.least <= number <= self.most:
+            if number is not None and self.minimum <= number <= self.maximum:
                 return number
-        raise LocalClusterError(f"{field}: {amount!r} is not {self.expected}")
+        raise LocalClusterError(f"{label}: {amount!r} is not {self.expected}")
 
 
 def _parse_offset(text: str) -> float | None:
+    """Parse a signed duration, such as "+1h" or "-30s", into seconds."""
     seconds = parse_seconds(text[1:])
     return seconds and (-seconds if text[0] == "-" else seconds)
 
 
 def _parse_bytes(text: str) -> float | None:
+    """Parse a size, such as "64M" or "1.5 GiB", into bytes. K, M and G are powers of 1024."""
     match = re.fullmatch(r"([\d.]+) ?(?:([KMG])I?B?)?", text.upper())
     return float(match[1]) * (1 << 10 * " KMG".index(match[2] or " ")) if match else None
 
 
-TIME = Unit(parse_seconds, seconds_text, least=0.001, most=60, expected="a time from 1ms to 60s")
+TIME = Unit(parse_seconds, seconds_text, minimum=0.001, maximum=60, expected="a time from 1ms to 60s")
 PROBABILITY = Unit(
     lambda text: float(text[:-1]) / 100 if text.endswith("%") else float(text),
     lambda share: f"{share * 100:.3g} %",
-    least=0,
-    most=1,
+    minimum=0,
+    maximum=1,
     expected="a probability from 0% to 100%, or from 0 to 1",
 )
 # A "clock" fault changes either the clock's speed (RATE) or its time of day (OFFSET).
 _CLOCK_AMOUNT_HELP = "a rate from 0.1x to 10x, or an offset from -8760h to +8760h"
 RATE = Unit(
-    lambda text: float(text.removesuffix("x")), lambda rate: f"runs {rate:g} times as fast", 0.1, 10, _CLOCK_AMOUNT_HELP
+    lambda text: float(text.removesuffix("x")),
+    lambda rate: f"runs {rate:g} times as fast",
+    minimum=0.1,
+    maximum=10,
+    expected=_CLOCK_AMOUNT_HELP,
 )
 OFFSET = Unit(
     _parse_offset,
     lambda seconds: f"is {seconds_text(abs(seconds))} {'ahead' if seconds > 0 else 'behind'}",
-    least=-8760 * 3600,  # one year
-    most=8760 * 3600,
+    minimum=-8760 * 3600,  # one year
+    maximum=8760 * 3600,
     expected=_CLOCK_AMOUNT_HELP,
 )
-SIZE = Unit(_parse_bytes, lambda size: f"{size / (1 << 20):.0f} MiB", 1 << 20, 4 << 30, "a size from 1M to 4G")
+SIZE = Unit(
+    _parse_bytes,
+    lambda size: f"{size / (1 << 20):.0f} MiB",
+    minimum=1 << 20,
+    maximum=4 << 30,
+    expected="a size from 1M to 4G",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -159,10 +171,10 @@ def read_amount(kind: str, amount: str | float | None) -> tuple[float, Unit | No
         return 0.0, None
     if unit is RATE and isinstance(amount, str) and amount.strip().startswith(("+", "-")):
         unit = OFFSET
-    return unit.read(kind, KINDS[kind].default if amount is None else amount), unit
+    return unit.parse_checked(kind, KINDS[kind].default if amount is None else amount), unit
 
 
-async def make_fault(kind: str, target: str, amount: str | float | None, resolve: Resolve) -> Fault:
+async def make_fault(kind: str, target: str, amount: str | float | None, resolve: ResolveTarget) -> Fault:
     """Build a `Fault` from user input, with the placeholder id 0. Raise LocalClusterError for invalid input."""
     value, unit = read_amount(kind, amount)
     links: list[tuple[str, str]] = []
@@ -171,12 +183,21 @@ async def make_fault(kind: str, target: str, amount: str | float | None, resolve
     else:
         nodes = await resolve(target)
         target_description = ",".join(nodes)
-    text = KINDS[kind].text.format(where=target_description, amount=unit.show(value) if unit else "")
-    return Fault(0, kind, text, tuple(nodes), tuple(links), value, unit is OFFSET, time.time())
+    text = KINDS[kind].text.format(where=target_description, amount=unit.format(value) if unit else "")
+    return Fault(
+        id=0,
+        kind=kind,
+        text=text,
+        nodes=tuple(nodes),
+        links=tuple(links),
+        amount=value,
+        is_offset=unit is OFFSET,
+        since=time.time(),
+    )
 
 
 async def _parse_network_target(
-    kind: str, target: str, resolve: Resolve
+    kind: str, target: str, resolve: ResolveTarget
 ) -> tuple[list[str], list[tuple[str, str]], str]:
     """Parse the target of a network fault into (nodes, affected links, description).
 

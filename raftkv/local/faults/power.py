@@ -7,7 +7,7 @@ import os
 from collections import defaultdict
 from pathlib import Path
 
-WINDOW_S = 1.0
+TRACKING_WINDOW_S = 1.0
 """Write tracking starts this long before the node is killed. Older writes are assumed to be on disk."""
 
 
@@ -23,8 +23,8 @@ class UnsyncedWrites:
     def __init__(self, data_directory: Path) -> None:
         self.journal = data_directory.parent / "syncs.jsonl"
         self.journal.write_bytes(b"")
-        # The file log.watermark records the last durable write to the Raft log. The node overwrites this file in place
-        # without syncing it. Save the current content, so that `discard` can restore it.
+        # In the file log.watermark, the node notes its last synced write to the Raft log. It overwrites that file in
+        # place without syncing it, so a power cut may undo the update. Save the content for `discard` to restore.
         self._watermark = data_directory / "log.watermark"
         self._old_watermark = self._watermark.read_bytes() if self._watermark.exists() else None
 

@@ -55,7 +55,7 @@ class ProxiedLink:
             previous_event, self._changed = self._changed, asyncio.Event()
             previous_event.set()
 
-    async def wait_open(self) -> None:
+    async def wait_until_restored(self) -> None:
         """Wait until the link is not cut."""
         while self.conditions.is_cut:
             await self._changed.wait()
@@ -67,13 +67,13 @@ class ProxiedLink:
         """
         now = asyncio.get_running_loop().time
         retransmit_s = RETRANSMIT_S
-        while random.random() < self.conditions.drop:
+        while random.random() < self.conditions.drop:  # the packet is lost, so wait for its retransmission
             if await self._wait_for_change(sent_at + retransmit_s):
-                continue
+                continue  # decide again under the new conditions
             sent_at, retransmit_s = sent_at + retransmit_s, 2 * retransmit_s
         while (arrival_time := sent_at + self.conditions.delay_s) > now() and await self._wait_for_change(arrival_time):
             pass
-        await self.wait_open()
+        await self.wait_until_restored()
         if random.random() < self.conditions.reset:
             raise ConnectionResetError
 
@@ -88,11 +88,11 @@ class ProxiedLink:
 class Proxy:
     """Listens on `host:port` and forwards each connection to the address `target`.
 
-    While the target refuses connections, the proxy refuses them too. This matters because nodes and clients treat
-    "connection refused" as immediate evidence that a process has died.
+    While the target refuses connections, the proxy refuses them too. This matters because nodes and clients conclude
+    from "connection refused" that a process has died.
 
-    A real partition would hide that refusal from the client. So while the link is cut, the proxy accepts connections
-    but sends nothing.
+    The exception is a cut link. In a real partition, a refusal would never reach the client. So while the link is cut,
+    the proxy accepts connections but sends nothing.
     """
 
     def __init__(self, target: str, port: int, host: str = "127.0.0.1") -> None:
@@ -174,7 +174,7 @@ class Proxy:
             async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
                 read_task = tasks.create_task(requests.read(reader))
                 if link.conditions.is_cut:
-                    link_restored = tasks.create_task(link.wait_open())
+                    link_restored = tasks.create_task(link.wait_until_restored())
                     await asyncio.wait([read_task, link_restored], return_when=asyncio.FIRST_COMPLETED)
                     if read_task.done():
                         raise ConnectionAbortedError  # the client gave up during the cut, so do not contact the target
@@ -219,8 +219,8 @@ class _PacketQueue:
                 writer.close()
                 await writer.wait_closed()
                 raise ConnectionAbortedError
-            # Ignore write errors. A disconnected receiver may still have packets in the opposite queue. That queue
-            # closes the connection after delivering them.
+            # Ignore write errors. The receiver may have disconnected while its own packets are still queued in the
+            # opposite direction. That queue must deliver them first, and then closes the connection.
             if not writer.is_closing():
                 writer.write(data)
                 with contextlib.suppress(OSError):

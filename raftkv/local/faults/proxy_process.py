@@ -45,7 +45,7 @@ class ProxyProcess:
             )
         self._socket.setblocking(False)
         self._receive_buffer = b""
-        self._pending_responses = 0  # responses to cancelled requests count too
+        self._pending_responses = 0  # responses not yet read, including those to cancelled requests
 
     @property
     def alive(self) -> bool:
@@ -56,7 +56,7 @@ class ProxyProcess:
         """Start a proxy for each target. Return their ports."""
         return await self._request([targets, host])
 
-    async def set(self, conditions: Sequence[Conditions]) -> list[int]:
+    async def set_conditions(self, conditions: Sequence[Conditions]) -> list[int]:
         """Set the conditions of each proxy. Return how many connections each one carries."""
         return await self._request([dataclasses.asdict(proxy_conditions) for proxy_conditions in conditions])
 
@@ -79,15 +79,15 @@ class ProxyProcess:
         except OSError as error:
             self.close()
             raise LocalClusterError("the proxy process is not responding; `heal` reconnects the nodes") from error
-        response: list[int] = json.loads(self._receive_buffer.splitlines()[-1])
+        response: list[int] = json.loads(self._receive_buffer.splitlines()[-1])  # skip older responses
         self._receive_buffer, self._pending_responses = b"", 0
         return response
 
 
 async def _serve() -> None:
     reader, writer = await asyncio.open_unix_connection(sock=socket.fromfd(0, socket.AF_UNIX, socket.SOCK_STREAM))
-    # `Proxy.before` runs one proxy in front of each target.
-    async with Proxy.before(*json.loads(await reader.readline())) as proxies:
+    targets, host = json.loads(await reader.readline())
+    async with Proxy.before(targets, host) as proxies:
         writer.write(json.dumps([proxy.port for proxy in proxies]).encode() + b"\n")
         async for line in reader:
             for proxy, conditions in zip(proxies, json.loads(line), strict=True):
