@@ -15,7 +15,7 @@ from typing import Final
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
-from raftkv.state.keys import AUTH_HEAD, AUTH_HEAD_KEY, ROLE, ROLE_END, USER, USER_END, span
+from raftkv.state.keys import AUTH_REVISIONS, AUTH_REVISIONS_KEY, ROLE, ROLE_END, USER, USER_END, span
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
@@ -35,13 +35,14 @@ NODE_IDENTITY: Final = IDENTITY.pack(0, 0)
 class AuthState:
     """The users and roles of one replica, loaded into memory.
 
-    Changes are saved with `Overlay.set_meta`, which buffers a write to the *store*, the replica's database. A refused
+    Changes are saved through an `Overlay`, which buffers writes to the *store*, the replica's database. A refused
     change has no effect and returns a `RefusalCode`.
     """
 
     def __init__(self, store: KeyValueStore) -> None:
-        head = store.get(AUTH_HEAD_KEY)
-        revision, enabled_at = (1, 0) if head is None else AUTH_HEAD.unpack(head)  # etcd begins with revision 1 too
+        encoded_revisions = store.get(AUTH_REVISIONS_KEY)
+        # As in etcd, the auth revision starts at 1.
+        revision, enabled_at = (1, 0) if encoded_revisions is None else AUTH_REVISIONS.unpack(encoded_revisions)
         self.revision: int = revision
         self._enabled_at: int = enabled_at  # the auth revision that turned authentication on; 0 while it is off
         self.enabled = bool(enabled_at)
@@ -67,7 +68,7 @@ class AuthState:
 
     def _merged_rights(self, user: StoredUser) -> Rights:
         if ROOT in user.roles:
-            return Rights(user.id, ALL_KEYS, ALL_KEYS, is_root=True)
+            return Rights(user.id, read=ALL_KEYS, write=ALL_KEYS, is_root=True)
         permissions = [perm for role in user.roles for perm in self.roles[role].keyPermission]
         return Rights(
             user.id,
@@ -85,12 +86,12 @@ class AuthState:
         if name is None:
             return RefusalCode.MALFORMED
         if name == ("enable" if self.enabled else "disable"):
-            return None
+            return None  # authentication is already in the requested state
         refusal: RefusalCode | None = getattr(self, f"_{name}")(overlay, getattr(change, name))
         if refusal is None:
             self.revision += 1
             self._rights.clear()
-            overlay.set_meta(AUTH_HEAD_KEY, AUTH_HEAD.pack(self.revision, self._enabled_at))
+            overlay.set_internal_entry(AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(self.revision, self._enabled_at))
         return refusal
 
     def _enable(self, overlay: Overlay, request: pb.AuthEnableRequest) -> RefusalCode | None:
@@ -133,7 +134,7 @@ class AuthState:
         if request.name not in self.users:
             return RefusalCode.USER_NOT_FOUND
         del self.users_by_id[self.users.pop(request.name).id]
-        overlay.set_meta(USER + request.name.encode(), None)  # None deletes the store entry
+        overlay.set_internal_entry(USER + request.name.encode(), None)  # None deletes the store entry
         return None
 
     def _user_grant_role(self, overlay: Overlay, request: pb.AuthUserGrantRoleRequest) -> RefusalCode | None:
@@ -169,8 +170,8 @@ class AuthState:
             return RefusalCode.INVALID_AUTH_MANAGEMENT
         if self.roles.pop(request.role, None) is None:
             return RefusalCode.ROLE_NOT_FOUND
-        overlay.set_meta(ROLE + request.role.encode(), None)
-        # The write order affects the hash that replicas compare.
+        overlay.set_internal_entry(ROLE + request.role.encode(), None)
+        # Sort the users: replicas compare a hash of their writes, so all must write in the same order.
         for _, user in sorted(self.users.items()):
             if request.role in user.roles:
                 user.roles.remove(request.role)
@@ -183,6 +184,7 @@ class AuthState:
         if request.name not in self.roles:
             return RefusalCode.ROLE_NOT_FOUND
         key, range_end = request.perm.key, request.perm.range_end
+        # As in etcd, an empty `range_end` selects only `key`, and a zero byte selects all keys from `key` on.
         is_empty_range = range_end != b"\0" and key >= range_end if range_end else not key
         if is_empty_range or request.perm.permType not in pb.Permission.Type.values():
             return RefusalCode.INVALID_AUTH_MANAGEMENT
@@ -207,8 +209,8 @@ class AuthState:
     def _store_role(self, overlay: Overlay, name: str, permissions: list[pb.Permission]) -> None:
         role = pb.Role(name=name.encode(), keyPermission=sorted(permissions, key=lambda perm: perm.key))
         self.roles[name] = role
-        overlay.set_meta(ROLE + role.name, role.SerializeToString(deterministic=True))
+        overlay.set_internal_entry(ROLE + role.name, role.SerializeToString(deterministic=True))
 
 
 def _store_user(overlay: Overlay, user: StoredUser) -> None:
-    overlay.set_meta(USER + user.name.encode(), user.SerializeToString(deterministic=True))
+    overlay.set_internal_entry(USER + user.name.encode(), user.SerializeToString(deterministic=True))

@@ -13,13 +13,14 @@ Each node parses the payload once, when it applies the command. The layout is li
 
 The headers of a group are contiguous, because a single `iter_unpack` is twice as fast as unpacking them one by one.
 
-A *session* ensures that a retried command executes only once. A SESSION_CALL wraps each command of a session. Every
-node decodes every call, so calls use a fixed layout, which decodes four times as fast as protobuf:
+A *session* ensures that a retried command executes only once. Each command of a session is wrapped in a SESSION_CALL,
+or *call*. Every node decodes every call, so calls use a fixed layout, which decodes four times as fast as protobuf:
 
     call     session u64, seq u64, first incomplete u64, kind of the command u8, payload of the command
 
-Here, `seq` is the client's sequence number within the session, and is unrelated to the `seq` in the header. `first
-incomplete` is the lowest sequence number for which the client has not received a response yet.
+A call's `seq` is the client's sequence number within the session. It is unrelated to the header's `seq`, which the
+origin node uses to find the waiting caller. `first incomplete` is the lowest sequence number for which the client has
+not received a response yet.
 
 While authentication is on, every client command (including a SESSION_CALL) is wrapped in an AS_USER:
 
@@ -87,8 +88,8 @@ class CommandKind(enum.IntEnum):
     QUOTA_SET = 40
     QUOTA_DELETE = 41
     QUOTA_COUNT = 42
-    """A no-op that forces a new log entry. After a quota is set, a node counts a few existing keys per applied entry.
-    Without new entries, the count would stall.
+    """A no-op that forces a new log entry. After a quota is set on a key prefix, each node has to count the existing
+    keys under that prefix. It counts a few keys per applied entry, so without new entries the count would stall.
     """
 
 
@@ -124,7 +125,8 @@ def context_with_command(kind: CommandKind, payload: bytes) -> bytes:
 
 def groups_in_context(context: bytes) -> tuple[Group, ...]:
     """Decode the output of `context_with_command`. The group has origin 0, because no caller waits for the result."""
-    return (Group(0, 0, ((0, context[0], context[1:]),)),)
+    seq, kind, payload = 0, context[0], context[1:]
+    return (Group(origin=0, incarnation=0, commands=((seq, kind, payload),)),)
 
 
 class MalformedBatch(ValueError):

@@ -3,8 +3,8 @@
 A compaction to revision C sets the replicated compact revision, which immediately forbids reads below C. The sweep that
 follows is not replicated, because it does not affect the result of any read. Each replica sweeps while it is idle.
 
-A *change id* consists of a revision and a position within that revision. After a restart, the sweep resumes from the
-change id stored under `SWEEP_KEY`.
+A *change id* consists of a revision and a position within that revision. The sweep's position is a change id,
+which is saved in the store so that the sweep can resume after a restart.
 
 Each change (a put or a delete) is stored as a *record*. The sweep visits the changes from the previous compact revision
 to C, inclusive. For each change, it deletes:
@@ -13,7 +13,7 @@ to C, inclusive. For each change, it deletes:
 - the *history entry*, which holds the key's previous metadata. Only reads at earlier revisions need this entry;
 - the change's own record, if the change is a delete (a *tombstone*) and its revision is below C.
 
-Some obsolete records of revision C therefore remain. The next sweep starts at C and deletes them.
+These rules keep the records of revision C, even obsolete ones. The next sweep starts at C and deletes those.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from typing import NamedTuple
 from raftkv.state.keys import (
     CHANGE_ID,
     KEY_META_BYTES,  # the size of a history entry's value
-    NO_CHANGE,
-    RECORD,  # a record's store key is this one-byte prefix plus the change id
+    NO_CHANGE_ID,
+    RECORD,  # a record's store key is this one byte plus the change id
     RECORD_HEAD,  # the struct of a record's header, which precedes the user's key
     RECORD_HEAD_BYTES,
     TOMBSTONE,
@@ -36,15 +36,15 @@ _STEP_BYTES_MAX = 1 << 20
 """`sweep_step` stops early after reading this many bytes of records, so that large values cannot make it slow."""
 
 
-def sweep_start(previous: bytes | None, compact_revision: int) -> bytes:
+def sweep_start(unfinished_at: bytes | None, compact_revision: int) -> bytes:
     """Return the change id at which the sweep for a new compaction starts.
 
     Args:
-        previous: the change id at which an unfinished sweep would continue, or None.
+        unfinished_at: the change id at which an unfinished sweep would continue, or None.
         compact_revision: the revision of the previous compaction; -1 if there was none.
     """
     change_id = CHANGE_ID.pack(max(compact_revision, 0), 0)
-    return change_id if previous is None else min(previous, change_id)
+    return change_id if unfinished_at is None else min(unfinished_at, change_id)
 
 
 class SweepStep(NamedTuple):
@@ -58,23 +58,24 @@ class SweepStep(NamedTuple):
     """The number of bytes that the deletes free, counting both keys and values."""
 
 
-def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revision: int, budget: int) -> SweepStep:
-    """Find the obsolete data of up to `budget` changes, starting at the change id `start`."""
+def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revision: int, changes_max: int) -> SweepStep:
+    """Find the obsolete data of up to `changes_max` changes, starting at the change id `start`."""
     first_uncompacted_id = CHANGE_ID.pack(compact_revision, 0)
     deletes: list[bytes] = []
     record_sizes: dict[bytes, int] = {}  # change id -> size, for the records read in this step
+    changes_left = changes_max
     read_bytes = freed_bytes = 0
     next_change: bytes | None = None
     for record_key, record in view.iterate(RECORD + start, RECORD + CHANGE_ID.pack(compact_revision + 1, 0)):
-        if budget <= 0 or read_bytes > _STEP_BYTES_MAX:
+        if changes_left <= 0 or read_bytes > _STEP_BYTES_MAX:
             next_change = record_key[1:]
             break
-        budget -= 1
+        changes_left -= 1
         read_bytes += len(record)
         change_id = record_key[1:]
         record_sizes[change_id] = size = len(record_key) + len(record)
         flags, replaced_id, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
-        if replaced_id != NO_CHANGE:  # NO_CHANGE means that this change created the key
+        if replaced_id != NO_CHANGE_ID:  # NO_CHANGE_ID means that this change created the key
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             history_key = history_prefix(key) + change_id
             deletes.append(history_key)
@@ -91,9 +92,10 @@ def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revisio
                     replaced_size = 0 if replaced_record is None else len(replaced_key) + len(replaced_record)
                     read_bytes += replaced_size
                 freed_bytes += replaced_size
-            # If one revision changed a key twice, the previous sweep may have kept the replaced record but deleted the
-            # history entry. Look the entry up, so that it is not counted twice. An id's first 8 bytes are the revision.
-            if history_exists and (replaced_id[:8] != change_id[:8] or view.get(history_key) is not None):
+            # If both changes are in one revision, the previous sweep may have kept the replaced record but deleted the
+            # history entry. In that case, count the entry's bytes only if the entry still exists.
+            is_same_revision = replaced_id[:8] == change_id[:8]  # the first 8 bytes of an id are the revision
+            if history_exists and (not is_same_revision or view.get(history_key) is not None):
                 freed_bytes += len(history_key) + KEY_META_BYTES
         if flags & TOMBSTONE and change_id < first_uncompacted_id:
             deletes.append(record_key)

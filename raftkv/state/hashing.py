@@ -6,9 +6,9 @@ The hashes are truncated BLAKE2b. They differ from etcd's hashes, which depend o
   the same rolling hash, regardless of how they batched entries into writes. Once two replicas diverge, their rolling
   hashes stay different.
 - *HashKV* covers the keys as of a given revision, and the records (stored changes) up to that revision. It excludes
-  compacted data, even if the background *sweep* has not deleted that data yet. Replicas with the same revision and
-  compact revision therefore have the same HashKV. During a sweep, HashKV needs an extra lookup for each record older
-  than the compact revision.
+  compacted data, even if the *sweep*, which deletes such data in the background, has not reached it yet. Replicas with
+  the same revision and compact revision therefore have the same HashKV. During a sweep, HashKV needs an extra lookup
+  for each record older than the compact revision.
 - The *dump* is the whole replicated state in a canonical order.
 """
 
@@ -72,7 +72,8 @@ def hash_kv_steps(reader: Reader, revision: int, step: int = 1000) -> Generator[
     """
     revision = _resolve_revision(reader, revision)
     digest = blake2b(digest_size=4)
-    for number, (key, key_meta) in enumerate(reader.walk(b"", None, revision), 1):
+    # `key_meta` is the key's packed revisions, version and lease.
+    for number, (key, key_meta) in enumerate(reader.walk(start=b"", stop=None, revision=revision), 1):
         digest.update(_LENGTH.pack(len(key)) + key + key_meta)
         if not number % step:
             yield
@@ -95,26 +96,26 @@ def hash_kv(reader: Reader, revision: int) -> HashKVResult:
     raise AssertionError("hash_kv_steps yielded instead of finishing in one step")
 
 
-def dump(reader: Reader, head: bytes, members: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
-    """Yield `head`, `members` and the key space as canonical bytes, independent of the sweep's progress.
+def dump(reader: Reader, state_header: bytes, members: Iterable[tuple[int, bytes]]) -> Iterator[bytes]:
+    """Yield `state_header`, `members` and the key space as canonical bytes, independent of the sweep's progress.
 
     `StateMachine.dump` adds the rest of the replicated state.
 
     Args:
-        head: the encoded applied index and term, revisions and rolling hash.
+        state_header: the encoded applied index and term, revisions and rolling hash.
         members: pairs of a member's id and its encoded `MemberAttributes`, in the order of the ids.
     """
-    yield b"state " + head
+    yield b"state " + state_header
     for member_id, attributes in members:
         yield b"member " + member_id.to_bytes(8, "big") + attributes
-    for key, key_meta in reader.walk(b"", None, reader.revision):
+    for key, key_meta in reader.walk(start=b"", stop=None, revision=reader.revision):
         yield b"key " + key + key_meta
     for change_id, record in reader.records(reader.revision):
         yield b"record " + change_id + record
 
 
 def _resolve_revision(reader: Reader, revision: int) -> int:
-    # `check_revision` would interpret a negative revision as the latest revision.
+    # HashKV refuses a negative revision as compacted. `check_revision` would take it to mean the latest revision.
     if revision < 0:
         raise Refused(reader.refusal(RefusalCode.COMPACTED))
     return reader.check_revision(revision)

@@ -5,8 +5,8 @@ store's keys by their prefixes, such as `c` and `h`.
 
     c <key>                            a live key: its current metadata
     e/i<id>                            a session for exactly-once calls: its time to live in ms
-    e/a<id>                            a session's small stored answers (call results), and the sequence number below
-                                       which its client has received all answers; see `sessions`
+    e/a<id>                            a session's small *answers* (results of calls, stored for retries), and the
+                                       sequence number of the first answer that its client has not acknowledged
     e/o<id>                            the id of the user that owns the session
     e/r<id><seq>                       one large stored answer of a session
     h <escaped key> 00 01 <change id>  history: the key metadata that this change replaced, for historical reads
@@ -36,8 +36,8 @@ To find key K as of revision R:
 
 Each change writes one record. It also writes one entry of `h`, unless it creates a key.
 
-Records make up nearly all of the data. New records sort after all other keys, which lets LevelDB move tables of records
-to the next level without merging them. To preserve this, no other kind of key may sort after the records.
+Records make up nearly all of the data. A new record sorts after every existing key, so LevelDB can move SSTables of
+records to the next level without merging them. This only works as long as no other prefix sorts after `r`.
 
 In `h`, a change id follows the user's key. The bytes 00 01 separate the two. Each 00 byte within the key is escaped as
 00 ff, so that the entries still sort by the user's key first.
@@ -50,9 +50,9 @@ from typing import NamedTuple
 
 from raftkv.state.store import StateDamaged
 
-# Keys of the table above, and prefixes of keys. `X_END` is the exclusive end of the keys with the prefix `X`.
+# Keys and key prefixes of the table above. Each `..._END` is the exclusive end of the keys with the matching prefix.
 CURRENT = b"c"
-CURRENT_END = b"d"
+LIVE_KEY_END = b"d"
 HISTORY = b"h"
 HISTORY_END = b"i"
 RECORD = b"r"
@@ -66,7 +66,7 @@ ALARM = b"m/alarm/"
 ALARM_END = b"m/alarm0"
 AUTH = b"m/auth/"
 AUTH_END = b"m/auth0"
-AUTH_HEAD_KEY = b"m/auth/head"
+AUTH_REVISIONS_KEY = b"m/auth/head"
 ROLE = b"m/auth/r"
 ROLE_END = b"m/auth/s"
 USER = b"m/auth/u"
@@ -89,15 +89,15 @@ SESSIONS_END = b"e0"
 
 CHANGE_ID = struct.Struct(">QI")  # revision, position of the change in it
 KEY_META = struct.Struct(">QIQQq")  # change id (its two fields), create revision, version, lease
-KEY_META_TAIL = struct.Struct(">QQq")  # the same without the change id
+KEY_META_WITHOUT_ID = struct.Struct(">QQq")  # the same without the change id
 RECORD_HEAD = struct.Struct(">B12sQQqII")
 """Flags, id of the replaced change, create revision, version, lease, key length, value length."""
 RECORD_KEY_LENGTH = struct.Struct(">I")
 """The key length field of RECORD_HEAD, at offset RECORD_KEY_LENGTH_OFFSET."""
 RECORD_KEY_LENGTH_OFFSET = 37
 STATE = struct.Struct(">BQQQqQ")  # format, applied index, applied term, revision, compact revision, rolling hash
-SIZE = struct.Struct(">QQ")  # applied index, bytes
-AUTH_HEAD = struct.Struct(">QQ")  # auth revision, auth revision that enabled authentication
+INDEX_AND_SIZE = struct.Struct(">QQ")  # applied index, bytes
+AUTH_REVISIONS = struct.Struct(">QQ")  # auth revision, auth revision that enabled authentication
 USER_ID = struct.Struct(">Q")
 MEMBER_ID = struct.Struct(">Q")
 ALARM_ID = struct.Struct(">QB")  # member, type
@@ -109,8 +109,8 @@ LARGE_ANSWER_ID = struct.Struct(">QQ")  # session id, sequence number of the cal
 
 STATE_FORMAT = 2  # the first byte of `m/state`; a node refuses to open a store with an unknown format
 RESTRICTED_FORMAT = 3
-"""Replaces STATE_FORMAT once a user, role or quota has been created. The layout is the same. Older raftkv versions
-would ignore permissions and quotas, so this number keeps them from opening the store.
+"""Replaces STATE_FORMAT once a user, role or quota has been created. The layout is the same. The different number only
+keeps older raftkv versions from opening the store, because they would ignore permissions and quotas.
 """
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36
@@ -121,7 +121,7 @@ EXPIRED = 2
 """Flag of a record, set together with TOMBSTONE: the key was deleted because its lease expired."""
 NO_LEASE = bytes(8)
 """The last bytes of the metadata of a key that has no lease."""
-NO_CHANGE = bytes(CHANGE_ID_BYTES)
+NO_CHANGE_ID = bytes(CHANGE_ID_BYTES)
 """The "replaced change" id of a put that creates a key."""
 
 assert RECORD_HEAD_BYTES == 1 + CHANGE_ID_BYTES + 24 + 8
@@ -129,7 +129,7 @@ assert RECORD_KEY_LENGTH_OFFSET == RECORD_HEAD_BYTES - 8
 assert KEY_META.size == KEY_META_BYTES
 
 _END_OF_KEY = b"\0\1"  # ends a user's key in `h`; an escaped key cannot contain it
-_AFTER_KEY = b"\0\2"  # sorts after _END_OF_KEY, and before the escaped 00 of a longer key
+_AFTER_KEY = b"\0\2"  # sorts after all `h` entries of a key, but before those of any longer key
 
 
 class StateHeader(NamedTuple):
@@ -156,7 +156,8 @@ class StateHeader(NamedTuple):
         if len(stored) != STATE.size or stored[0] not in (STATE_FORMAT, RESTRICTED_FORMAT):
             supported = f"{STATE_FORMAT} or {RESTRICTED_FORMAT}"
             raise StateDamaged(f"the state record {STATE_KEY!r} is not in format {supported}: {stored[:16].hex()}")
-        return cls._make((*STATE.unpack(stored)[1:], stored[0]))
+        state_format, *other_fields = STATE.unpack(stored)
+        return cls._make((*other_fields, state_format))
 
 
 def history_prefix(key: bytes) -> bytes:
@@ -183,9 +184,9 @@ def key_from_history_prefix(prefix: bytes) -> bytes:
     return prefix[1:-2].replace(b"\0\xff", b"\0")
 
 
-def current_bound(key: bytes | None) -> bytes:
+def live_key_bound(key: bytes | None) -> bytes:
     """Return the position of `key` in `c`, or the end of `c` if `key` is None."""
-    return CURRENT_END if key is None else b"c" + key
+    return LIVE_KEY_END if key is None else b"c" + key
 
 
 def span(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:

@@ -1,8 +1,8 @@
 """An in-memory cache of the keys attached to recently granted leases.
 
 When a lease expires or is revoked, its keys must be found and deleted. Without the cache, that takes a LevelDB scan.
-The scan must step over every uncompacted tombstone. Locks leave many tombstones, so the scan could dominate the cost of
-removing a lease.
+The scan must step over the tombstone of every deleted key that LevelDB has not compacted yet. Each release of a
+distributed lock deletes a key, so the scan could dominate the cost of removing a lease.
 
 The cache is never stale. It even reflects changes that are applied but not yet written to the store.
 """

@@ -1,16 +1,15 @@
 """Leases: the keys attached to a lease are deleted together when it is revoked or expires.
 
 Leases are replicated, but their deadlines are not. The leader tracks the deadlines in memory and proposes LEASE_EXPIRE.
-Replicas ignore that command if the proposer's term differs from the log entry's term. A deposed leader
-therefore cannot expire a lease based on an outdated deadline. The leader also replicates *checkpoints*, which record
-the remaining time of leases for the next leader.
+That command names the term in which it was proposed, and replicas ignore it if it was logged in another term. A deposed
+leader therefore cannot expire a lease based on an outdated deadline. The leader also replicates *checkpoints*, which
+record the remaining time of leases for the next leader.
 
-Leases are stored under the prefix `LEASE`. The metadata of a key names its lease, and a reverse index under the prefix
-`LEASE_KEY` lists the keys of each lease. The metadata and the index always agree, and every lease that a key refers to
-exists. `LEASE_ID` and `LEASE_RECORD` are the `struct.Struct` formats of a stored id and a stored `LeaseRecord`.
+Leases are stored under `LEASE`. The metadata of a key names its lease, and a reverse index under
+`LEASE_KEY` lists the keys of each lease. The metadata and the index always agree, and every lease that a key
+refers to exists.
 
-An `Overlay` holds unflushed writes in its `pending` dict.
-`overlay.commit()` completes the current revision, and is unrelated to Raft's commit.
+All changes go to an `Overlay`, a write buffer over the store. Its `pending` dict holds the buffered writes.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from typing import NamedTuple
 
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire
-from raftkv.state.keys import EXPIRED, LEASE, LEASE_END, LEASE_ID, LEASE_KEY, LEASE_RECORD, TOMBSTONE
+from raftkv.state.keys import CURRENT, EXPIRED, LEASE, LEASE_END, LEASE_ID, LEASE_KEY, LEASE_RECORD, TOMBSTONE
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.mvcc import ReadableStore  # anything readable: the store, a view of it, or an `Overlay`
 from raftkv.state.overlay import Overlay
@@ -77,7 +76,7 @@ def keys_of(source: ReadableStore, lease: int) -> list[bytes]:
     """Return the keys attached to a lease, in order."""
     if not lease:
         return []
-    return list(_keys_from(source, lease, b""))
+    return list(_keys_from(source, lease, start=b""))
 
 
 def _keys_from(source: ReadableStore, lease: int, start: bytes) -> Iterator[bytes]:
@@ -109,7 +108,7 @@ class Leases:
             return True
         cached_keys = self._lease_keys.keys_of(lease)
         if cached_keys is not None:
-            return all(map(ranges.around, cached_keys))  # `around` returns the range that contains a key, or None
+            return all(map(ranges.around, cached_keys))
         start: bytes | None = b""
         while start is not None and (key := next(_keys_from(source, lease, start), None)) is not None:
             containing_range = ranges.around(key)
@@ -132,14 +131,14 @@ class Leases:
         if lease in self.records:
             return RefusalCode.LEASE_EXISTS
         ttl_ms = granted_ttl_ms(request)
-        self._store_record(overlay, lease, LeaseRecord(ttl_ms, 0), LeaseChange.GRANTED)
+        self._store_record(overlay, lease, LeaseRecord(ttl_ms, remaining_ms=0), LeaseChange.GRANTED)
         self._lease_keys.add_lease(lease)
         response = LeaseGrantResponse(ID=lease, TTL=ttl_ms // 1000, ttl_ms=ttl_ms)
         response.header.revision = overlay.revision
         return response
 
     def revoke(self, overlay: Overlay, request: LeaseRevokeRequest) -> LeaseRevokeResponse | RefusalCode:
-        """Remove a lease and delete all its keys in one revision. The caller must then call `overlay.commit`."""
+        """Remove a lease and delete all its keys in one revision. The caller must then close that revision."""
         if request.ID not in self.records:
             return RefusalCode.LEASE_NOT_FOUND
         self._remove(overlay, request.ID, LeaseChange.REVOKED)
@@ -154,7 +153,7 @@ class Leases:
         for lease in request.ids:
             if lease in self.records:
                 self._remove(overlay, lease, LeaseChange.EXPIRED)
-                overlay.commit()
+                overlay.close_revision()
         return None
 
     def checkpoint(self, overlay: Overlay, request: LeaseCheckpoints, entry_term: int) -> RefusalCode | None:
@@ -177,7 +176,7 @@ class Leases:
         key = LEASE + LEASE_ID.pack(lease)
         value = LEASE_RECORD.pack(*record)
         overlay.pending[key] = value
-        overlay.hash_input.append(key + value)  # replicas compare this hash to detect divergence
+        overlay.hash_input.append(key + value)  # replicas compare a hash of all changes to detect divergence
         if self._events is not None:
             self._events.append((change, lease))
 
@@ -189,7 +188,7 @@ class Leases:
         overlay.pending[key] = None  # None deletes the key
         overlay.hash_input.append(key + bytes((flags,)))
         for attached_key in self.keys_of(overlay, lease):
-            key_meta = overlay.get(b"c" + attached_key)  # the prefix "c" holds the metadata of live keys
+            key_meta = overlay.get(CURRENT + attached_key)
             assert key_meta is not None, f"lease {lease:x} lists a missing key of {len(attached_key)} bytes"
             overlay.delete(attached_key, key_meta, flags)
         self._lease_keys.remove_lease(lease)

@@ -8,7 +8,8 @@ Each delete leaves a tombstone in LevelDB until the next compaction. A scan must
 those beyond the range up to the next live key. Under heavy use, this skipping would dominate the cost of a lock.
 
 A directory's listing includes the keys in nested directories. Only small listings are cached. On a cache miss, the
-caller lists and caches the parent directory. For example, a cached "locks/" shows that "locks/new/" is empty.
+caller lists and caches the parent directory, whose listing also answers requests for its other subdirectories. For
+example, the cached listing of "locks/" shows that "locks/new/" is empty.
 
 The cache is never stale. It even reflects changes that are applied but not yet written to the store.
 """
@@ -49,12 +50,12 @@ class ListingCache:
         while directory:
             keys = self._listings.get(directory)
             if keys is not None:
-                return sorted([pair for pair in keys.items() if pair[0].startswith(start)])
+                return sorted([(key, key_meta) for key, key_meta in keys.items() if key.startswith(start)])
             directory = _parent(directory)
         return None
 
     def parent_to_list(self, start: bytes, stop: bytes | None) -> tuple[bytes, bytes] | None:
-        """Return the parent of the directory [start, stop), as an interval, unless the parent is known to be large."""
+        """Return the parent of the directory [start, stop) as an interval, or None if there is no cacheable parent."""
         if not start.endswith(_SLASH) or stop != _range_end(start) or len(start) > KEY_BYTES_MAX:
             return None
         parent = _parent(start)
@@ -109,7 +110,7 @@ class ListingCache:
                 keys.pop(key, None)
             end = key.find(_SLASH, end) + 1
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Clear the cached listings. Call this after rolling back changes."""
         self._listings.clear()
 

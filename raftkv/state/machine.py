@@ -112,10 +112,10 @@ the client is root.
 """
 _parse_put = PutRequest.FromString
 _PLAIN_PUT_OVERHEAD_MAX = 5
-"""A `PutRequest` with at most this much encoding overhead has only a key and a value.
+"""A *plain put* has only a key and a value. A `PutRequest` with at most this many bytes of encoding overhead is plain.
 
 The tags and length prefixes of the key and value take at least 4 bytes. Any other field adds at least 2 more.
-A long key or value may also push the overhead past the limit. Such a put takes the general path, with the same result.
+A plain put with a long key or value may exceed the limit. `txn.apply_put` then applies it, with the same result.
 """
 
 REPLICA_DIFFERS = 3
@@ -213,8 +213,8 @@ class StateMachine:
             assert index > self.applied_index, f"entry {index} is already applied"
             self._entry_index, self._entry_term = index, term
             results.append([self._apply_group(overlay, group) for group in groups])
-            if self.quotas.prefixes:
-                # The initial usage of a new quota is counted in steps, one step per entry.
+            if self.quotas.prefixes:  # the key prefixes that have a quota
+                # The existing keys under a new quota are counted in steps, one step per entry.
                 self.quotas.count_step(overlay, overlay.reader(self.compact_revision))
             self.revision = overlay.revision
             self.rolling_hash = hashing.chain(self.rolling_hash, index, term, hash_input)
@@ -253,7 +253,7 @@ class StateMachine:
                 result = self._apply_with_rights(overlay, kind, payload)
             except (DecodeError, MalformedCall):
                 result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
-            overlay.commit()  # finish the command's revision; nothing is written to the store yet
+            overlay.close_revision()
             if self.quotas.prefixes:
                 self.quotas.update_usage(overlay, overlay.reader(self.compact_revision), revision_before)
             if isinstance(result, Refusal):
@@ -264,8 +264,8 @@ class StateMachine:
     def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
         """Apply a command with the rights of its user.
 
-        The user is checked before the session. So the session does not store that refusal, and the client can log in
-        and retry the same call.
+        A missing or invalid login is refused before the session sees the call. The session therefore does not store
+        this refusal as the call's result, and the client can log in and retry the same call.
         """
         rights: Rights | None = ALL_RIGHTS
         if kind == _AS_USER:
@@ -293,7 +293,7 @@ class StateMachine:
         return kind in (CommandKind.LEASE_GRANT, CommandKind.SESSION_OPEN, CommandKind.SESSION_EXPIRE)
 
     def _apply_command(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> Result:
-        """Apply a command, or the command in a SESSION_CALL. The caller must then call `overlay.commit`.
+        """Apply a command, or the command in a SESSION_CALL. The caller must then call `overlay.close_revision`.
 
         Raises:
             DecodeError: the payload does not match the kind. Nothing has changed.
@@ -310,7 +310,7 @@ class StateMachine:
         request = _parse_put(payload)
         key, value = request.key, request.value
         if value and len(payload) - len(key) - len(value) <= _PLAIN_PUT_OVERHEAD_MAX and not self.quotas.prefixes:
-            overlay.put(key, value, 0)
+            overlay.put(key, value, lease=0)
             return PutDone(overlay.revision + 1)
         return txn.apply_put(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
 
@@ -333,7 +333,7 @@ class StateMachine:
         if kind == CommandKind.SESSION_OPEN:
             open_result = self._sessions.open(overlay, SessionOpen.FromString(payload), self._entry_index)
             if isinstance(open_result, SessionOpened):
-                self._sessions.claim(overlay, open_result.session, user_id)  # make the user the session's owner
+                self._sessions.claim_for_user(overlay, open_result.session, user_id)
             return self._to_result(overlay, open_result)
         if kind == CommandKind.SESSION_EXPIRE:
             refusal_code = self._sessions.expire(overlay, SessionExpire.FromString(payload), self._entry_term, user_id)
@@ -373,16 +373,16 @@ class StateMachine:
     def _apply_session_call(self, overlay: Overlay, call: bytes, rights: Rights) -> Result:
         # The client has received the answers to all calls with a `seq` below `first_incomplete`.
         session, seq, first_incomplete, kind, payload = decode_session_call(call)
-        if not self._sessions.claim(overlay, session, rights.user_id):  # another user owns the session
+        if not self._sessions.claim_for_user(overlay, session, rights.user_id):  # another user owns the session
             return self._to_result(overlay, RefusalCode.SESSION_EXPIRED)
-        answer = self._sessions.admit(overlay, session, seq, first_incomplete, kind)
-        if answer is not None:  # the stored result of a retried call, or a refusal
-            return self._to_result(overlay, answer)
+        early_answer = self._sessions.admit(overlay, session, seq, first_incomplete, kind)
+        if early_answer is not None:  # the stored result of a retried call, or a refusal
+            return self._to_result(overlay, early_answer)
         try:
             result = self._apply_command(overlay, kind, payload, rights)
         except DecodeError:
             result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
-        self._sessions.keep(overlay, session, seq, result, self.compact_revision)  # store the result for retries
+        self._sessions.keep(overlay, session, seq, result, self.compact_revision)
         return result
 
     def _to_result(self, overlay: Overlay, result: Result | RefusalCode | None) -> Result:
@@ -441,7 +441,9 @@ class StateMachine:
             diverged |= {member}
         elif request.action == AlarmRequest.DEACTIVATE:
             alarms = frozenset(
-                alarm for alarm in self.alarms if member not in (0, alarm[0]) or alarm_type not in (NONE, alarm[1])
+                (active_member, active_type)
+                for active_member, active_type in self.alarms
+                if member not in (0, active_member) or alarm_type not in (NONE, active_type)
             )
             diverged = frozenset(member_id for member_id in diverged if (member_id, CORRUPT) in alarms)
         else:
@@ -463,13 +465,13 @@ class StateMachine:
         return any(alarm_type == CORRUPT and member not in self.diverged_members for member, alarm_type in self.alarms)
 
     def _alarm_refusal(self, kind: int, payload: bytes) -> RefusalCode | None:
-        # The receiving node has already checked the alarms, but an alarm may have been activated since then.
-        # An alarm does not affect retries of an executed SESSION_CALL, which get the stored result.
+        # The node that received the request checked the alarms, but an alarm may have been activated since then.
+        # The retry of an executed SESSION_CALL does not reach this check: it gets the stored result despite any alarm.
         if kind in (CommandKind.ALARM, CommandKind.MEMBER_ATTR, CommandKind.MEMBER_GONE):
             return None
         if self.corrupt:
             return RefusalCode.CORRUPT
-        if all(alarm != NOSPACE for _, alarm in self.alarms):
+        if all(alarm_type != NOSPACE for _, alarm_type in self.alarms):
             return None
         if kind in (_PUT, CommandKind.LEASE_GRANT) or (
             kind == CommandKind.TXN and txn.needs_space(TxnRequest.FromString(payload))
@@ -504,10 +506,10 @@ class StateMachine:
             view: `store.view()`, taken after the last apply. With a view, the reader may be used in any thread while
                 entries are applied. Without a view, the reader is valid only until the next apply or sweep.
         """
-        swept = self._sweep_position is None
+        is_sweep_done = self._sweep_position is None
         if view is not None:
-            return Reader(view, self.revision, self.compact_revision, swept=swept, count=view.count)
-        return Reader(self.store, self.revision, self.compact_revision, swept=swept, listings=self._listings)
+            return Reader(view, self.revision, self.compact_revision, swept=is_sweep_done, count=view.count)
+        return Reader(self.store, self.revision, self.compact_revision, swept=is_sweep_done, listings=self._listings)
 
     def range(self, request: RangeRequest, walk_max: int | None = None) -> RangeResponse:
         """Serve a range read. Raise RangeTooLong if the range has more than `walk_max` keys."""
@@ -557,7 +559,7 @@ class StateMachine:
 
     @property
     def sweeping(self) -> bool:
-        """Whether any compacted data is left to remove. A compaction with `physical` waits until nothing is left."""
+        """Whether any compacted data is left to remove. A `physical` compaction request waits until this is False."""
         return self._sweep_position is not None
 
     def sweep(self, budget: int) -> bool:
@@ -580,10 +582,11 @@ class StateMachine:
 
     def store_split_keys(self) -> list[bytes]:
         """Return keys that split the store into parts of about 64 MiB, for processing the whole store incrementally."""
-        parts = 1 + (max(0, self.size.bytes) >> 26)  # `bytes` may be negative until the size is known
-        step = -(-self.revision // parts)  # revisions per part, rounded up
+        parts = 1 + (max(0, self.size.bytes) >> 26)  # `bytes` may be negative until a recount has finished
+        revisions_per_part = -(-self.revision // parts)  # rounded up
         # Nearly all data is in the records of changes, whose store keys are ordered by revision.
-        return [RECORD + CHANGE_ID.pack(revision, 0) for revision in range(step, self.revision, step)]
+        split_revisions = range(revisions_per_part, self.revision, revisions_per_part)
+        return [RECORD + CHANGE_ID.pack(revision, 0) for revision in split_revisions]
 
     # Comparing replicas
 

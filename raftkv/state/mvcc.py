@@ -24,18 +24,18 @@ from raftkv.state.keys import (
     CHANGE_ID_BYTES,
     EXPIRED,
     KEY_META,
-    NO_CHANGE,
-    RECORD,  # the prefix b"r"
+    NO_CHANGE_ID,
+    RECORD,
     RECORD_HEAD,
     RECORD_HEAD_BYTES,
     RECORD_KEY_LENGTH,
     RECORD_KEY_LENGTH_OFFSET,
     TOMBSTONE,
-    current_bound,
     history_bound,
     history_prefix,
     history_prefix_end,
     key_from_history_prefix,
+    live_key_bound,
 )
 from raftkv.state.listing_cache import LISTING_KEYS_MAX, ListingCache
 from raftkv.state.results import Refusal, RefusalCode, Refused
@@ -78,7 +78,7 @@ class Reader:
         self.revision = revision
         self.compact_revision = compact_revision
         self.swept = swept
-        """Whether all compacted data has been deleted from the store. If not, `records` has to filter it out."""
+        """Whether the background sweep has deleted all compacted data. If not, `records` has to filter it out."""
         self._count = count  # only a view provides this fast range count
         self._listings = listings  # caches key ranges of the live state; None for a view
 
@@ -114,6 +114,7 @@ class Reader:
         if current_meta is not None and current_meta[:CHANGE_ID_BYTES] < cutoff_id:
             return current_meta
         prefix = history_prefix(key)
+        # The key's first change after `revision` replaced the wanted metadata, unless the key was created later.
         for _, key_meta in self.iterate(prefix + cutoff_id, history_prefix_end(prefix)):
             return key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff_id else None
         return None
@@ -128,13 +129,13 @@ class Reader:
                 and (listing := self._cached_listing(self._listings, start, stop)) is not None
             ):
                 return iter(listing)
-            return ((key[1:], key_meta) for key, key_meta in self.iterate(b"c" + start, current_bound(stop)))
+            return ((key[1:], key_meta) for key, key_meta in self.iterate(b"c" + start, live_key_bound(stop)))
         return self._walk_at(start, stop, CHANGE_ID.pack(revision + 1, 0))
 
     def count(self, start: bytes, stop: bytes | None, revision: int) -> int:
         """Return how many keys `walk` would yield."""
         if self._count is not None and revision == self.revision and (stop is None or start < stop):
-            return self._count(b"c" + start, current_bound(stop))
+            return self._count(b"c" + start, live_key_bound(stop))
         return sum(1 for _ in self.walk(start, stop, revision))
 
     def _cached_listing(
@@ -147,16 +148,17 @@ class Reader:
         """
         listing = listings.listing(start, stop)
         if listing is None and (parent := listings.parent_to_list(start, stop)) is not None:
-            entries = self.iterate(b"c" + parent[0], b"c" + parent[1])
+            parent_start, parent_stop = parent
+            entries = self.iterate(b"c" + parent_start, b"c" + parent_stop)
             pairs = [(key[1:], key_meta) for key, key_meta in islice(entries, LISTING_KEYS_MAX + 1)]
             if len(pairs) > LISTING_KEYS_MAX:
-                listings.mark_large(parent[0])
+                listings.mark_large(parent_start)
             else:
-                listings.remember(*parent, pairs)
+                listings.remember(parent_start, parent_stop, pairs)
                 listing = listings.listing(start, stop)
         return listing
 
-    def cache_walk(self, start: bytes, stop: bytes | None, revision: int, pairs: list[tuple[bytes, bytes]]) -> None:
+    def cache_listing(self, start: bytes, stop: bytes | None, revision: int, pairs: list[tuple[bytes, bytes]]) -> None:
         """Cache `pairs`, which must be the complete output of `walk` for [start, stop)."""
         if self._listings is not None and revision == self.revision:
             self._listings.remember(start, stop, pairs)
@@ -166,8 +168,8 @@ class Reader:
         # Merge two sorted streams. `history` yields (key, old metadata) for each key that was replaced or deleted after
         # the revision. Every other live key is either unchanged or was created later.
         history = self._history(start, stop, cutoff_id)
-        old_pair = next(history, None)
-        for store_key, current_meta in self.iterate(b"c" + start, current_bound(stop)):
+        old_pair = next(history, None)  # (key, metadata); the metadata is None if the key did not exist yet
+        for store_key, current_meta in self.iterate(b"c" + start, live_key_bound(stop)):
             key = store_key[1:]
             while old_pair is not None and old_pair[0] < key:
                 if old_pair[1] is not None:
@@ -230,7 +232,7 @@ class Reader:
         """Return the values for pairs of key and metadata, in the order of the pairs.
 
         The records are read oldest first, because records written together share a disk block. This is ten times as
-        fast as key order if the store exceeds its cache.
+        fast as key order if the store exceeds its cache. Metadata starts with the change id, so it sorts by age.
         """
         values = [b""] * len(pairs)
         for index in sorted(range(len(pairs)), key=lambda index: pairs[index][1]):
@@ -249,8 +251,8 @@ class Reader:
     def records(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield (change id, record) for all changes up to `revision` that are still readable, oldest first.
 
-        Replicas with the same compact revision give the same result, even if they have not deleted all compacted data
-        yet.
+        Compacted records are skipped even if they are still in the store. Replicas with the same compact revision
+        therefore give the same result.
         """
         entries = self.iterate(RECORD, RECORD + CHANGE_ID.pack(revision + 1, 0))
         pairs = ((key[1:], record) for key, record in entries)
@@ -281,8 +283,8 @@ class Reader:
             from_revision: 1 or more. It may equal the compact revision, whose events are all kept.
             limit: the maximum number of revisions.
             prev_kv: include the previous state of each key if it is not compacted.
-            wanted: a key filter. Only events whose key passes the filter are included. If a revision has no such
-                event, it is yielded with an empty list.
+            wanted: only events whose key passes this filter are included. If a revision has no such event, it is
+                yielded with an empty list.
         Raises:
             Refused: COMPACTED, before iteration starts. A future revision is not refused; it yields nothing.
         """
@@ -327,9 +329,9 @@ class Reader:
             event.kv.version = version
             event.kv.lease = lease
             event.kv.value = record[RECORD_HEAD_BYTES + key_length :]
-        # `prev_kv` is the key's state at mod_revision - 1. A newly created key (NO_CHANGE) needs this lookup only if
-        # `position` > 0, because an earlier change in the same revision may have deleted the key.
-        if prev_kv and (replaced_id != NO_CHANGE or position) and mod_revision - 1 >= self.compact_revision:
+        # `prev_kv` is the key's state at mod_revision - 1. A put that creates a key (NO_CHANGE_ID) usually has none.
+        # But if `position` > 0, the key may have existed until an earlier change of the same revision deleted it.
+        if prev_kv and (replaced_id != NO_CHANGE_ID or position) and mod_revision - 1 >= self.compact_revision:
             key_meta = self.find(key, mod_revision - 1)
             if key_meta is not None:
                 self.fill(event.prev_kv, key, key_meta, self.value(key, key_meta))

@@ -3,15 +3,15 @@
 Later commands of the batch read the changes of earlier commands through the overlay. At the end of the batch, the state
 machine stores all changes in one write.
 
-All changes between two calls of `commit` belong to one revision and are numbered in order. The first change *opens* the
-revision, and `commit` or `rollback` closes it. A *change id* consists of the revision and the change's number.
+A put or delete *opens* a new revision, unless one is open already. All further changes belong to that revision until
+`close_revision` or `rollback` is called. A *change id* consists of the revision and the change's position within it.
 
 The prefix of a store key says what the entry holds (see `raftkv.state.keys`):
 
-    b"c"        the current metadata of a live key
-    b"h"        the history of a key: its metadata before a change
-    b"r"        the record of a change
-    LEASE_KEY   the attachment of a key to a lease
+    b"c"     the current metadata of a live key
+    b"h"     the history of a key: its metadata before a change
+    b"r"     the record of a change: a header, the key and the value
+    b"l/k"   the attachment of a key to a lease (`LEASE_KEY`)
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from raftkv.state.keys import (
     CHANGE_ID_BYTES,
     KEY_META,
     KEY_META_BYTES,
-    KEY_META_TAIL,
+    KEY_META_WITHOUT_ID,
     LEASE_ID,
     LEASE_KEY,
-    NO_CHANGE,
+    NO_CHANGE_ID,
     NO_LEASE,
     RECORD_HEAD,
     TOMBSTONE,
@@ -37,10 +37,10 @@ from raftkv.state.keys import (
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.listing_cache import ListingCache
 from raftkv.state.mvcc import Reader
-from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_ID_BYTES
+from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 from raftkv.state.store import KeyValueStore
 
-ABSENT = b"\xff absent"
+NOT_PENDING = b"\xff absent"
 """A sentinel for a key that is not in `Overlay.pending`. None cannot be used, because it marks a deleted key."""
 
 
@@ -51,7 +51,7 @@ class Overlay:
         self.pending: dict[bytes, bytes | None] = {}
         """Keys of the store with their new values; None means deleted. No key is ever removed from this dict."""
         self.revision = revision
-        """The last committed revision."""
+        """The last closed revision."""
         self._open_change_count = 0  # how many changes the open revision has; 0 if none is open
         self.hash_input: list[bytes] = []
         """The changes in canonical bytes, for the rolling hash that replicas compare. The state machine clears the list
@@ -59,18 +59,18 @@ class Overlay:
         """
         self.added_bytes = 0
         """The growth of the key space in bytes, including the open revision; see `raftkv.state.size`."""
-        self._saved_bytes = 0  # `added_bytes` at the savepoint
+        self._added_bytes_at_savepoint = 0
         self._store = store
         self.listings = listings
         """A cache of the live keys under recently listed prefixes. Every put and delete must update it."""
-        self.get_stored = store.get
+        self.get_from_store = store.get
         """Reads a key from the store, without the changes in this overlay."""
         self._lease_keys = lease_keys  # every attach and detach must update this cache
         self._sorted_keys_cache: list[bytes] = []  # the last result of `_sorted_keys`
 
     def get(self, key: bytes) -> bytes | None:
-        value = self.pending.get(key, ABSENT)
-        return self.get_stored(key) if value is ABSENT else value
+        value = self.pending.get(key, NOT_PENDING)
+        return self.get_from_store(key) if value is NOT_PENDING else value
 
     def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         pending = self.pending
@@ -118,7 +118,7 @@ class Overlay:
 
     @property
     def read_revision(self) -> int:
-        """The revision that reads see: the open revision if there is one, otherwise the last committed revision."""
+        """The revision that reads see: the open revision if there is one, otherwise the last closed revision."""
         return self.revision + 1 if self._open_change_count else self.revision
 
     def reader(self, compact_revision: int) -> Reader:
@@ -129,14 +129,14 @@ class Overlay:
         """Set a key in the open revision. `lease` replaces the key's previous lease; 0 means no lease."""
         pending = self.pending
         current_key = b"c" + key
-        old_meta = pending.get(current_key, ABSENT)
-        if old_meta is ABSENT:
-            old_meta = self.get_stored(current_key)
+        old_meta = pending.get(current_key, NOT_PENDING)
+        if old_meta is NOT_PENDING:
+            old_meta = self.get_from_store(current_key)
         revision = self.revision + 1
         change_id = CHANGE_ID.pack(revision, self._open_change_count)
         self._open_change_count += 1
         if old_meta is None:
-            replaced_id = NO_CHANGE  # the key is new, so this put replaces no earlier change
+            replaced_id = NO_CHANGE_ID  # the key is new, so this put replaces no earlier change
             create_revision = revision
             version = 1
             self.added_bytes += len(key) + LIVE_KEY_OVERHEAD  # the size of the new `c` entry
@@ -153,12 +153,12 @@ class Overlay:
             if lease != old_lease:
                 self._change_lease(key, old_lease, lease)
         # A key's metadata consists of the id of its latest change, its create revision, its version and its lease.
-        pending[current_key] = key_meta = change_id + KEY_META_TAIL.pack(create_revision, version, lease)
+        pending[current_key] = key_meta = change_id + KEY_META_WITHOUT_ID.pack(create_revision, version, lease)
         self.listings.put(key, key_meta)
         # A record starts with its flags, which are 0 for a put.
         record = RECORD_HEAD.pack(0, replaced_id, create_revision, version, lease, len(key), len(value)) + key + value
         pending[b"r" + change_id] = record
-        self.added_bytes += len(record) + RECORD_ID_BYTES  # the record and its store key
+        self.added_bytes += len(record) + RECORD_STORE_KEY_BYTES  # the record and its store key
         self.hash_input.append(change_id)
         self.hash_input.append(record)
 
@@ -179,6 +179,7 @@ class Overlay:
         """
         change_id = CHANGE_ID.pack(self.revision + 1, self._open_change_count)
         self._open_change_count += 1
+        # The zeros are the create revision, version, lease and value length.
         record = RECORD_HEAD.pack(flags, key_meta[:CHANGE_ID_BYTES], 0, 0, 0, len(key), 0) + key
         history_key = history_prefix(key) + change_id
         self.pending[history_key] = key_meta
@@ -187,7 +188,7 @@ class Overlay:
         self.pending[b"r" + change_id] = record
         # The key's `c` entry is removed, and an `h` entry and a record are added.
         self.added_bytes += (
-            len(history_key) + KEY_META_BYTES - len(key) - LIVE_KEY_OVERHEAD + len(record) + RECORD_ID_BYTES
+            len(history_key) + KEY_META_BYTES - len(key) - LIVE_KEY_OVERHEAD + len(record) + RECORD_STORE_KEY_BYTES
         )
         if key_meta[-8:] != NO_LEASE:  # the last eight bytes are the id of the lease
             self.pending[LEASE_KEY + key_meta[-8:] + key] = None
@@ -195,12 +196,12 @@ class Overlay:
         self.hash_input.append(change_id)
         self.hash_input.append(record)
 
-    def set_meta(self, store_key: bytes, value: bytes | None) -> None:
+    def set_internal_entry(self, store_key: bytes, value: bytes | None) -> None:
         """Set an internal store entry, such as a role, and hash the change. None deletes the entry."""
         self.pending[store_key] = value
         self.hash_input.append(store_key + (value or b""))
 
-    def commit(self) -> int:
+    def close_revision(self) -> int:
         """Close the open revision, if any, and return the latest revision."""
         if self._open_change_count:
             self._open_change_count = 0
@@ -210,20 +211,20 @@ class Overlay:
     def savepoint(self) -> dict[bytes, bytes | None]:
         """Return a copy of `pending` for `rollback` to restore. Call this while no revision is open."""
         assert self._open_change_count == 0, "cannot take a savepoint while a revision is open"
-        self._saved_bytes = self.added_bytes
+        self._added_bytes_at_savepoint = self.added_bytes
         return dict(self.pending)
 
     def rollback(self, savepoint: dict[bytes, bytes | None]) -> None:
         """Undo the changes of the open revision.
 
-        Use each savepoint only once. The savepoint becomes `pending`, so later writes modify it.
+        Use each savepoint only once: the dict itself becomes the new `pending`, so later writes modify it.
         """
         if self._open_change_count:
             # Each change appended two items: its id and its record.
             del self.hash_input[-2 * self._open_change_count :]
         self._open_change_count = 0
-        self.added_bytes = self._saved_bytes
-        self.listings.forget()
+        self.added_bytes = self._added_bytes_at_savepoint
+        self.listings.clear()
         self._lease_keys.forget()
         self.pending = savepoint
         self._sorted_keys_cache = []

@@ -3,9 +3,10 @@
 `apply_plain_puts` applies commands until it reaches one that is not a plain put. The state machine applies that
 command on its general path, and then calls `apply_plain_puts` again.
 
-Nodes of different versions may treat different commands as plain, so both paths must have byte-identical effects. They
-must produce the same pending writes, results, sessions and session events. They must also feed the same bytes, in the
-same order, to the rolling hash that replicas compare. tests/unit/state/test_state_plain_puts.py checks this.
+Nodes of different versions may treat different commands as plain, so both paths must have byte-identical effects. The
+two paths must produce the same pending writes, results, sessions and session events. They must also feed the same
+bytes, in the same order, to the hash of all changes that replicas compare. tests/unit/state/test_state_plain_puts.py
+checks this.
 
 Function calls would dominate the cost of a put. Therefore this module is a single loop over local variables, and
 inlines the logic of two classes:
@@ -31,13 +32,13 @@ from collections.abc import Iterator
 
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import CALL_LAYOUT, IDENTITY_BYTES, CommandFields, CommandKind
-from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE, RECORD_HEAD, history_prefix
-from raftkv.state.overlay import ABSENT, Overlay
+from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE_ID, RECORD_HEAD, history_prefix
+from raftkv.state.overlay import NOT_PENDING, Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
-from raftkv.state.results import PUT_DONE, PUT_DONE_BYTES, PutDone, Result
+from raftkv.state.results import PUT_DONE_BYTES, PUT_DONE_TAG, PutDone, Result
 from raftkv.state.rights import Span
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, PUT_ANSWER, SessionAnswers, Sessions
-from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_ID_BYTES
+from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 
 _PUT = int(CommandKind.PUT)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)
@@ -50,9 +51,9 @@ _CALL_BYTES = _CALL.size  # the offset of the key
 # So a plain put has a key of at most 127 bytes and a value of less than 16 KiB.
 _KEY_TAG = 0x0A
 _VALUE_TAG = 0x12
-NEW_KEY_BYTES = LIVE_KEY_OVERHEAD + RECORD_ID_BYTES
+NEW_KEY_BYTES = LIVE_KEY_OVERHEAD + RECORD_STORE_KEY_BYTES
 """A put of a new key grows the key space by `NEW_KEY_BYTES + len(key) + len(record)`."""
-OLD_KEY_BYTES = KEY_META_BYTES + RECORD_ID_BYTES
+OLD_KEY_BYTES = KEY_META_BYTES + RECORD_STORE_KEY_BYTES
 """A put of an existing key grows the key space by `OLD_KEY_BYTES + len(history_key) + len(record)`."""
 _NO_KEYS: Span = (b"", b"")
 _unpack_call = _CALL.unpack_from
@@ -72,20 +73,20 @@ def apply_plain_puts(
 ) -> CommandFields | None:
     """Apply commands as long as they are plain puts, and append their results to `results`.
 
-    No alarm may be active, and `Overlay.commit` must have ended the previous command's revision.
+    Preconditions: no alarm is active, and the previous command's revision has been closed in `overlay`.
 
     A put that must be rejected is left to the general path.
 
     Returns:
         The first command that is not plain, or None if all were plain. The command has been consumed from `commands`.
-        The general path can apply it from scratch, because any steps already taken are idempotent.
+        This function may have begun to process that command, but only with steps that the general path can repeat.
     """
     pending = overlay.pending
     hash_input = overlay.hash_input
-    get_stored = overlay.get_stored
+    get_from_store = overlay.get_from_store
     # `listings` caches the keys under directory-like prefixes, and must see each put.
     put_in_listings = overlay.listings.put if overlay.listings.has_listings else None
-    changed_answers = sessions.changed  # the answers with unwritten changes, by session
+    changed_answers = sessions.changed  # by session; these will be written to the store
     revision = overlay.revision + 1  # the revision of the next put
     added_bytes = 0
     last_session = -1  # the session of the previous call, or -1
@@ -95,7 +96,7 @@ def apply_plain_puts(
     quota_prefixes = quotas.prefixes
     quota_hash_input: list[bytes] | None = None  # set only while a put under a quota is being applied
     last_user_header = b""  # the user identity and the wrapped kind in the previous AS_USER command
-    low, high = _NO_KEYS  # a range of keys that this identity may write
+    writable_start, writable_stop = _NO_KEYS  # a range of keys that this user may write
     for command in commands:
         _, kind, data = command
         if is_auth_enabled:
@@ -105,9 +106,9 @@ def apply_plain_puts(
                 rights = auth.rights_of(data[:IDENTITY_BYTES])
                 if rights is None:
                     break
-                last_user_header, user_id, writable = data[:_AS_USER_BYTES], rights.user_id, rights.write
+                last_user_header, user_id, writable_keys = data[:_AS_USER_BYTES], rights.user_id, rights.write
                 last_session = -1
-                low, high = _NO_KEYS
+                writable_start, writable_stop = _NO_KEYS
             kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
         elif kind == _AS_USER and len(data) >= _AS_USER_BYTES:  # authentication is off: each identity has all rights
             kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
@@ -115,73 +116,74 @@ def apply_plain_puts(
         if kind == _SESSION_CALL and size > _CALL_BYTES:
             # These are the checks of `Sessions.admit`, in the same order. A repeated `seq` must change nothing.
             # With `first_incomplete`, the client acknowledges the answers to all lower sequence numbers.
-            session, seq, first_incomplete, called_kind, tag, key_bytes = _unpack_call(data)
+            session, seq, first_incomplete, called_kind, tag, key_length = _unpack_call(data)
             if called_kind != _PUT or not seq:
                 break
             if session != last_session:
                 if is_auth_enabled and sessions.owners.get(session) != user_id:
                     break
-                session_answers = sessions.use(session)  # also records that the session made a call
+                session_answers = sessions.record_call(session)
                 if session_answers is None:
                     break
                 answers, last_session = session_answers, session
-                items, acknowledged = answers.items, answers.acknowledged
-            if seq in items or seq < acknowledged or seq < first_incomplete:
+                # All answers below the sequence number `acknowledged` have been deleted.
+                answer_by_seq, acknowledged = answers.items, answers.acknowledged
+            if seq in answer_by_seq or seq < acknowledged or seq < first_incomplete:
                 break
             if first_incomplete > acknowledged:
                 sessions.acknowledge(overlay, session, answers, first_incomplete)
                 acknowledged = first_incomplete
-            if len(items) >= ANSWERS_MAX or answers.bytes >= ANSWERS_BYTES_MAX:
+            if len(answer_by_seq) >= ANSWERS_MAX or answers.bytes >= ANSWERS_BYTES_MAX:
                 break
             key_offset = _CALL_BYTES
         elif kind == _PUT and size > 2:
-            tag, key_bytes = data[0], data[1]
+            tag, key_length = data[0], data[1]
             key_offset = 2
             seq = 0  # the command is not part of a session
         else:
             break
 
-        key_end = key_offset + key_bytes
+        key_end = key_offset + key_length
         value_offset = key_end + 2
-        if tag != _KEY_TAG or key_bytes > 127 or value_offset >= size or data[key_end] != _VALUE_TAG:
+        if tag != _KEY_TAG or key_length > 127 or value_offset >= size or data[key_end] != _VALUE_TAG:
             break
-        value_bytes = data[key_end + 1]
-        if value_bytes > 127:  # the length is a two-byte varint
-            value_bytes += data[value_offset] - 1 << 7
+        value_length = data[key_end + 1]
+        if value_length > 127:  # the length is a two-byte varint
+            value_length += data[value_offset] - 1 << 7  # the `- 1` cancels the first byte's continuation bit
             value_offset += 1
-            if not 127 < value_bytes < 1 << 14:
+            if not 127 < value_length < 1 << 14:
                 break
-        if value_offset + value_bytes != size:
+        if value_offset + value_length != size:
             break
 
         key = data[key_offset:key_end]
-        if is_auth_enabled and (key < low or (high is not None and key >= high)):
-            writable_range = writable.around(key)  # the permitted range that contains the key
+        if is_auth_enabled and (key < writable_start or (writable_stop is not None and key >= writable_stop)):
+            writable_range = writable_keys.around(key)
             if writable_range is None:
                 break
-            low, high = writable_range
+            writable_start, writable_stop = writable_range
 
         # From here on, this does the same as `Overlay.put`.
         current_key = b"c" + key
-        old_meta = pending.get(current_key, ABSENT)
-        if old_meta is ABSENT:
-            old_meta = get_stored(current_key)
+        old_meta = pending.get(current_key, NOT_PENDING)
+        if old_meta is NOT_PENDING:
+            old_meta = get_from_store(current_key)
         if old_meta is None:  # the key does not exist
-            replaced_id, create_revision, version = NO_CHANGE, revision, 1
+            replaced_id, create_revision, version = NO_CHANGE_ID, revision, 1
         else:
             _, _, create_revision, version, lease = _unpack_meta(old_meta)
-            if lease:
+            if lease:  # the put would have to detach the key from its lease
                 break
             replaced_id = old_meta[:CHANGE_ID_BYTES]  # the id of the key's previous change
             version += 1
         if quota_prefixes and key.startswith(quota_prefixes):
-            quota_hash_input = quotas.charge_put(overlay, key, key_bytes + value_bytes, replaced_id)
+            quota_hash_input = quotas.check_and_count_put(overlay, key, key_length + value_length, replaced_id)
             if quota_hash_input is None:  # for example, the put would exceed a quota
                 break
         key_meta = _pack_meta(revision, 0, create_revision, version, 0)  # the zeros: position in the revision, lease
         change_id = key_meta[:CHANGE_ID_BYTES]
         if old_meta is None:
-            added_bytes += NEW_KEY_BYTES + key_bytes
+            added_bytes += NEW_KEY_BYTES + key_length
         else:
             history_key = history_prefix(key) + change_id
             pending[history_key] = old_meta
@@ -189,7 +191,7 @@ def apply_plain_puts(
         pending[current_key] = key_meta
         record = (
             # The zeros are the flags and the lease.
-            _pack_record(0, replaced_id, create_revision, version, 0, key_bytes, value_bytes)
+            _pack_record(0, replaced_id, create_revision, version, 0, key_length, value_length)
             + key
             + data[value_offset:]
         )
@@ -198,11 +200,11 @@ def apply_plain_puts(
         if put_in_listings is not None:
             put_in_listings(key, key_meta)
 
-        if seq:  # store the answer, as `Sessions.keep` does; `PUT_DONE` is its type tag
+        if seq:  # store the answer, as `Sessions.keep` does
             changed_answers[last_session] = answers
-            items[seq] = answer = _pack_answer(seq, PUT_DONE_BYTES, PUT_DONE, revision)
+            answer_by_seq[seq] = answer = _pack_answer(seq, PUT_DONE_BYTES, PUT_DONE_TAG, revision)
             answers.bytes += PUT_DONE_BYTES
-            hash_input += (change_id, record, answers.id, answer)
+            hash_input += (change_id, record, answers.packed_session_id, answer)
         else:
             hash_input += (change_id, record)
         if quota_hash_input:

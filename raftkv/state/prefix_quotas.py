@@ -2,18 +2,18 @@
 
 The state machine calls three methods:
 
-    before a command writes   `refusal` checks whether the command would exceed a quota
+    before a command writes   `check_writes` checks whether the command would exceed a quota
     after a command           `update_usage` accounts for the records that the command wrote
     after a log entry         `count_step` counts a batch of keys that predate their quota
 
-The fast path for plain puts calls `charge_put` instead of the first two methods. All changes go to the `Overlay`,
-which buffers them in its `pending` dict until they are written to the store.
+Puts with only a key and a value have a fast path, which calls `check_and_count_put` instead of the first two methods.
+All changes go to the `Overlay`, which buffers them in its `pending` dict until they are written to the store.
 
 Each change of a key has a *change id*, which consists of a revision and the change's position in that revision. The
 store holds:
 
     RECORD + change id   the *record* of that change: a header (`RECORD_HEAD`), the key and the value
-    CURRENT + key        a live key's metadata, which starts with the id of its latest change
+    CURRENT + key       a live key's metadata, which starts with the id of its latest change
     QUOTA + prefix       the prefix's `StoredQuota`
 
 A command is rejected only if it increases usage beyond a limit, so a prefix that is over quota can still shrink.
@@ -35,14 +35,14 @@ from raftkv.state.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
     CURRENT,
-    NO_CHANGE,
+    NO_CHANGE_ID,
     QUOTA,
     QUOTA_END,
     RECORD,
     RECORD_HEAD,
     RECORD_HEAD_BYTES,
     TOMBSTONE,
-    current_bound,
+    live_key_bound,
     prefix_end,
     span,
 )
@@ -69,10 +69,10 @@ class PrefixQuotas:
         """The prefixes that have a quota, sorted."""
         self._prefix_lengths: list[int] = []  # the distinct lengths of the prefixes, sorted
         self._incomplete_quotas: list[StoredQuota] = []  # quotas with uncounted keys, sorted by prefix
-        # The quotas that applied to the key of the latest `charge_put` call.
-        # Each item is `(stored, stored.quota, QUOTA + prefix)`.
+        # A cache for `check_and_count_put`: the quotas that applied to the key of its latest call.
+        # Each item is (`StoredQuota`, its `quota` field, its store key).
         self._cached_quotas: list[tuple[StoredQuota, PrefixQuota, bytes]] = []
-        self._cached_key_start = b""  # that key, truncated to the length of the longest prefix
+        self._cached_key_start = b""  # that key's first bytes, as many as the longest prefix has
         self._rebuild_index()
 
     def _rebuild_index(self) -> None:
@@ -103,10 +103,10 @@ class PrefixQuotas:
         deleted = self.by_prefix.pop(prefix, None) is not None
         if deleted:
             self._rebuild_index()
-            overlay.set_meta(QUOTA + prefix, None)
+            overlay.set_internal_entry(QUOTA + prefix, None)
         return QuotaDeleteResponse(deleted=deleted)
 
-    def refusal(self, reader: Reader, writes: Iterable[PutRequest | DeleteRangeRequest]) -> RefusalCode | None:
+    def check_writes(self, reader: Reader, writes: Iterable[PutRequest | DeleteRangeRequest]) -> RefusalCode | None:
         """Return the error code if the writes of one command together exceed a quota, and None otherwise."""
         writes = list(writes)
         if not any(isinstance(write, PutRequest) and write.key.startswith(self.prefixes) for write in writes):
@@ -116,40 +116,44 @@ class PrefixQuotas:
             for stored in self._quotas_of(key):
                 key_meta = reader.get(CURRENT + key)
                 old_size = 0 if key_meta is None else _record_size(reader, key_meta)
-                added_keys[stored.quota.prefix] += bool(size) - bool(old_size)
+                added_keys[stored.quota.prefix] += bool(size) - bool(old_size)  # size 0: the key does not exist
                 added_bytes[stored.quota.prefix] += size - old_size
         for prefix in added_keys:
             if code := _exceeded_limit(self.by_prefix[prefix].quota, added_keys[prefix], added_bytes[prefix]):
                 return code
         return None
 
-    def charge_put(self, overlay: Overlay, key: bytes, size: int, replaced_change_id: bytes) -> list[bytes] | None:
-        """Check one put against its quotas and update their usage, as `refusal` and `update_usage` would.
+    def check_and_count_put(
+        self, overlay: Overlay, key: bytes, size: int, replaced_change_id: bytes
+    ) -> list[bytes] | None:
+        """Check one put against its quotas and update their usage, as `check_writes` and `update_usage` would.
 
         Args:
             size: the length of the key plus the length of the new value.
-            replaced_change_id: the id of the key's current record, or `NO_CHANGE` for a new key.
+            replaced_change_id: the id of the key's current record, or `NO_CHANGE_ID` for a new key.
         Returns:
-            The updated quotas, encoded for the state hash. The caller must append the put and then these quotas to
-            `overlay.hash_input`.
+            The updated quotas, encoded for the hash that replicas compare. The caller must append the put's own bytes
+            to `overlay.hash_input` first, and then this list.
 
-            None if the put needs the general path (`refusal` and `update_usage`), for example because it exceeds a
+            None if the put needs the general path (`check_writes` and `update_usage`), for example because it exceeds a
             quota. In that case nothing has changed.
         """
         pending = overlay.pending
-        if replaced_change_id == NO_CHANGE:
+        if replaced_change_id == NO_CHANGE_ID:
             added_keys, added_bytes = 1, size
         else:
             record_key = RECORD + replaced_change_id
-            old_record = pending[record_key] if record_key in pending else overlay.get_stored(record_key)
+            old_record = pending[record_key] if record_key in pending else overlay.get_from_store(record_key)
             if old_record is None:
-                return None  # the general path reports the damaged state
+                return None  # a missing record means that the store is damaged, which the general path reports
             added_keys, added_bytes = 0, size - (len(old_record) - RECORD_HEAD_BYTES)
         # Protobuf creates a wrapper object on each access to `stored.quota`, so the loops use cached references.
         key_start = key[: self._prefix_lengths[-1]]
         if key_start != self._cached_key_start:
             self._cached_key_start = key_start
-            self._cached_quotas = [(each, each.quota, QUOTA + each.quota.prefix) for each in self._quotas_of(key)]
+            self._cached_quotas = [
+                (stored, stored.quota, QUOTA + stored.quota.prefix) for stored in self._quotas_of(key)
+            ]
         for stored, quota, _ in self._cached_quotas:
             if (self._incomplete_quotas and stored.uncounted) or _exceeded_limit(quota, added_keys, added_bytes):
                 return None
@@ -171,7 +175,7 @@ class PrefixQuotas:
                 if stored.uncounted and key >= stored.uncounted:
                     continue
                 size = 0 if flags & TOMBSTONE else key_length + value_length
-                old_size = 0 if replaced_id == NO_CHANGE else _record_size(reader, replaced_id)
+                old_size = 0 if replaced_id == NO_CHANGE_ID else _record_size(reader, replaced_id)
                 stored.quota.used_keys += bool(size) - bool(old_size)
                 stored.quota.used_bytes += size - old_size
                 changed[stored.quota.prefix] = stored
@@ -183,18 +187,18 @@ class PrefixQuotas:
         if not self._incomplete_quotas:
             return
         stored = self._incomplete_quotas[0]
-        start, stop = span(stored.uncounted, prefix_end(stored.quota.prefix))  # `stop` is None if unbounded
-        keys = size = 0
-        for store_key, key_meta in reader.iterate(CURRENT + start, current_bound(stop)):
-            if keys >= STEP_KEYS or size >= STEP_BYTES:
+        start, stop = span(stored.uncounted, prefix_end(stored.quota.prefix))
+        key_count = size = 0
+        for store_key, key_meta in reader.iterate(CURRENT + start, live_key_bound(stop)):
+            if key_count >= STEP_KEYS or size >= STEP_BYTES:
                 stored.uncounted = store_key[len(CURRENT) :]
                 break
-            keys += 1
+            key_count += 1
             size += _record_size(reader, key_meta)
         else:
             stored.uncounted = b""
             del self._incomplete_quotas[0]
-        stored.quota.used_keys += keys
+        stored.quota.used_keys += key_count
         stored.quota.used_bytes += size
         _save_quota(overlay, stored)
 
@@ -227,17 +231,17 @@ def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) 
 
 def _records_after(overlay: Overlay, after_revision: int) -> Iterator[bytes]:
     for revision in range(after_revision + 1, overlay.revision + 1):
-        for number in count():
-            record = overlay.pending.get(RECORD + CHANGE_ID.pack(revision, number))
+        for position in count():
+            record = overlay.pending.get(RECORD + CHANGE_ID.pack(revision, position))
             if record is None:
                 break
             yield record
 
 
-def _record_size(reader: Reader, change: bytes) -> int:
-    """Return a record's size (key plus value). `change` must start with the record's change id."""
-    return len(reader.record(change[:CHANGE_ID_BYTES])) - RECORD_HEAD_BYTES
+def _record_size(reader: Reader, id_or_key_meta: bytes) -> int:
+    """Return a record's size (key plus value), given its change id or key metadata that starts with this id."""
+    return len(reader.record(id_or_key_meta[:CHANGE_ID_BYTES])) - RECORD_HEAD_BYTES
 
 
 def _save_quota(overlay: Overlay, stored: StoredQuota) -> None:
-    overlay.set_meta(QUOTA + stored.quota.prefix, stored.SerializeToString(deterministic=True))
+    overlay.set_internal_entry(QUOTA + stored.quota.prefix, stored.SerializeToString(deterministic=True))

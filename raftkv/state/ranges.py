@@ -44,7 +44,7 @@ def read_range(
 
     Args:
         response: an empty response to fill in place, such as a part of a `TxnResponse`. None creates a new response.
-        walk_max: the maximum number of keys in the range, or None for no limit. It is checked before any value is read.
+        walk_max: the most keys that the range may have, or None. It is checked before any value is read.
     Returns:
         The response. Its header has only `revision`, which is the latest revision even for a historical read.
     Raises:
@@ -67,7 +67,7 @@ def read_range(
             reader.fill(response.kvs.add(), key, key_meta, b"" if request.keys_only else reader.value(key, key_meta))
         return response
 
-    start, stop = span(key, request.range_end)  # a half-open interval; stop is None if it is unbounded
+    start, stop = span(key, request.range_end)  # stop is exclusive, or None if unbounded
     if request.count_only:
         if walk_max is None:
             response.count = reader.count(start, stop, revision)
@@ -75,27 +75,28 @@ def read_range(
             response.count = _count(reader.walk(start, stop, revision), walk_max)
         return response
     walk = reader.walk(start, stop, revision)
-    collect_max = _fetch_limit(request)
+    collect_max = _keys_to_collect(request)
     if collect_max and walk_max is None:
         pairs = list(islice(walk, collect_max))
         response.count = len(pairs)
         if response.count == collect_max:
-            response.count += reader.count(pairs[-1][0] + b"\0", stop, revision)
+            last_key, _ = pairs[-1]
+            response.count += reader.count(last_key + b"\0", stop, revision)  # the keys after `last_key`
     else:
         pairs, response.count = _collect(walk, collect_max, walk_max)
     if len(pairs) == response.count:
-        reader.cache_walk(start, stop, revision, pairs)  # the listing is complete, so later reads can reuse it
+        reader.cache_listing(start, stop, revision, pairs)  # these are all keys of the range
     if _has_filters(request):
-        pairs = [pair for pair in pairs if _passes_filters(request, pair[1])]
+        pairs = [(key, key_meta) for key, key_meta in pairs if _passes_filters(request, key_meta)]
     limit = request.limit
     response.more = 0 < limit < len(pairs)
     pairs = _sort_pairs(reader, request, pairs)
     if response.more:
         del pairs[limit:]
-    add = response.kvs.add
+    add_kv = response.kvs.add
     values = [b""] * len(pairs) if request.keys_only else reader.values(pairs)
     for (key, key_meta), value in zip(pairs, values, strict=True):
-        reader.fill(add(), key, key_meta, value)
+        reader.fill(add_kv(), key, key_meta, value)
     return response
 
 
@@ -118,10 +119,11 @@ def _passes_filters(request: RangeRequest, key_meta: bytes) -> bool:
     )
 
 
-def _fetch_limit(request: RangeRequest) -> int:
+def _keys_to_collect(request: RangeRequest) -> int:
     """Return how many keys to collect, or 0 for all. One key beyond `limit` is collected to determine `response.more`.
 
-    As in etcd, a request with a sort_target but with sort_order NONE sorts only the first `limit + 1` keys.
+    With sort_order NONE, the limit applies even if there is a sort_target. As in etcd, only the first `limit + 1` keys
+    are then sorted.
     """
     limit = request.limit
     if not 0 < limit < _LIMIT_MAX or request.sort_order != RangeRequest.NONE or _has_filters(request):

@@ -2,8 +2,8 @@
 
 Everything that the old cluster did after the backup is lost. However, clients and external systems have seen numbers
 from that period: revisions, fencing tokens (create revisions), session ids (which contain log indexes) and terms. These
-numbers must never be reused, so the revision, index and term are each advanced by an amount called the *bump*. It must
-be large enough to skip every number that the old cluster used after the backup:
+numbers must never be reused, so the revision, index and term are each advanced by an amount called the *bump*. The bump
+must be large enough to skip every number that the old cluster used after the backup:
 
     number in the backup  <=  last number of the old cluster  <  number in the backup + bump
 
@@ -14,19 +14,19 @@ The new cluster starts with the keys of the backup. In detail:
 - Keys keep their revisions. A lock that is held in the backup therefore keeps its fencing token. Every new token is
   greater than all tokens of the old cluster.
 - Leases are kept and reset to their full TTL, because they may have been renewed after the backup.
-- Sessions, which deduplicate retried calls, are deleted. They have no record of the calls made after the backup, so
-  they could not recognize a retry of such a call. Any further call in an old session is refused.
+- Sessions, which deduplicate retried calls, are deleted. A restored session would not know the calls made after the
+  backup, so it would execute a retry of such a call again. Any further call in an old session is refused.
 - Users, roles and quotas are kept. The auth revision, which counts changes to users and roles, is bumped too. This
   invalidates all old auth tokens.
 - The new cluster has its own members. Alarms stay until an operator deactivates them.
 
 The same backup and the same bump give the same state on every node, byte for byte.
 
-A surviving node's state can also serve as the backup. In that case, `replay` first applies
-the entries in that node's log.
+A surviving node's state can also serve as the backup. In that case, `replay` first applies the entries in that node's
+log.
 
-In the store, the key `STATE_KEY` holds the state's *head* (a `StateHeader`): the applied index and term, the current
-and compacted revisions, and a rolling hash of all changes. A pair such as `LEASE` and `LEASE_END` bounds a key range.
+In the store, the key `STATE_KEY` holds the state's header (a `StateHeader`): the applied index and term, the current
+and compacted revisions, and a rolling hash of all changes.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from raftkv.state import hashing
 from raftkv.state.commands import decode_batch_or_empty
 from raftkv.state.compaction import sweep_start
 from raftkv.state.keys import (
-    AUTH_HEAD,
-    AUTH_HEAD_KEY,
+    AUTH_REVISIONS,
+    AUTH_REVISIONS_KEY,
     CONF_KEY,
     CURRENT,
     LEASE,
@@ -61,7 +61,7 @@ from raftkv.state.store import KeyValueStore, StateDamaged
 BUMP_MIN = 1_000_000_000
 """The smallest bump. It covers a month of lost changes at 385 per second."""
 BUMP_MAX = 1_000_000_000_000
-"""The largest bump. Even with this bump, a cluster can be restored eight times before `renew` raises `BumpOverflow`."""
+"""The largest bump. Even with this bump, a cluster can be restored eight times before `BumpOverflow` is raised."""
 _NUMBER_MAX = 1 << 62  # the highest new revision or term; their protobuf fields hold 63 bits
 
 
@@ -70,10 +70,10 @@ class BumpOverflow(Exception):
 
 
 def head_of(store: KeyValueStore) -> StateHeader:
-    """Return the head of the state in `store`.
+    """Return the header of the state in `store`.
 
     Raises:
-        StateDamaged: the head is missing, or in a format that this code cannot read.
+        StateDamaged: the header is missing, or in a format that this code cannot read.
     """
     stored = store.get(STATE_KEY)
     if stored is None:
@@ -102,7 +102,7 @@ def renew(store: KeyValueStore, bump: int) -> StateHeader:
         store: the content of the backup.
         bump: the amount to add to the revision, index and term.
     Returns:
-        The new head. The new cluster's log begins after this head's index.
+        The new header. The new cluster's log begins after this header's applied index.
     Raises:
         StateDamaged: see `head_of`.
         BumpOverflow: the numbers are too high. Nothing has changed.
@@ -116,18 +116,21 @@ def renew(store: KeyValueStore, bump: int) -> StateHeader:
         )
     hash_input = b"restored" + revision.to_bytes(8, "big")
     rolling_hash = hashing.chain(old.rolling_hash, index, term, [hash_input])  # extend the hash that replicas compare
-    new = StateHeader(index, term, revision, revision, rolling_hash, old.state_format)
-    # SWEEP_KEY schedules the background deletion of the revisions that now count as compacted.
-    puts = [(STATE_KEY, new.encode()), (SWEEP_KEY, sweep_start(store.get(SWEEP_KEY), old.compact_revision))]
+    new = StateHeader(
+        index, term, revision, compact_revision=revision, rolling_hash=rolling_hash, state_format=old.state_format
+    )
+    # The *sweep* deletes compacted revisions in the background. SWEEP_KEY holds the position at which it continues.
+    sweep_position = sweep_start(store.get(SWEEP_KEY), old.compact_revision)
+    puts = [(STATE_KEY, new.encode()), (SWEEP_KEY, sweep_position)]
     for key, value in store.iterate(LEASE, LEASE_END):
         ttl_ms, _ = LEASE_RECORD.unpack(value)
         puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))  # a remaining time of 0 means the full TTL
-    if (auth_head := store.get(AUTH_HEAD_KEY)) is not None:
+    if (encoded_auth_revisions := store.get(AUTH_REVISIONS_KEY)) is not None:
         # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off.
-        auth_revision, enabled_at = AUTH_HEAD.unpack(auth_head)
+        auth_revision, enabled_at = AUTH_REVISIONS.unpack(encoded_auth_revisions)
         auth_revision += bump
-        puts.append((AUTH_HEAD_KEY, AUTH_HEAD.pack(auth_revision, auth_revision if enabled_at else 0)))
-    deletes = [CONF_KEY]  # the new log supplies the membership instead
+        puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
+    deletes = [CONF_KEY]  # the old membership; the new cluster reads its membership from its log
     for start, stop in ((SESSIONS, SESSIONS_END), (MEMBER, MEMBER_END)):
         deletes += [key for key, _ in store.iterate(start, stop)]
     store.write(puts, deletes)
@@ -150,12 +153,12 @@ def summarize(pairs: Iterable[tuple[bytes, bytes]]) -> StateSummary:
         StateDamaged: see `head_of`.
     """
     key_count = 0
-    head: bytes | None = None
+    encoded_header: bytes | None = None
     for key, value in pairs:
         if key.startswith(CURRENT):  # each live key has one store entry with this prefix
             key_count += 1
         elif key == STATE_KEY:
-            head = value
-    if head is None:
+            encoded_header = value
+    if encoded_header is None:
         raise StateDamaged(f"the state has no record {STATE_KEY!r}")
-    return StateSummary(StateHeader.decode(head), key_count)
+    return StateSummary(StateHeader.decode(encoded_header), key_count)

@@ -44,7 +44,7 @@ class RefusalCode(enum.IntEnum):
     LEASE_EXISTS = 10
     """A lease with the requested id already exists."""
     STALE_TERM = 11
-    """The command was proposed by the leader of one term but logged in a later term, so it may be outdated."""
+    """A leader proposed the command, such as a lease expiry, but it was logged in a later term and may be outdated."""
     GUARD_FAILED = 12
     """The request is conditional on holding a lock, but that lock has been released or has another holder."""
     SESSION_EXPIRED = 13
@@ -55,7 +55,7 @@ class RefusalCode(enum.IntEnum):
     SESSION_FULL = 16
     """The session has reached its limit for the number or size of stored results. Nothing was executed."""
     RESULT_NOT_KEPT = 17
-    """The call was executed once before, at `Refusal.revision`, but its result was too large to be stored."""
+    """The call is a retry. The original was executed at `Refusal.revision`, but its result was too large to store."""
     USER_NAME_EMPTY = 18
     """Authentication is on, but the request is unauthenticated."""
     INVALID_AUTH_TOKEN = 19
@@ -109,8 +109,8 @@ class Done:
 class PutDone:
     """The result of a put without `prev_kv`, whose reply has only a revision.
 
-    Every node creates this cheap result. Only the node that replies to the client builds a PutResponse. The class is
-    not frozen, because that would double its construction time.
+    Every node creates this cheap result, but only the node that replies to the client turns it into a PutResponse.
+    The class is not frozen, because that would double its construction time.
     """
 
     revision: int
@@ -155,7 +155,7 @@ _MESSAGE_TYPES: Final = (
 """A stored result begins with the index of its type in this tuple, so never move or remove a type."""
 _TAGS: Final = {message: bytes((tag,)) for tag, message in enumerate(_MESSAGE_TYPES)}
 # Type tags (the first byte) of stored results that are not protobuf messages.
-PUT_DONE: Final = 253
+PUT_DONE_TAG: Final = 253
 _REFUSAL_TAG: Final = 254
 _DONE_TAG: Final = 255
 _REFUSAL_FIELDS = struct.Struct(">BBqq")  # tag, code, revision, compact revision
@@ -172,7 +172,7 @@ def encode_result(result: Result) -> bytes:
     if isinstance(result, Refusal):
         return _REFUSAL_FIELDS.pack(_REFUSAL_TAG, result.code, result.revision, result.compact_revision)
     if isinstance(result, PutDone):
-        return _DONE_FIELDS.pack(PUT_DONE, result.revision)
+        return _DONE_FIELDS.pack(PUT_DONE_TAG, result.revision)
     assert isinstance(result, Done), "this type of result cannot be stored"
     return _DONE_FIELDS.pack(_DONE_TAG, result.revision)
 
@@ -183,7 +183,7 @@ def decode_result(data: bytes) -> Result:
     if tag == _REFUSAL_TAG:
         _, code, revision, compact_revision = _REFUSAL_FIELDS.unpack(data)
         return Refusal(RefusalCode(code), revision, compact_revision)
-    if tag == PUT_DONE:
+    if tag == PUT_DONE_TAG:
         return PutDone(_DONE_FIELDS.unpack(data)[1])
     if tag == _DONE_TAG:
         return Done(_DONE_FIELDS.unpack(data)[1])

@@ -1,6 +1,7 @@
 """Permission checks: the keys that a user may read and write, and the rights that each request needs.
 
-The rules are etcd's, extended to *guards*. A guard makes a request conditional on holding the lock with a given key.
+The rules are etcd's, extended to *guards*. A guard names the key of a lock, and makes the request succeed only while
+the client holds that lock.
 
 Operation                       Required rights
 ---------                       ---------------
@@ -51,13 +52,16 @@ class KeyRanges:
         index = bisect_right(self._starts, key)
         if not index:
             return None
-        key_range = self._spans[index - 1]
-        return key_range if key_range[1] is None or key < key_range[1] else None
+        _, stop = key_range = self._spans[index - 1]
+        return key_range if stop is None or key < stop else None
 
     def covers_span(self, start: bytes, stop: bytes | None) -> bool:
         """Return whether all keys in [start, stop) are in the set."""
         key_range = self.around(start or b"\0")  # keys cannot be empty, so "\0" is the smallest key
-        return key_range is not None and (key_range[1] is None or (stop is not None and stop <= key_range[1]))
+        if key_range is None:
+            return False
+        _, range_stop = key_range
+        return range_stop is None or (stop is not None and stop <= range_stop)
 
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
         """Return whether all keys selected by a request's `key` and `range_end` are in the set."""
@@ -80,7 +84,9 @@ class Rights:
     is_root: bool = False
 
     def allow_put(self, request: PutRequest, lease_is_within: LeaseIsWithin) -> bool:
-        return self._allow_write(request, b"") and (not request.lease or lease_is_within(request.lease, self.write))
+        return self._allow_write(request, range_end=b"") and (
+            not request.lease or lease_is_within(request.lease, self.write)
+        )
 
     def allow_delete(self, request: DeleteRangeRequest) -> bool:
         return self._allow_write(request, request.range_end)
@@ -116,5 +122,5 @@ class Rights:
         return all(self.read.covers(guard.key) for guard in request.guards)
 
 
-ALL_RIGHTS: Final = Rights(0, ALL_KEYS, ALL_KEYS, is_root=True)
+ALL_RIGHTS: Final = Rights(user_id=0, read=ALL_KEYS, write=ALL_KEYS, is_root=True)
 """The rights of a node, and of every caller while authentication is off."""

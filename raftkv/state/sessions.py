@@ -13,12 +13,12 @@ The result of each call (its *answer*) is stored until the client acknowledges i
 has not received yet. By sending this number, the client acknowledges all earlier answers. `acknowledged` is the highest
 `first_incomplete` that the session has seen.
 
-A full session still accepts the client's oldest pending call (`seq == acknowledged`). The client acknowledges answers
-in order, so refusing that call would leave the session full forever.
+A full session still accepts the client's oldest pending call (`seq == acknowledged`). The client cannot acknowledge any
+later answer until that call is answered, so refusing the call would leave the session full forever.
 
 All small answers of a session are stored in a single value, together with `acknowledged`. The value is written once per
-write batch. With many calls in flight, this is cheaper than writing and later deleting a store key for each call. Each
-large answer has its own store key.
+batch of applied log entries. With many calls in flight, this is cheaper than writing and later deleting a store key for
+each call. Each large answer has its own store key.
 
 While authentication is on, a session belongs to one user. To other users, the session appears not to exist.
 
@@ -50,8 +50,8 @@ from raftkv.state.keys import (
 )
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import (
-    PUT_DONE,
     PUT_DONE_BYTES,
+    PUT_DONE_TAG,
     PutDone,
     Refusal,
     RefusalCode,
@@ -92,12 +92,12 @@ _ACKNOWLEDGED = struct.Struct(">QQ")  # session, acknowledged
 _ANSWER_HEADER = struct.Struct(">QI")  # seq, answer length; followed by the answer itself if it is small
 _ANSWER_HEADER_BYTES = _ANSWER_HEADER.size
 PUT_ANSWER = struct.Struct(">QIBq")
-"""The answer to a put: an answer header, the type tag PUT_DONE and the revision. Nearly all answers are of this kind,
-so one struct packs all three parts.
+"""The answer to a put: an answer header, PUT_DONE_TAG and the revision. Nearly all answers are of this kind, so one
+struct packs all three parts.
 """
 _SMALL_BYTES_MAX = 256
-"""The maximum size of a small answer. It is low because all small answers of a session are rewritten in every batch
-that uses the session. Never change this number: `SessionAnswers.decode` uses it to tell which stored answers are small.
+"""The maximum size of a small answer. The limit is low because every batch that uses a session rewrites all its small
+answers. Never change this number: `SessionAnswers.decode` uses it to tell which stored answers are small.
 """
 _CACHED_SESSIONS_MAX = 10_000
 """`flush` clears the answer cache when it holds more than this many sessions."""
@@ -130,10 +130,10 @@ def granted_ttl_ms(request: SessionOpen) -> int:
 class SessionAnswers:
     """The stored answers of one session."""
 
-    __slots__ = ("acknowledged", "bytes", "id", "items", "large")
+    __slots__ = ("acknowledged", "bytes", "items", "large", "packed_session_id")
 
     def __init__(self, session: int) -> None:
-        self.id = SESSION_ID.pack(session)
+        self.packed_session_id = SESSION_ID.pack(session)
         self.acknowledged = 0  # the answers of all calls with a lower `seq` are acknowledged
         self.items: dict[int, bytes] = {}  # seq -> answer header, followed by the answer if it is small
         self.large: dict[int, int] = {}  # seq -> size, for each answer that has its own key
@@ -209,15 +209,15 @@ class Sessions:
             SESSION_ID.unpack_from(key, len(SESSION_OWNER))[0]: USER_ID.unpack(value)[0]
             for key, value in store.iterate(SESSION_OWNER, SESSION_OWNER_END)
         }
-        """Session id -> id of the owning user. A session that was only used while authentication was off has no
-        owner.
+        """Session id -> id of the owning user. A session has no owner until it is used while
+        authentication is on.
         """
         self.changed: dict[int, SessionAnswers] = {}
         """The answers that `flush` has to write, by session. Code that changes answers must add them here."""
-        self._answers: dict[int, SessionAnswers] = {}  # cache by session id; entries in `changed` are not written yet
+        self._answers: dict[int, SessionAnswers] = {}  # a cache by session id, including unwritten changes
         self._events: list[SessionEvent] | None = None  # None until `take_events` is first called
-        self._last_used_session = 0  # 0 unless the last event was USED
-        self._entry_index = 0
+        self._last_used_session = 0  # the session of the last event if that event was USED; otherwise 0
+        self._entry_index = 0  # the log entry of the latest `open`
         self._opened_in_entry = 0  # how many sessions the entry with index `_entry_index` has opened
 
     def take_events(self) -> list[SessionEvent]:
@@ -247,7 +247,7 @@ class Sessions:
             self._last_used_session = 0
         return SessionOpened(session=session, ttl_ms=ttl_ms)
 
-    def claim(self, overlay: Overlay, session: int, user_id: int) -> bool:
+    def claim_for_user(self, overlay: Overlay, session: int, user_id: int) -> bool:
         """Return whether the user may use a session. If the session has no owner, the user becomes its owner.
 
         User id 0 (a node, or any caller while authentication is off) may use every session.
@@ -256,28 +256,28 @@ class Sessions:
             return True
         if session in self.ttls and session not in self.owners:
             self.owners[session] = user_id
-            overlay.set_meta(SESSION_OWNER + SESSION_ID.pack(session), USER_ID.pack(user_id))
+            overlay.set_internal_entry(SESSION_OWNER + SESSION_ID.pack(session), USER_ID.pack(user_id))
         return self.owners.get(session) == user_id
 
     def expire(self, overlay: Overlay, request: SessionExpire, entry_term: int, user_id: int = 0) -> RefusalCode | None:
         """Delete sessions and their answers.
 
-        The request must come from the leader of `entry_term`, or from a client that closes its own session. A client's
-        request has `proposer_term` 0.
+        The request must come from the leader of `entry_term` (the term of the request's log entry), or from a client
+        that closes its own session. A client's request has `proposer_term` 0.
         """
         if request.proposer_term not in (0, entry_term):
             return RefusalCode.STALE_TERM
         for session in request.sessions:
-            if session not in self.ttls or not self.claim(overlay, session, user_id):
+            if session not in self.ttls or not self.claim_for_user(overlay, session, user_id):
                 continue
             if self.owners.pop(session, 0):
                 overlay.pending[SESSION_OWNER + SESSION_ID.pack(session)] = None
             answers = self._answers_of(overlay, session)
             for seq in answers.large:
                 overlay.pending[LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq)] = None
-            overlay.pending[SESSION + answers.id] = None
-            overlay.pending[SESSION_ANSWERS + answers.id] = None
-            overlay.hash_input.append(b"session ended" + answers.id)
+            overlay.pending[SESSION + answers.packed_session_id] = None
+            overlay.pending[SESSION_ANSWERS + answers.packed_session_id] = None
+            overlay.hash_input.append(b"session ended" + answers.packed_session_id)
             del self.ttls[session]
             del self._answers[session]
             self.changed.pop(session, None)
@@ -292,8 +292,8 @@ class Sessions:
         """Decide whether a call is executed.
 
         Returns:
-            None if the call must be executed. The caller then passes its result to `keep`. Otherwise, the stored answer
-            or the refusal to send to the client.
+            The stored answer or a refusal, to be sent to the client. None if the call must be executed; in that case,
+            pass the call's result to `keep`.
         """
         answers = self._answers.get(session)
         if answers is None:  # not in memory, or no such session
@@ -319,10 +319,10 @@ class Sessions:
             return RefusalCode.SESSION_FULL
         return None
 
-    def use(self, session: int) -> SessionAnswers | None:
+    def record_call(self, session: int) -> SessionAnswers | None:
         """Record that a session made a valid call, and return its answers.
 
-        The fast path in `plain_puts` calls this method and inlines the rest of `admit` and `keep`.
+        This is for the fast path for puts (`plain_puts`), which inlines the rest of `admit` and `keep`.
 
         Returns:
             None, without recording anything, if the answers are not cached or there is no such session.
@@ -342,20 +342,20 @@ class Sessions:
     def keep(self, overlay: Overlay, session: int, seq: int, result: Result, compact_revision: int) -> None:
         """Store the result of a call that `admit` accepted.
 
-        This may be called before `overlay.commit` has finished the call's revision.
+        The call's revision may still be open in `overlay`.
         """
         answers = self.changed[session] = self._answers[session]
         if type(result) is PutDone:
-            item = answers.items[seq] = PUT_ANSWER.pack(seq, PUT_DONE_BYTES, PUT_DONE, result.revision)
+            item = answers.items[seq] = PUT_ANSWER.pack(seq, PUT_DONE_BYTES, PUT_DONE_TAG, result.revision)
             answers.bytes += PUT_DONE_BYTES
-            overlay.hash_input += (answers.id, item)
+            overlay.hash_input += (answers.packed_session_id, item)
             return
         encoded = encode_result(result)
         if len(encoded) > ANSWERS_BYTES_MAX:
-            # `overlay.commit` finishes the call's revision, if any, and returns the latest revision.
-            encoded = encode_result(Refusal(RefusalCode.RESULT_NOT_KEPT, overlay.commit(), compact_revision))
+            latest_revision = overlay.close_revision()
+            encoded = encode_result(Refusal(RefusalCode.RESULT_NOT_KEPT, latest_revision, compact_revision))
         item = answers.keep(seq, encoded)
-        overlay.hash_input += (answers.id, item)
+        overlay.hash_input += (answers.packed_session_id, item)
         if seq in answers.large:
             overlay.pending[LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq)] = encoded
             overlay.hash_input.append(encoded)
@@ -363,7 +363,7 @@ class Sessions:
     def flush(self, overlay: Overlay) -> None:
         """Add all changed answers to the write batch."""
         for answers in self.changed.values():
-            overlay.pending[SESSION_ANSWERS + answers.id] = answers.encode()
+            overlay.pending[SESSION_ANSWERS + answers.packed_session_id] = answers.encode()
         self.changed.clear()
         if len(self._answers) > _CACHED_SESSIONS_MAX:
             self._answers.clear()

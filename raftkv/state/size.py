@@ -5,8 +5,8 @@ the size, because they add to the history. Only the removal of compacted data de
 because each replica deletes compacted data at its own pace.
 
 Each change of the key space atomically saves the size and the applied index under the store key `m/size`. Older
-versions of raftkv apply entries without updating that key. If the saved index is out of date, `count_steps` therefore
-recounts the key space.
+versions of raftkv apply entries without updating that key. So if the saved index differs from the applied index, the
+saved size is ignored, and `count_steps` recounts the key space.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from collections.abc import Callable, Generator
 from raftkv.state.keys import (
     CHANGE_ID_BYTES,
     CURRENT,
-    CURRENT_END,
     HISTORY,
     HISTORY_END,
+    INDEX_AND_SIZE,
     KEY_META_BYTES,
+    LIVE_KEY_END,
     RECORD,
-    SIZE,  # the struct that packs (applied index, size)
     SIZE_KEY,
 )
 from raftkv.state.store import KeyValueStore, KeyValueView
 
 LIVE_KEY_OVERHEAD = 1 + KEY_META_BYTES
 """A live key's store entry adds a one-byte prefix and metadata to the user's key."""
-RECORD_ID_BYTES = 1 + CHANGE_ID_BYTES
+RECORD_STORE_KEY_BYTES = 1 + CHANGE_ID_BYTES
 """A record's store key consists of a one-byte prefix and the change's id."""
 
 
@@ -45,8 +45,8 @@ class KeySpaceSize:
         space has to be recounted.
         """
         stored = store.get(SIZE_KEY)
-        if stored is not None and len(stored) == SIZE.size:
-            index, size = SIZE.unpack(stored)
+        if stored is not None and len(stored) == INDEX_AND_SIZE.size:
+            index, size = INDEX_AND_SIZE.unpack(stored)
             if index == applied_index:
                 self.bytes, self.known = size, True
 
@@ -55,7 +55,7 @@ class KeySpaceSize:
 
         While the size is unknown, return an empty value, which is ignored on loading.
         """
-        return SIZE.pack(applied_index, max(0, self.bytes)) if self.known else b""
+        return INDEX_AND_SIZE.pack(applied_index, max(0, self.bytes)) if self.known else b""
 
     def begin_count(self) -> Callable[[int], None]:
         """Start a recount. Call this right after taking the store view for `count_steps`, with no write in between.
@@ -74,13 +74,13 @@ class KeySpaceSize:
 
 def count_steps(view: KeyValueView, step_bytes: int = 256 << 10) -> Generator[None, None, int]:
     """Return the size of the key space in `view`. Yield after every `step_bytes` bytes, so that other work can run."""
-    total = step_size = 0
+    total = bytes_in_step = 0
     # The store ranges of the live keys, of their history, and of the records of changes.
-    for start, stop in ((CURRENT, CURRENT_END), (HISTORY, HISTORY_END), (RECORD, None)):
+    for start, stop in ((CURRENT, LIVE_KEY_END), (HISTORY, HISTORY_END), (RECORD, None)):
         for key, value in view.iterate(start, stop):
-            step_size += len(key) + len(value)
-            if step_size >= step_bytes:
-                total += step_size
-                step_size = 0
+            bytes_in_step += len(key) + len(value)
+            if bytes_in_step >= step_bytes:
+                total += bytes_in_step
+                bytes_in_step = 0
                 yield
-    return total + step_size
+    return total + bytes_in_step

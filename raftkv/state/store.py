@@ -5,8 +5,8 @@ implements it with LevelDB; the simulator and the tests use `MemoryStore`. The s
 run against both.
 
 `write` does not fsync, so a crash may lose the most recent writes, but never part of a write. The applied index in the
-store then shows which entries have to be applied again. A simulated crash reverts to a `copy()` that is no older than
-the last sync.
+store then shows which entries have to be applied again. To simulate a crash, the simulator reverts to a
+`MemoryStore.copy()` that it took at or after the last simulated sync.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class MemoryStore:
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         initial_write_count = self._write_count
         for pair in _iterate(self._values, self._keys, start, stop, reverse):
-            # A LevelDB iterator would simply not see the write. Callers must not rely on that, so fail here.
+            # A LevelDB iterator would ignore a write during the iteration. The interface forbids such writes, so fail.
             assert initial_write_count == self._write_count, (
                 "the store was modified during iteration; iterate over a view instead"
             )

@@ -10,8 +10,8 @@ A `Refusal` is a result that says why a request was refused. `Refused` is the ex
 
 A `Reader` is a view of all keys at one moment. A `key_meta` packs a key's revisions, version and lease.
 
-A request may also have *guards*. A guard names a lock's key and fencing token, and the request is refused unless that
-lock is still held.
+A request may also have *guards*. A guard names a lock's key and fencing token (the key's create revision). The request
+is refused unless that lock is still held.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.state.keys import KEY_META, span
+from raftkv.state.keys import CURRENT, KEY_META, span
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
@@ -66,7 +66,7 @@ def is_read_only(request: TxnRequest) -> bool:
 
 
 def needs_space(request: TxnRequest) -> bool:
-    """Return whether either branch has a put, at any depth. Deletes need too little space for the quota to matter."""
+    """Return whether either branch has a put, at any depth. Only puts are refused when storage is full."""
     for op in (*request.success, *request.failure):
         kind = op.WhichOneof("request")
         if kind == "request_put" or (kind == "request_txn" and needs_space(op.request_txn)):
@@ -91,8 +91,7 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
     revision, so a stale token never becomes valid again.
     """
     for guard in guards:
-        # The prefix "c" holds the current metadata of live keys.
-        key_meta = reader.get(b"c" + guard.key)
+        key_meta = reader.get(CURRENT + guard.key)
         if key_meta is None or KEY_META.unpack(key_meta)[_META_FIELD[Compare.CREATE]] != guard.token:
             return False
     return True
@@ -101,12 +100,12 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
 def apply_put(
     overlay: Overlay, request: PutRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
 ) -> PutDone | PutResponse | Refusal:
-    """Apply a put outside of a transaction. The caller must then call `overlay.commit`."""
+    """Apply a put outside of a transaction. The caller must then call `overlay.close_revision`."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     if request.lease and not lease_exists(request.lease):
         return Refusal(RefusalCode.LEASE_NOT_FOUND, overlay.revision, compact_revision)
-    if quotas.prefixes and (code := quotas.refusal(overlay.reader(compact_revision), (request,))):
+    if quotas.prefixes and (code := quotas.check_writes(overlay.reader(compact_revision), (request,))):
         return Refusal(code, overlay.revision, compact_revision)
     response = PutResponse()
     refusal = _put(overlay, request, compact_revision, response)
@@ -116,7 +115,7 @@ def apply_put(
 
 
 def apply_delete(overlay: Overlay, request: DeleteRangeRequest, compact_revision: int) -> DeleteRangeResponse | Refusal:
-    """Apply a delete outside of a transaction. The caller must then call `overlay.commit`."""
+    """Apply a delete outside of a transaction. The caller must then call `overlay.close_revision`."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     response = DeleteRangeResponse()
@@ -127,25 +126,25 @@ def apply_delete(overlay: Overlay, request: DeleteRangeRequest, compact_revision
 def apply_txn(
     overlay: Overlay, request: TxnRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
 ) -> TxnResponse | Refusal:
-    """Apply a transaction. The caller must then call `overlay.commit`."""
+    """Apply a transaction. The caller must then call `overlay.close_revision`."""
     reader = overlay.reader(compact_revision)
     if request.guards and not guards_hold(reader, request.guards):
         return reader.refusal(RefusalCode.GUARD_FAILED)
     branch = _choose_branch(reader, request)
-    refusal, may_fail = _check_puts(reader, branch, lease_exists)
+    refusal, may_need_rollback = _check_puts(reader, branch, lease_exists)
     if refusal is None:
         refusal = _check_ranges(reader, branch)
     if refusal is not None:
         return refusal
-    if quotas.prefixes and (code := quotas.refusal(reader, _writes(branch))):
+    if quotas.prefixes and (code := quotas.check_writes(reader, _writes(branch))):
         return reader.refusal(code)
-    savepoint = overlay.savepoint() if may_fail else None
+    savepoint = overlay.savepoint() if may_need_rollback else None
     response = TxnResponse()
     try:
         _run_branch(overlay, branch, compact_revision, response)
     except Refused as refused:
-        # The transaction deleted a key and then put it with `ignore_value` or `ignore_lease`. Request validation
-        # misses some of these cases. Roll back to keep the transaction atomic.
+        # The transaction deleted a key, and then put it with `ignore_value` or `ignore_lease`, which need the key to
+        # exist. Request validation rejects most such transactions, but not all. Roll back to stay atomic.
         assert savepoint is not None, "a partly applied transaction was refused, but has no savepoint"
         overlay.rollback(savepoint)
         return refused.refusal
@@ -186,7 +185,7 @@ def _choose_branch(reader: Reader, request: TxnRequest) -> Branch:
 def _evaluate_compare(reader: Reader, compare: Compare) -> bool:
     key = compare.key
     if compare.range_end:
-        start, stop = span(key, compare.range_end)  # a half-open interval; stop is None if it is unbounded
+        start, stop = span(key, compare.range_end)  # stop is exclusive, or None if unbounded
         pairs = reader.walk(start, stop, reader.revision)
     else:
         key_meta = reader.find(key, reader.revision)
@@ -206,7 +205,7 @@ def _evaluate_compare(reader: Reader, compare: Compare) -> bool:
     return True
 
 
-def _compare_field(compare: Compare, meta: tuple[int, ...]) -> bool:
+def _compare_field(compare: Compare, meta_fields: tuple[int, ...]) -> bool:
     target = compare.target
     field = _META_FIELD.get(target)
     if field is None:
@@ -220,18 +219,18 @@ def _compare_field(compare: Compare, meta: tuple[int, ...]) -> bool:
         if target == Compare.VERSION
         else compare.lease
     )
-    return _compare(compare, meta[field], expected)
+    return _compare(compare, meta_fields[field], expected)
 
 
 def _compare(compare: Compare, actual: _Comparable, expected: _Comparable) -> bool:
-    result = compare.result
-    if result == Compare.EQUAL:
+    operator = compare.result
+    if operator == Compare.EQUAL:
         return actual == expected
-    if result == Compare.NOT_EQUAL:
+    if operator == Compare.NOT_EQUAL:
         return actual != expected
-    if result == Compare.GREATER:
+    if operator == Compare.GREATER:
         return actual > expected
-    if result == Compare.LESS:
+    if operator == Compare.LESS:
         return actual < expected
     return True  # unknown operator: the compare succeeds, as in etcd
 

@@ -43,8 +43,8 @@ class RequestLimits:
     txn_ops_max: int = 128
     """How many compares a transaction may have, and how many operations in each branch; etcd's `--max-txn-ops`.
 
-    A nested transaction gets the unused part of its parent's limit. If the parent's longest list (`compare`,
-    `success` or `failure`) has 100 items, a limit of 128 leaves 28.
+    A nested transaction gets the unused part of its parent's limit. For example, if the limit is 128 and the parent's
+    longest list (`compare`, `success` or `failure`) has 100 items, the nested transaction's limit is 28.
     """
     txn_depth_max: int = 32
     """How deep transactions may be nested; the outermost one has depth 1. Protobuf decoders accept at most 100 levels
@@ -161,9 +161,9 @@ def check_txn(request: TxnRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
         InvalidRequest: TOO_MANY_OPS, KEY_NOT_FOUND (an operation is empty), DUPLICATE_KEY, GUARD_NESTED, or any error
             from checking the operations and guards.
     """
-    _check_txn(request, limits, limits.txn_ops_max, 1)
-    _check_writes(request.success)
-    _check_writes(request.failure)
+    _check_txn(request, limits, ops_max=limits.txn_ops_max, depth=1)
+    _check_duplicate_writes(request.success)
+    _check_duplicate_writes(request.failure)
     if request.guards:
         check_guards(request.guards, limits)
 
@@ -177,7 +177,7 @@ def check_guards(guards: Sequence[Guard], limits: RequestLimits = DEFAULT_LIMITS
     if len(guards) > limits.guards_max:
         raise InvalidRequest(InvalidCode.TOO_MANY_GUARDS, "guards", limit=limits.guards_max, actual=len(guards))
     for guard in guards:
-        _check_key(guard.key, b"", limits, "guards.key")
+        _check_key(guard.key, range_end=b"", limits=limits, field="guards.key")
         if guard.token <= 0:
             raise InvalidRequest(InvalidCode.GUARD_TOKEN, "guards.token", actual=guard.token)
 
@@ -188,6 +188,7 @@ def check_lease_grant(request: LeaseGrantRequest) -> None:
     Raises:
         InvalidRequest: LEASE_TTL_TOO_LARGE.
     """
+    # `TTL` is etcd's field, in seconds. `ttl_ms` is raftkv's alternative to it.
     if request.ttl_ms > TTL_MS_MAX:
         raise InvalidRequest(InvalidCode.LEASE_TTL_TOO_LARGE, "ttl_ms", limit=TTL_MS_MAX, actual=request.ttl_ms)
     if request.TTL > TTL_S_MAX:
@@ -229,7 +230,7 @@ def check_session_call(session: int, seq: int, first_incomplete: int, kind: int)
 def _check_put(request: PutRequest, limits: RequestLimits) -> None:
     key = request.key
     if not key or len(key) > limits.key_bytes_max:
-        _check_key(key, b"", limits)
+        _check_key(key, range_end=b"", limits=limits)
     if request.ignore_value and request.value:
         raise InvalidRequest(InvalidCode.VALUE_PROVIDED, "value")
     if request.ignore_lease and request.lease:
@@ -289,7 +290,7 @@ class _Spans:
         if stop is not None and start >= stop:
             return
         low = bisect_left(self.starts, start)
-        if low and (self.stops[low - 1] is None or start <= self._stop(low - 1)):
+        if low and (self.stops[low - 1] is None or start <= self._bounded_stop(low - 1)):
             low -= 1
             start = self.starts[low]
         high = len(self.starts) if stop is None else bisect_right(self.starts, stop)
@@ -299,7 +300,7 @@ class _Spans:
         self.starts[low:high] = [start]
         self.stops[low:high] = [stop]
 
-    def _stop(self, index: int) -> bytes:
+    def _bounded_stop(self, index: int) -> bytes:
         stop = self.stops[index]
         assert stop is not None, "only the last interval may be unbounded"
         return stop
@@ -312,7 +313,7 @@ class _Spans:
         return stop is None or key < stop
 
 
-def _check_writes(ops: Sequence[RequestOp]) -> tuple[set[bytes], _Spans]:
+def _check_duplicate_writes(ops: Sequence[RequestOp]) -> tuple[set[bytes], _Spans]:
     """Refuse a branch that writes a key twice. Returns the keys that the branch puts and the ranges that it deletes.
 
     The two branches of a nested transaction may write the same key, because only one branch runs.
@@ -331,8 +332,8 @@ def _check_writes(ops: Sequence[RequestOp]) -> tuple[set[bytes], _Spans]:
     for op in ops:
         if not op.HasField("request_txn"):
             continue
-        success_puts, success_deletes = _check_writes(op.request_txn.success)
-        failure_puts, failure_deletes = _check_writes(op.request_txn.failure)
+        success_puts, success_deletes = _check_duplicate_writes(op.request_txn.success)
+        failure_puts, failure_deletes = _check_duplicate_writes(op.request_txn.failure)
         for key in sorted(success_puts | failure_puts):
             if key in put_keys or key in deleted_spans:
                 raise InvalidRequest(InvalidCode.DUPLICATE_KEY, "key")
