@@ -3,9 +3,9 @@
 Both `raftkv snapshot save` and `etcdctl snapshot save` can back up a raftkv cluster. Backups of an etcd cluster have a
 different format, and are refused.
 
-`Backup` streams the file once, in bounded memory. It checks two digests: the snapshot's own digest, and the SHA-256
-that follows the snapshot. Both are at the end of the file. The content must therefore not be trusted until the whole
-file has been read.
+`Backup` streams the file once, in bounded memory. It checks two digests: the one in the snapshot's trailer, and the
+SHA-256 that follows the snapshot. Both are at the end of the file. The content must therefore not be trusted until the
+whole file has been read.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshot_format import DIGEST_BYTES, UNIT_BYTES, SnapshotParser
 
 ShowProgress = Callable[[int, int], None]
-"""A progress callback, called with (bytes read, file size). The count always includes the trailing SHA-256, so it
-reaches 100% at the end of the snapshot.
+"""A progress callback, called with (bytes read, file size). The trailing SHA-256 is counted as read from the start,
+so progress reaches 100% at the end of the snapshot.
 """
 
 
 class _HashingReader:
     """A file-like reader that hashes the data it returns, and stops before the backup's trailing SHA-256."""
 
-    def __init__(self, file: IO[bytes], size: int, show: ShowProgress | None) -> None:
+    def __init__(self, file: IO[bytes], size: int, show_progress: ShowProgress | None) -> None:
         self._file = file
         self._size = size
-        self._show_progress = show
+        self._show_progress = show_progress
         self._unread_bytes = max(0, size - DIGEST_BYTES)
         self._digest = hashlib.sha256()
 
@@ -52,16 +52,16 @@ class _HashingReader:
 class Backup:
     """An open backup. Iteration yields its state as (key, value) pairs, block by block, in key order."""
 
-    def __init__(self, path: Path, file: IO[bytes], show: ShowProgress | None = None) -> None:
+    def __init__(self, path: Path, file: IO[bytes], show_progress: ShowProgress | None = None) -> None:
         self.path = path
         self.size = os.fstat(file.fileno()).st_size
         self.digest = b""
         """The SHA-256 that follows the snapshot; empty until an iteration has reached the end of the file."""
         self._file = file
-        self._payload = _HashingReader(file, self.size, show)
+        self._snapshot_reader = _HashingReader(file, self.size, show_progress)
         with self._file_name_in_errors():
-            self._parser = SnapshotParser(self._payload)
-            if self.size % UNIT_BYTES != DIGEST_BYTES:  # the size of a snapshot is a multiple of UNIT_BYTES
+            self._parser = SnapshotParser(self._snapshot_reader)
+            if self.size % UNIT_BYTES != DIGEST_BYTES:  # only the trailing SHA-256 is unaligned
                 raise SnapshotFailed(
                     f"invalid backup size ({self.size} bytes): the file is truncated or has extra data"
                 )
@@ -85,9 +85,9 @@ class Backup:
                     break
             yield block
         with self._file_name_in_errors():
-            if self._file.read(DIGEST_BYTES) != self._payload.digest():
+            if self._file.read(DIGEST_BYTES) != self._snapshot_reader.digest():
                 raise SnapshotFailed("the checksum at the end of the backup does not match its content")
-        self.digest = self._payload.digest()
+        self.digest = self._snapshot_reader.digest()
 
     @contextlib.contextmanager
     def _file_name_in_errors(self) -> Iterator[None]:
@@ -99,7 +99,7 @@ class Backup:
 
 
 @contextlib.contextmanager
-def open_backup(path: Path, show: ShowProgress | None = None) -> Iterator[Backup]:
+def open_backup(path: Path, show_progress: ShowProgress | None = None) -> Iterator[Backup]:
     """Open a backup file.
 
     Raises:
@@ -110,4 +110,4 @@ def open_backup(path: Path, show: ShowProgress | None = None) -> Iterator[Backup
     except OSError as error:
         raise SnapshotFailed(str(error)) from error
     with file:
-        yield Backup(path, file, show)
+        yield Backup(path, file, show_progress)

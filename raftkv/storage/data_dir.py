@@ -17,8 +17,8 @@ _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
 
 COPY_NAME = "state-0.tmp"
-"""The directory for a temporary copy of the state. It is named like an unfinished state directory, so that every
-version of raftkv removes a leftover copy at startup.
+"""The directory for a temporary copy of the state. It is named like an unfinished state directory, so that even
+older versions of raftkv, which do not make such copies, remove it at startup.
 """
 
 _NODE_FILE_PATTERN = re.compile(r"log|log\.watermark|store|snapshots|incoming|state-\d+(\.tmp)?")
@@ -28,8 +28,8 @@ _NODE_FILE_PATTERN = re.compile(r"log|log\.watermark|store|snapshots|incoming|st
 def umask_for(data_dir: Path) -> int:
     """Return the umask for a node's files. By default only their owner has access, as with etcd.
 
-    The exception is a `data_dir` that is open to its group but closed to other users, such as mode 0750. Such a mode is
-    assumed to be deliberate, so the group may read the files too.
+    If `data_dir` is open to its group but closed to other users, as with mode 0750, the operator probably intends to
+    give the group access. The group may then read the files too.
     """
     try:
         mode = data_dir.stat().st_mode
@@ -41,8 +41,8 @@ def umask_for(data_dir: Path) -> int:
 def make_private(data_dir: Path) -> None:
     """Create the data directory if it is missing, accessible only to its owner.
 
-    An existing directory keeps its permissions, because it may contain unrelated files. The node's own files are
-    restricted according to `umask_for`, because older versions left them accessible to other users.
+    An existing directory keeps its permissions, because it may contain unrelated files. The node's own files in it lose
+    the permissions that `umask_for` excludes, because older versions left these files accessible to other users.
     """
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in node_files(data_dir):

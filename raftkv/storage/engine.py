@@ -3,8 +3,8 @@
 A failed write *poisons* the engine: nothing more is written, and the LevelDB handle is never closed or used again.
 The process must then exit without closing the database.
 
-Poisoning is needed because LevelDB itself stops after a failed sync, but not after a failed append to its log file.
-LevelDB then continues with a wrong file offset. Later writes appear to succeed, but are lost on the next open.
+Poisoning is needed because LevelDB itself refuses further writes only after a failed sync. After a failed append to its
+log file, it continues with a wrong file offset. Later writes appear to succeed, but are lost on the next open.
 
 One thread writes. Closing while another thread still uses the handle crashes the interpreter, so call `close` only
 after joining the writing thread.
@@ -88,8 +88,8 @@ class Engine:
         """
         if path.exists() and not path.is_dir():
             raise StoreForeign(path, "is not a directory", "point --data-dir at the node's own directory")
-        # Do not leave this check to LevelDB. LevelDB would open and close the lock file, and closing any descriptor of
-        # a file releases the process's POSIX lock on that file.
+        # Detect a second open in this process before LevelDB does. LevelDB would open the lock file again and close it.
+        # Closing any descriptor of a file releases the process's POSIX lock, so the first handle would lose its lock.
         if path.resolve() in _open_paths:
             raise StoreLocked(path, "already open in this process", "close it first")
         # LevelDB creates the directory and a lock file even if told not to create a database, so check first.
@@ -202,8 +202,9 @@ class Engine:
                 those two keys must be unused.
         """
         self.compact(stop, stop + b"\0")  # write the memtable to a table
-        # LevelDB only merges a table with overlapping tables of the next level. A tombstone at each end of the range
-        # creates a table that overlaps the whole range. Compacting that table rewrites the range on every level.
+        # LevelDB rewrites a table only if it overlaps a table that is merged down from the level above. So write a
+        # tombstone at each end of the range. The two tombstones form a new table that spans the whole range. Merging
+        # that table down rewrites the range on every level.
         boundary_tombstones = self.batch(sync=False)
         boundary_tombstones.delete(start + b"\0")
         boundary_tombstones.delete(stop + b"\0")

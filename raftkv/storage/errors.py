@@ -29,16 +29,16 @@ class StoreUnusable(Exception):
     """A store that cannot be opened.
 
     Attributes:
-        path: the file or directory the fault was found in.
+        path: the file or directory that has the problem.
         fault: what is wrong with it.
-        way_out: advice for the operator on how to fix the problem.
+        advice: how the operator can fix the problem.
     """
 
-    def __init__(self, path: Path, fault: str, way_out: str) -> None:
-        super().__init__(f"{path}: {fault}; {way_out}")
+    def __init__(self, path: Path, fault: str, advice: str) -> None:
+        super().__init__(f"{path}: {fault}; {advice}")
         self.path = path
         self.fault = fault
-        self.way_out = way_out
+        self.advice = advice
 
 
 class StoreMissing(StoreUnusable):

@@ -1,16 +1,17 @@
 """An in-memory Bloom filter that avoids LevelDB lookups for keys that do not exist.
 
 Before the state machine writes a key, it checks whether the key exists. For a missing key, LevelDB searches one table
-on each level. That is cheap. But after about 400 such searches, LevelDB compacts the table that it searched first.
-These "seek compactions" cannot be disabled. With many new keys per second, they would rewrite all tables in the
-searched key range after every memtable flush. The filter prevents most searches for missing keys.
+on each level. That is cheap. But once a table has been the first one searched in about 400 such lookups, LevelDB
+compacts it. These "seek compactions" cannot be disabled. With many new keys per second, they would rewrite all tables
+in the searched key range after every memtable flush. The filter prevents most searches for missing keys.
 
 The existing keys are loaded incrementally by `step`. Until that is complete, every key is reported as "may exist".
 
 The filter is an array of 64-bit words. A key sets up to three bits in one word. The low bits of the key's hash select
-the word, and higher bits select the bit pattern. A full array is doubled by appending a copy of itself. One more hash
-bit then selects between the two halves. Both halves have the bits of all existing keys, so no key has to be added
-again. Deleted keys are never removed from the filter.
+the word, and higher bits select the bit pattern. Deleted keys are never removed from the filter.
+
+When the array is full, it is doubled by appending a copy of itself, and one more bit of the hash selects the half. Both
+halves have the bits of all existing keys, so no key has to be added again.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ rate keeps rising. The rate is 1 in 500 before the first doubling, and reaches 1
 """
 _PATTERN_SHIFT = 40  # the hash bits from this position up are an index into `_BIT_PATTERNS`
 # The bit patterns that a key can set in its word: any two bits, plus a third bit derived from their positions.
-_BIT_PATTERNS = tuple(1 << a | 1 << b | 1 << (5 * a + 11 * b + 17) % 64 for a in range(64) for b in range(64))
+_BIT_PATTERNS = tuple(
+    1 << first | 1 << second | 1 << (5 * first + 11 * second + 17) % 64 for first in range(64) for second in range(64)
+)
 _PATTERN_MASK = len(_BIT_PATTERNS) - 1
 
 

@@ -10,8 +10,8 @@
 
 An index in a key is an 8-byte big-endian integer.
 
-Every value is *sealed*: it ends with a CRC32C of the key and the rest of the value, so a value under the wrong key is
-detected too. The CRC32C of a whole intact record is the constant `RESIDUE`, so verification takes one pass.
+Every value ends with a CRC32C of the key and the rest of the value, so a value under the wrong key is detected too. If
+a record is intact, the CRC32C of its key and its whole value is always `CRC_RESIDUE`, so verification takes one pass.
 
 An entry contains its index (in the key) and the term of its predecessor. This chains the entries together, so a
 missing, duplicate or foreign entry is detected.
@@ -20,9 +20,9 @@ A *tail* is a record with the hard state and the position of the last entry. Eve
 the batch only deletes compacted entries. The tail's key sorts directly after the last entry's key. Only the tail with
 the greatest key is valid, and older tails are deleted along with their entries.
 
-With this layout, a growing log writes its keys in ascending order, so its tables never overlap and LevelDB does not
-need to merge them. A fixed tail key would make all tables overlap, and the merges would rewrite each entry twice.
-Any key that sorts after the entries would also cause merges.
+With this layout, a growing log writes its keys in ascending order, so its SSTables never overlap and LevelDB does not
+need to merge them. If the tail had a fixed key, every SSTable would contain that key and overlap all others. The
+resulting merges would rewrite each entry twice. Any key that sorts after the entries would also cause merges.
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ from google_crc32c import value as crc32c
 from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta, StoreRecord
 
 FORMAT_VERSION = 3
-FORMAT_WITHOUT_STORES = 2
+PREVIOUS_FORMAT_VERSION = 2
 """The previous format, which older versions of raftkv can open. It lacks four `ConfState` fields:
 
     stores           the ids of the voters' data directories
     joining          the learners that wait for promotion
-    founders         the members that every election and commit requires while the cluster is being formed
-    copies_needed    the number of copies that a commit requires while a new cluster has a single voter
+    founders         while the cluster is being formed, the members that must take part in every election and commit
+    copies_needed    while a new cluster has a single voter, how many nodes must store an entry before it commits
 """
 
 KEY_IDENTITY = b"i"
 KEY_BOOT_COUNT = b"b"
-KEY_META = b"m"  # the compacted prefix
+KEY_META = b"m"  # a `SnapshotMeta` of the compacted prefix
 KEY_STATE_NAME = b"s"
 KEY_ENTRY = b"x"
 KEY_ENTRY_END = b"y"  # after every entry's key
 _TAIL_SUFFIX = b"t"
 
-RESIDUE = 0x48674BC7
+CRC_RESIDUE = 0x48674BC7
 """CRC32C of any bytes followed by their own CRC32C in little-endian order."""
 
 CHECKSUM_BYTES = 4
@@ -76,7 +76,7 @@ _IDENTITY = struct.Struct(">IQQQ")  # format version, cluster id, node id, time 
 _TAIL = struct.Struct(">QQQQQQ")  # the fields of `Tail`
 _META = struct.Struct(">QQ?HHHH")  # index, term, auto_leave; lengths of voters, outgoing, learners, learners_next
 _META_EXTENSION = struct.Struct(">HHHH")  # format 3 only: lengths of joining, stores, founders; copies_needed
-_STORE_RECORD = struct.Struct(">QQQ")  # `StoreRecord`: voter, id of its data directory, last log index
+_STORE_RECORD = struct.Struct(">QQQ")  # an item of `stores`: voter, id of its data directory, last log index
 
 
 class BadRecord(ValueError):
@@ -91,7 +91,7 @@ class Identity:
     node_id: NodeId
     name: str
     created_unix_s: int = 0  # informational only; never compared
-    format_version: int = FORMAT_WITHOUT_STORES
+    format_version: int = PREVIOUS_FORMAT_VERSION
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +118,12 @@ def append_checksum(key: bytes, body: bytes) -> bytes:
 
 
 def verify_checksum(key: bytes, value: bytes) -> bytes:
-    """Verify a sealed value and return it without the checksum.
+    """Verify the checksum at the end of a value, and return the value without it.
 
     Raises:
         BadRecord: the checksum does not match.
     """
-    if len(value) < CHECKSUM_BYTES or crc32c_extend(crc32c(key), value) != RESIDUE:
+    if len(value) < CHECKSUM_BYTES or crc32c_extend(crc32c(key), value) != CRC_RESIDUE:
         raise BadRecord("checksum does not match")
     return value[:-CHECKSUM_BYTES]
 
@@ -165,7 +165,7 @@ def decode_entry(index: int, key: bytes, value: bytes) -> tuple[int, Entry]:
     Raises:
         BadRecord: the checksum or the kind is wrong.
     """
-    if len(value) < _ENTRY_HEADER_BYTES + CHECKSUM_BYTES or crc32c_extend(crc32c(key), value) != RESIDUE:
+    if len(value) < _ENTRY_HEADER_BYTES + CHECKSUM_BYTES or crc32c_extend(crc32c(key), value) != CRC_RESIDUE:
         raise BadRecord("checksum does not match")
     prev_term, term, kind = _unpack_entry_header(value)
     if kind not in _KINDS:
@@ -192,7 +192,7 @@ def decode_tail(key: bytes, value: bytes) -> Tail:
 def format_for(conf: ConfState) -> int:
     """Return the oldest format version that can represent `conf`."""
     uses_new_fields = conf.joining or conf.stores or conf.founders or conf.copies_needed
-    return FORMAT_VERSION if uses_new_fields else FORMAT_WITHOUT_STORES
+    return FORMAT_VERSION if uses_new_fields else PREVIOUS_FORMAT_VERSION
 
 
 def encode_meta(meta: SnapshotMeta) -> bytes:
@@ -209,7 +209,7 @@ def pack_meta(meta: SnapshotMeta) -> bytes:
     groups = (conf.voters, conf.outgoing, conf.learners, conf.learners_next)
     header = _META.pack(meta.index, meta.term, conf.auto_leave, *map(len, groups))
     packed = header + b"".join(_U64.pack(node) for group in groups for node in group)
-    if format_for(conf) > FORMAT_WITHOUT_STORES:
+    if format_for(conf) > PREVIOUS_FORMAT_VERSION:
         packed += _META_EXTENSION.pack(len(conf.joining), len(conf.stores), len(conf.founders), conf.copies_needed)
         packed += b"".join(_U64.pack(node) for node in (*conf.joining, *conf.founders))
         packed += b"".join(_STORE_RECORD.pack(*record) for record in conf.stores)
@@ -248,11 +248,11 @@ def _unpack_extension(conf: ConfState, body: bytes) -> ConfState:
     stores_offset = _META_EXTENSION.size + _U64.size * (joining_count + founder_count)
     if len(body) != stores_offset + _STORE_RECORD.size * store_count:
         raise BadRecord("the record's length does not match the counts in its header")
-    groups = _unpack_nodes(body[_META_EXTENSION.size : stores_offset], (joining_count, founder_count))
+    joining, founders = _unpack_nodes(body[_META_EXTENSION.size : stores_offset], (joining_count, founder_count))
     return replace(
         conf,
-        joining=groups[0],
-        founders=groups[1],
+        joining=joining,
+        founders=founders,
         stores=tuple([StoreRecord(*record) for record in _STORE_RECORD.iter_unpack(body[stores_offset:])]),
         copies_needed=copies_needed,
     )

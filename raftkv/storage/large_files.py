@@ -15,7 +15,7 @@ import time
 from typing import Any, Final
 
 SHRINK_BYTES: Final = 2 << 20
-"""A deleted file is truncated by this much in each step."""
+"""A file that is unlinked but still open is truncated by this much in each step."""
 SHRINK_PAUSE_S: Final = 0.02
 
 
@@ -35,7 +35,7 @@ class WritebackFile(io.FileIO):
 
 
 def close_gradually(descriptor: int) -> None:
-    """Close a file. If it is large and has been deleted, a background thread first truncates it step by step.
+    """Close a file. If it is large and already unlinked, a background thread first truncates it step by step.
 
     The descriptor must be writable. No other descriptor may still be reading the file, because truncation destroys
     the data.

@@ -3,7 +3,8 @@
 LevelDB replays its write-ahead log files when it opens a database. This module handles two problems there:
 - With paranoid checks, LevelDB rejects a log whose last record was torn by a power loss, even though that record was
   never acknowledged.
-- An older log may lose its end while a newer log survives. LevelDB replays both without noticing the gap.
+- A power loss may cut off the end of an older log while a newer log survives.
+  LevelDB replays both without noticing the gap.
 
 The file formats, with sizes in bytes:
 
@@ -34,6 +35,7 @@ from raftkv.storage.watermark import sync_directory
 
 _BLOCK_BYTES = 32768
 _HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, type
+_TYPE_OFFSET = 6  # of the type byte in a fragment header
 _BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
 # The tags of the fields in an edit of the manifest.
@@ -135,7 +137,7 @@ def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
         return None
     if kind not in (_FULL, _FIRST, _MIDDLE, _LAST):
         return f"an unknown record type {kind}"
-    if _unmask(checksum) != crc32c(data[offset + 6 : end]):  # covers the type byte and the payload
+    if _unmask(checksum) != crc32c(data[offset + _TYPE_OFFSET : end]):  # covers the type byte and the payload
         return "a checksum that does not match"
     return kind, data[offset + _HEADER.size : end]
 
@@ -150,14 +152,15 @@ def _has_record_start(data: bytes, offset: int) -> bool:
     """Return whether an intact FULL or FIRST fragment exists at or after `offset`."""
     # Length fields may be damaged, so try every offset. Checking the type byte first rules out most offsets cheaply.
     while offset + _HEADER.size <= len(data):
-        kind = data[offset + 6]
+        kind = data[offset + _TYPE_OFFSET]
         fragment = _read_fragment(data, offset) if kind in (_FULL, _FIRST, _MIDDLE, _LAST) else None
         if not isinstance(fragment, tuple):
             offset += 1
         elif kind in (_FULL, _FIRST):
             return True
         else:
-            offset += _HEADER.size + len(fragment[1])
+            _, payload = fragment
+            offset += _HEADER.size + len(payload)
     return False
 
 
@@ -268,8 +271,9 @@ def repair_manifest(path: Path) -> None:
     The earlier edits list the files that the database needs. If all these files still exist, dropping the last edit
     loses no data.
 
-    LevelDB deletes obsolete files only after an edit is durable. So a missing file means that the last edit was not
-    torn, but corrupted later. This function leaves such a manifest for LevelDB to reject.
+    LevelDB deletes the files that an edit makes obsolete only after the edit is durable. So if a file is missing, the
+    last edit was written completely and was corrupted later. This function leaves such a manifest for LevelDB to
+    reject.
     """
     tables, log_number = set[int](), 0
     try:
@@ -292,8 +296,8 @@ def repair_manifest(path: Path) -> None:
 def repair_unsynced_tail(path: Path) -> str | None:
     """Discard all writes after the first gap in LevelDB's log files.
 
-    This is only safe for the state database (`StateStore`). That class syncs its log files from oldest to newest.
-    Syncing a write therefore makes all earlier writes durable too, so a write that follows a gap was never synced.
+    This is only safe for the state machine's database (`StateStore`), which syncs its log files from oldest to newest.
+    There, syncing a write makes all earlier writes durable too. So a write that follows a gap was never synced.
 
     Returns:
         A description of what was discarded, or None.
@@ -303,7 +307,7 @@ def repair_unsynced_tail(path: Path) -> str | None:
         return None
     files = [file for file in log_files(path) if int(file.stem) >= oldest_log_number]
     if oldest_log_number and (not files or int(files[0].stem) != oldest_log_number):
-        return _truncate_logs(files, 0, 0, "the log before it is missing")
+        return _truncate_logs(files, index=0, offset=0, reason="the log before it is missing")
     expected_seq: int | None = None
     for index, file in enumerate(files):
         content = read_log(file)
@@ -318,12 +322,12 @@ def repair_unsynced_tail(path: Path) -> str | None:
             return _truncate_logs(files, index, content.end, content.fault)
         # LevelDB starts a new log only when the old one is full. So an empty older log has lost its content.
         if not content.records and index + 1 < len(files):
-            return _truncate_logs(files, index + 1, 0, f"{file.name} before it is empty")
+            return _truncate_logs(files, index + 1, offset=0, reason=f"{file.name} before it is empty")
     return None
 
 
 @dataclass(frozen=True, slots=True)
-class TornTail:
+class TornWrite:
     """The damaged last record of a database."""
 
     file: Path  # the newest log file
@@ -335,7 +339,7 @@ class TornTail:
         return _truncate(self.file, self.offset, self.fault)
 
 
-def find_torn_tail(path: Path) -> TornTail | None:
+def find_torn_write(path: Path) -> TornWrite | None:
     """Return the last record if it appears torn by a power loss and LevelDB would reject it. Otherwise return None.
 
     This is only valid for the Raft log (`LogStore`). That class starts a write only after the previous write is
@@ -349,7 +353,7 @@ def find_torn_tail(path: Path) -> TornTail | None:
     content = read_log(files[-1])
     if content.fault is None or content.has_later_record:
         return None
-    return TornTail(files[-1], content.end, content.fault)
+    return TornWrite(files[-1], content.end, content.fault)
 
 
 def _truncate_logs(files: list[Path], index: int, offset: int, reason: str) -> str | None:

@@ -5,8 +5,10 @@ The log holds the entries from index `first` to index `last`. The *compacted ind
 Terms change rarely, so they are kept as *runs* of entries with the same term. Only the start index and the term of each
 run are stored. The newest entries are cached whole in `_recent`, because they are about to be sent and applied.
 
-Invariants: the first run starts at the compacted index, whose term must stay known. The start indexes and terms of the
-runs increase. `_recent` is contiguous and ends at `last`.
+Invariants:
+- The first run starts at the compacted index, because Raft still needs the term of that entry.
+- Each run has a higher start index and a higher term than the run before it.
+- `_recent` is contiguous and ends at `last`.
 
 A background thread writes the log while the event loop reads it, so each public method takes a lock.
 """
@@ -98,7 +100,7 @@ class LogIndex:
             if self._recent_bytes > RECENT_BYTES_MAX:
                 self._shrink_recent(RECENT_BYTES_MAX // 2)
 
-    def extend_run(self, index: int, term: int) -> None:
+    def append_term(self, index: int, term: int) -> None:
         """Record the term of the next entry without caching the entry. This is used while the log is loaded."""
         with self._lock:
             if term != self._run_terms[-1]:

@@ -7,8 +7,7 @@ The log is written in numbered batches. A batch ends with a *tail*: a record of 
 index and term. Only the newest tail is valid. The *watermark* is a file beside the log with the number of the last
 synced batch. The *state* is the state machine's database.
 
-The unrelated class `TornTail` describes a torn last write in LevelDB's own files. In errors, "store" means the log's
-database.
+In exception names and messages, "store" means the log's LevelDB database.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from raftkv.storage.errors import (
     StoreUnusable,
 )
 from raftkv.storage.keys import BadRecord, Identity, Tail
-from raftkv.storage.leveldb_files import TornTail, find_torn_tail, repair_manifest
+from raftkv.storage.leveldb_files import TornWrite, find_torn_write, repair_manifest
 from raftkv.storage.log_index import LogIndex
 from raftkv.storage.watermark import Watermark, sync_directory
 
@@ -74,7 +73,7 @@ def knows_members(path: Path) -> bool:
         torn_write = None
         if not is_locked(path):
             repair_manifest(path)
-            torn_write = find_torn_tail(path)
+            torn_write = find_torn_write(path)
         # Only `LogStore.open` may discard a torn write, so read from a copy that omits the write.
         with (
             _copy_without(torn_write, path)
@@ -87,7 +86,7 @@ def knows_members(path: Path) -> bool:
         raise StoreDamaged(path, error_text(error), DAMAGED_STORE_ADVICE) from error
 
 
-def decode_next(result: list[Entry], path: Path, key: bytes, value: bytes, index: int, prev_term: int) -> int:
+def append_verified_entry(result: list[Entry], path: Path, key: bytes, value: bytes, index: int, prev_term: int) -> int:
     """Decode the next entry and append it to `result`.
 
     `index` is the expected index of the entry. Each entry also records the term of its predecessor, which must equal
@@ -114,14 +113,14 @@ def decode_next(result: list[Entry], path: Path, key: bytes, value: bytes, index
     return entry.term
 
 
-def close(engine: Engine, watermark: Watermark | None) -> None:
+def close_after_failure(engine: Engine, watermark: Watermark | None) -> None:
     """Release a log's resources after opening it has failed."""
     if watermark is not None:
         watermark.close()
     engine.close()
 
 
-def repair(path: Path, identity: Identity) -> str | None:
+def discard_torn_write(path: Path, identity: Identity) -> str | None:
     """Discard a torn last write if the watermark proves that it was never acknowledged.
 
     Return a description of the repair, or None if nothing was discarded.
@@ -130,13 +129,13 @@ def repair(path: Path, identity: Identity) -> str | None:
         return None
     try:
         repair_manifest(path)
-        torn_write = find_torn_tail(path)
+        torn_write = find_torn_write(path)
         return torn_write.cut() if torn_write is not None and _is_complete_without(torn_write, path, identity) else None
     except OSError as error:
         raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
 
 
-def _is_complete_without(torn_write: TornTail, path: Path, identity: Identity) -> bool:
+def _is_complete_without(torn_write: TornWrite, path: Path, identity: Identity) -> bool:
     """Return whether the log would still have every acknowledged batch if `torn_write` were cut off.
 
     Finding the last intact batch requires opening the database. Opening modifies the files, so this function uses a
@@ -147,7 +146,8 @@ def _is_complete_without(torn_write: TornTail, path: Path, identity: Identity) -
         watermark.close()
         with _copy_without(torn_write, path) as engine:
             tail = _last_tail(engine)
-        return (tail.batch if tail else 0) >= watermark.batch
+        last_intact_batch = tail.batch if tail else 0
+        return last_intact_batch >= watermark.batch
     except (FileNotFoundError, StoreUnusable, leveldb.Error, BadRecord) as error:
         if isinstance(error.__cause__, leveldb.IOError):  # the copy could not be written; the log may be intact
             raise
@@ -155,7 +155,7 @@ def _is_complete_without(torn_write: TornTail, path: Path, identity: Identity) -
 
 
 @contextmanager
-def _copy_without(torn_write: TornTail, path: Path) -> Iterator[Engine]:
+def _copy_without(torn_write: TornWrite, path: Path) -> Iterator[Engine]:
     """Open a temporary copy of the log in `path` that omits `torn_write`."""
     copy = path.with_name(_COPY_NAME)
     shutil.rmtree(copy, ignore_errors=True)
@@ -191,15 +191,15 @@ def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Ident
     path = engine.path
     value = engine.get(keys.KEY_IDENTITY, verify_checksums=True)
     if value is None:
-        if next(engine.iterate(None, None), None) is not None:
+        if next(engine.iterate(start=None, stop=None), None) is not None:
             raise StoreForeign(path, "a LevelDB, but not a raftkv log", "point --data-dir at the node's own directory")
         if not create:
             fault = "the store was never fully initialized (it has no identity)"
             raise StoreMissing(path, fault, "remove the data directory and start over as a new node")
         return None
     version = keys.identity_version(value)
-    if version not in (keys.FORMAT_WITHOUT_STORES, keys.FORMAT_VERSION):  # the previous and the current format
-        supported = f"{keys.FORMAT_WITHOUT_STORES} and {keys.FORMAT_VERSION}"
+    if version not in (keys.PREVIOUS_FORMAT_VERSION, keys.FORMAT_VERSION):
+        supported = f"{keys.PREVIOUS_FORMAT_VERSION} and {keys.FORMAT_VERSION}"
         fault = f"written in format {version}; this version supports formats {supported}"
         later_version_hint = ", or a later one" if version > keys.FORMAT_VERSION else ""
         raise StoreFormatUnknown(path, fault, "run the raftkv version that wrote it" + later_version_hint)
@@ -240,14 +240,14 @@ def open_watermark(path: Path, identity: Identity, *, new: bool) -> Watermark:
 
 def write_empty_log(engine: Engine, identity: Identity) -> Identity:
     """Durably write the records of an empty log to a new database, and return the stored identity."""
-    # Start with the old format, which older versions can open. The format is upgraded when the log first records the
-    # members' *stores* (the ids of their data directories).
-    stored = replace(identity, format_version=keys.FORMAT_WITHOUT_STORES)
+    # Start with the previous format, which older versions of raftkv can open. The format is upgraded when the log first
+    # needs a newer field of the conf state, such as the ids of the members' data directories.
+    stored = replace(identity, format_version=keys.PREVIOUS_FORMAT_VERSION)
     batch = engine.batch(sync=True)
     batch.put(keys.KEY_IDENTITY, keys.encode_identity(stored))
     batch.put(keys.KEY_BOOT_COUNT, keys.encode_number(keys.KEY_BOOT_COUNT, 0))
     batch.put(*keys.encode_tail(Tail(batch=0, term=0, vote=0, commit=0, last_index=0, last_term=0)))
-    batch.put(keys.KEY_META, keys.encode_meta(SnapshotMeta(0, 0, ConfState(()))))
+    batch.put(keys.KEY_META, keys.encode_meta(SnapshotMeta(index=0, term=0, conf=ConfState(voters=()))))
     batch.put(keys.KEY_STATE_NAME, keys.append_checksum(keys.KEY_STATE_NAME, FIRST_STATE_NAME.encode()))
     engine.write(batch, sync=True)
     sync_directory(engine.path.parent)
@@ -306,10 +306,10 @@ def _verify_entries(engine: Engine, log_index: LogIndex, tail_key: bytes) -> Non
         tail_key: the key of the last tail, which must not be deleted.
     """
     compacted_index = log_index.first - 1
-    delete_batch = engine.batch(sync=True)  # torn write detection requires every log write to be synced
-    stop = keys.entry_key(log_index.first)
+    delete_batch = engine.batch(sync=True)  # every log write is synced, so that only the last one can be torn
+    first_entry_key = keys.entry_key(log_index.first)
     delete_count = 0
-    for key, _ in engine.iterate(keys.KEY_ENTRY, stop, fill_cache=False):
+    for key, _ in engine.iterate(keys.KEY_ENTRY, first_entry_key, fill_cache=False):
         if key != tail_key:
             delete_batch.delete(key)
             delete_count += 1
@@ -317,12 +317,12 @@ def _verify_entries(engine: Engine, log_index: LogIndex, tail_key: bytes) -> Non
         engine.write(delete_batch, sync=True)
     prev_term = log_index.term(compacted_index)
     expected_index = log_index.first
-    for key, value in engine.iterate(stop, keys.KEY_ENTRY_END, fill_cache=False):
+    for key, value in engine.iterate(first_entry_key, keys.KEY_ENTRY_END, fill_cache=False):
         if keys.is_tail_key(key):
             continue
         decoded_entries: list[Entry] = []
-        prev_term = decode_next(decoded_entries, engine.path, key, value, expected_index, prev_term)
-        log_index.extend_run(expected_index, prev_term)
+        prev_term = append_verified_entry(decoded_entries, engine.path, key, value, expected_index, prev_term)
+        log_index.append_term(expected_index, prev_term)
         expected_index += 1
 
 

@@ -1,9 +1,9 @@
 """The Raft log on disk: identity, hard state, entries, the compacted prefix, and the name of the state directory.
 
 The hard state, any truncation and the new entries are written as one atomic batch, so a crash never leaves a partial
-update. Each batch includes a *tail*, a record of the batch's number, the hard state and the last entry's position.
-A tail belongs to that last entry, and is stored directly after it. A separate file, the *watermark*, holds the number
-of the last synced batch.
+update. Each batch includes a *tail*, a record of the batch's number, the hard state, and the index and term of the
+log's last entry. The tail's key sorts directly after that entry's key. A separate file, the *watermark*, holds the
+number of the last synced batch. The *state directory* holds the state machine's database.
 
 `LogStore.open` reads the whole log. It verifies each entry's checksum, index and predecessor term. It then checks the
 last entry against the tail, and the tail against the watermark. If a check fails, the log is not opened. Acknowledged
@@ -32,7 +32,7 @@ from raftkv.storage.errors import (
     StoreDamaged,
 )
 from raftkv.storage.keys import BadRecord, Identity, Tail
-from raftkv.storage.log_opening import LoadedLog, decode_next
+from raftkv.storage.log_opening import LoadedLog, append_verified_entry
 from raftkv.storage.watermark import Watermark, sync_directory
 
 LOG_OPTIONS = EngineOptions(
@@ -58,7 +58,7 @@ class LogStore:
     ) -> None:
         self.identity = identity  # the cluster and node that own the log, and its format version
         self.boots = loaded.boots + 1
-        """How often this log has been opened. The count includes the current run, and is unique to that run."""
+        """How many times this log has been opened, including this time. No two runs of the node get the same number."""
         self.repaired = repaired
         """A description of the torn last write that `open` discarded, or None if no repair was needed."""
         self.path = engine.path
@@ -88,7 +88,7 @@ class LogStore:
         """
         if create:
             path.parent.mkdir(parents=True, exist_ok=True)
-        repaired = log_opening.repair(path, identity)
+        repaired = log_opening.discard_torn_write(path, identity)
         engine = Engine.open(path, LOG_OPTIONS, create=create)
         watermark: Watermark | None = None
         try:
@@ -100,10 +100,10 @@ class LogStore:
             store = cls(engine, watermark, stored_identity, log_opening.load(engine, watermark), repaired)
             store._save_boot_count()
         except (leveldb.Error, BadRecord) as error:
-            log_opening.close(engine, watermark)
+            log_opening.close_after_failure(engine, watermark)
             raise StoreDamaged(path, error_text(error), DAMAGED_STORE_ADVICE) from error
         except BaseException:
-            log_opening.close(engine, watermark)
+            log_opening.close_after_failure(engine, watermark)
             raise
         return store
 
@@ -186,7 +186,7 @@ class LogStore:
     def bootstrap(self, conf: ConfState) -> None:
         """Record the conf state with which an empty log begins. Allowed only before the first entry."""
         assert self._tail.last_index == 0, "only an empty log can be bootstrapped"
-        meta = SnapshotMeta(0, 0, conf)
+        meta = SnapshotMeta(index=0, term=0, conf=conf)
         batch = self._engine.batch(sync=True)
         self._put_meta(batch, meta)
         self._write_batch(batch, self._tail)
@@ -256,8 +256,8 @@ class LogStore:
     def reclaim_space(self) -> bool:
         """Reclaim some of the disk space of compacted entries, and return whether there is more to reclaim.
 
-        LevelDB rarely reclaims this space by itself, because entries arrive in key order and their tables never need
-        merging. A forced merge blocks writes, so each call is limited to `RECLAIM_STEP_BYTES`.
+        LevelDB frees space only when it merges SSTables. It rarely merges those of the log, because entries arrive in
+        key order. This method forces a merge, which blocks writes, so each call is limited to `RECLAIM_STEP_BYTES`.
 
         This method blocks. One thread may call it while other threads read and write.
         """
@@ -351,13 +351,13 @@ class LogStore:
             self._directory_sync.sync_if_changed()
             self._watermark.advance(tail.batch)
         except (OSError, NodeFatal) as error:
-            raise self._engine.poison(error, sync=True) from error
+            raise self._engine.poison(error, sync=True) from error  # the engine rejects all further writes
         self._tail = tail
 
     def _purge(self, low: int, high: int) -> None:
         """Delete the compacted entries in [low, high] and their tail records from disk."""
-        # A purge keeps the last entry's tail, which holds the current hard state. Start at `low - 1` to delete any tail
-        # that the previous purge kept. After a crash, `open` completes the purge.
+        # The tail of the log's last entry is never deleted, because it holds the current hard state. So the previous
+        # purge may have left a tail at `low - 1`; start there. If a crash interrupts the purge, `open` completes it.
         last = self._tail.last_index
         assert high <= last, f"cannot drop entries up to {high} from a log that ends at {last}"
         for start in range(max(low - 1, 0), high + 1, _PURGE_CHUNK):
@@ -389,8 +389,8 @@ class LogStore:
                 bytes_max -= len(value) - keys.ENTRY_OVERHEAD_BYTES
                 if bytes_max < 0 and result:
                     return result, bytes_max
-                # `decode_next` verifies the entry, appends it to `result`, and returns its term.
-                prev_term = decode_next(result, path, key, value, low + len(result), prev_term)
+                # The call returns the term of the appended entry.
+                prev_term = append_verified_entry(result, path, key, value, low + len(result), prev_term)
             if len(result) < high - low:
                 missing_index = low + len(result)
                 raise CorruptRecord(path, keys.entry_key(missing_index), "the entry is missing", index=missing_index)
@@ -406,7 +406,7 @@ class LogStore:
 class _DirectorySync:
     """Makes the name of a new `.log` file durable before anything in the file is acknowledged.
 
-    LevelDB starts a new file when its memtable is full. It syncs the content at once, but the directory only later. On
+    LevelDB starts a new file when its memtable is full. A synced write syncs that file, but not its directory. On
     ext4, XFS and Btrfs, syncing a new file also makes its name durable, but POSIX does not promise that. This class
     therefore syncs the directory whenever its mtime has changed. Checking the mtime takes only a microsecond.
     """

@@ -2,8 +2,8 @@
 
 A *state directory* holds the state machine's LevelDB database.
 
-A full disk aborts the transfer. The node removes the received files and keeps running. Once the node is building the
-new state, however, a failed write is fatal, like every failed LevelDB write.
+If the disk fills up during the transfer, the node removes the received files and keeps running. If a write fails later,
+while the state directory is being built, the node stops, as after every failed LevelDB write.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed
 from raftkv.storage.large_files import start_writeback
 from raftkv.storage.snapshot_format import UNIT_BYTES, SnapshotParser
-from raftkv.storage.sparse import free_beginning
+from raftkv.storage.sparse import punch_hole_at_start
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 from raftkv.storage.watermark import sync_directory
 
@@ -33,7 +33,7 @@ FREE_STEP_BYTES = 2 << 20
 
 BUILD_OPTIONS = replace(STATE_OPTIONS, write_buffer_bytes=1 << 20)
 """While LevelDB syncs a full write buffer, other syncs on the same disk must wait. A small buffer keeps these waits
-short. It causes no extra LevelDB compactions, because a snapshot's records are sorted."""
+short. The small buffer causes no extra LevelDB compactions, because a snapshot's records arrive in key order."""
 
 BuildStateFunction = Callable[[Path, Path], tuple[SnapshotMeta, bytes]]
 """A function with the contract of `build_state`."""
@@ -99,7 +99,7 @@ class ReceivedFile:
         self._close()
         self._descriptor = -1  # the number may be reused for another file
 
-    def put(self, offset: int, data: bytes) -> None:
+    def write_at(self, offset: int, data: bytes) -> None:
         """Write bytes at `offset`.
 
         Raises:
@@ -117,30 +117,30 @@ class ReceivedFile:
             raise SnapshotFailed(f"{self._part_path}: {error}") from error
 
 
-def build_state(part: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
+def build_state(received_path: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
     """Build a durable state directory from a received snapshot, and return the snapshot's metadata and digest.
 
     The file's disk space is freed as the file is read, so peak disk usage is little more than one copy of the data.
     This requires a file system that can punch holes in files.
 
     Args:
-        part: the received file; unusable afterwards.
+        received_path: the received file; unusable afterwards.
         directory: where to build the state; an existing directory is replaced.
     Raises:
         SnapshotFailed: the snapshot is damaged.
         NodeFatal: the new state could not be written.
     """
     shutil.rmtree(directory, ignore_errors=True)
-    with part.open("r+b", buffering=1 << 20) as file:
+    with received_path.open("r+b", buffering=1 << 20) as file:
         parser = SnapshotParser(file)
         store = StateStore.open(directory, create=True, options=BUILD_OPTIONS)
         freed_bytes = 0
         try:
             for records in parser:
-                store.write(records, ())
+                store.write(records, ())  # put the records, and delete nothing
                 if file.tell() - freed_bytes >= FREE_STEP_BYTES:
                     freed_bytes = file.tell()
-                    free_beginning(file.fileno(), freed_bytes)
+                    punch_hole_at_start(file.fileno(), freed_bytes)
             store.sync()
         finally:
             store.close()
@@ -153,14 +153,12 @@ def validated_snapshot_id(snapshot_id: bytes, meta: SnapshotMeta, total: int) ->
     Raises:
         SnapshotFailed: no valid snapshot has such an id or size.
     """
-    if (
-        not _SNAPSHOT_ID_PATTERN.fullmatch(snapshot_id)
-        or snapshot_id[:33] != f"{meta.index:016x}-{meta.term:016x}".encode()
-    ):
+    expected_start = f"{meta.index:016x}-{meta.term:016x}".encode()
+    if not _SNAPSHOT_ID_PATTERN.fullmatch(snapshot_id) or not snapshot_id.startswith(expected_start):
         raise SnapshotFailed(
             f"{snapshot_id[:80]!r} is not a valid id for a snapshot at index {meta.index}, term {meta.term}"
         )
-    if total < UNIT_BYTES or total % UNIT_BYTES:  # every snapshot is padded to a multiple of UNIT_BYTES
+    if total < UNIT_BYTES or total % UNIT_BYTES:  # every snapshot is padded
         raise SnapshotFailed(f"total of {total} bytes is not a positive multiple of {UNIT_BYTES}")
     return snapshot_id.decode()
 

@@ -1,8 +1,8 @@
 """Creates a node's data directory DIR from an old cluster's *state* (state machine data).
 
     1. Copy the state of a backup, or of an old data directory, to DIR.restoring-…/state-1 (`FIRST_STATE_NAME`).
-    2. Convert it for the new cluster, with the caller's `renew` function.
-    3. Create DIR.restoring-…/log, which begins after that state.
+    2. Convert it for the new cluster, with the caller's `convert_state` function.
+    3. Create the Raft log DIR.restoring-…/log, which begins after the converted state's applied index.
     4. Sync everything, then rename DIR.restoring-… to DIR.
 
 DIR is therefore either complete and durable, or absent. A complete DIR looks as if a node had installed a snapshot and
@@ -28,11 +28,13 @@ from raftkv.storage.log_store import LogStore
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.watermark import sync_directory
 
-Renew = Callable[[StateStore], tuple[Index, Term]]
+ConvertState = Callable[[StateStore], tuple[Index, Term]]
 """Converts the old cluster's state in place. The new log begins after the returned (index, term)."""
 
 
-def restore_data_dir(data_dir: Path, backup: Backup, identity: Identity, conf: ConfState, renew: Renew) -> None:
+def restore_data_dir(
+    data_dir: Path, backup: Backup, identity: Identity, conf: ConfState, convert_state: ConvertState
+) -> None:
     """Create the data directory for one node of a new cluster. On failure, no files are left behind.
 
     Args:
@@ -40,7 +42,7 @@ def restore_data_dir(data_dir: Path, backup: Backup, identity: Identity, conf: C
         backup: a backup of any cluster.
         identity: the name, node id and cluster id of the node that will open the directory.
         conf: the members of the new cluster.
-        renew: converts the state for the new cluster. Its exceptions propagate.
+        convert_state: converts the state for the new cluster. Its exceptions propagate.
     Raises:
         StoreOccupied: the directory is not empty, or cannot be replaced.
         SnapshotFailed: the backup is damaged.
@@ -49,20 +51,20 @@ def restore_data_dir(data_dir: Path, backup: Backup, identity: Identity, conf: C
     with new_data_dir(data_dir) as staging_dir:
         with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
             for records in backup:
-                state.write(records, ())  # puts the records, and deletes nothing
-        create_log(staging_dir, identity, conf, renew)
+                state.write(records, deletes=())
+        create_log(staging_dir, identity, conf, convert_state)
 
 
-def create_log(staging_dir: Path, identity: Identity, conf: ConfState, renew: Renew) -> None:
-    """Convert the state in `staging_dir` with `renew`, and create a log that begins after the converted state.
+def create_log(staging_dir: Path, identity: Identity, conf: ConfState, convert_state: ConvertState) -> None:
+    """Convert the state in `staging_dir` with `convert_state`, and create a log that begins after the converted state.
 
     For the arguments, see `restore_data_dir`.
     """
     with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=False)) as state:
-        index, term = renew(state)
+        index, term = convert_state(state)
         state.sync()  # the state must be durable before the log refers to it
     with closing(LogStore.open(staging_dir / "log", identity, create=True)) as log:
-        log.install(SnapshotMeta(index, term, conf), HardState(term, 0, index), FIRST_STATE_NAME)
+        log.install(SnapshotMeta(index, term, conf), HardState(term, vote=0, commit=index), FIRST_STATE_NAME)
 
 
 def copy_owner(staging_dir: Path, original: Path) -> None:
@@ -118,7 +120,7 @@ def _check_vacant(target: Path) -> None:
     if names := sorted(path.name for path in target.iterdir()):
         preview = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
         raise StoreOccupied(target, f"is not empty ({preview}); nothing was changed", advice)
-    if target.is_mount():  # a rename works only within one file system
+    if target.is_mount():  # the staging directory cannot be renamed across file systems
         raise StoreOccupied(target, "is a mount point", "specify a directory inside it that does not exist yet")
 
 

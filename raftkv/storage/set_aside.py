@@ -1,15 +1,15 @@
 """Quarantines the data of a node whose state has diverged from the cluster, and keeps it as evidence for debugging.
 
-The node calls `mark` and stops. On its next start, it calls `set_aside` before opening any database, and then
+A diverged node calls `mark` and stops. On its next start, it calls `set_aside` before opening any database, and then
 starts with no data. The data directory DIR gets these entries:
 
     DIR/differs                        a marker file that describes the divergence; it is moved with the data
     DIR/evidence-<term>-<index>/       the old log and state; only the newest `EVIDENCE_MAX` such directories are kept
 
-The files are renamed, so `set_aside` takes no disk space. If it is interrupted, the next start completes it.
+`set_aside` only renames files, so it needs no disk space. If it is interrupted, the next start completes the move.
 
-The empty node then needs a snapshot. Most of its old state is usually still correct, so the node reuses that state
-(`open_evidence`) and fetches only the blocks that differ.
+The empty node then needs a snapshot. Most of its old state is usually still correct. So the node opens that state with
+`open_evidence`, compares it with the snapshot, and downloads only the parts that differ.
 """
 
 from __future__ import annotations

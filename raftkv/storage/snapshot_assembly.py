@@ -11,8 +11,8 @@ Local blocks come from an earlier unfinished transfer (of any snapshot) or from 
 version of a block differs, the receiver splits it into *pieces* and sends their digests. The sender responds with a
 *recipe*, which describes how to build the block from those pieces and some new bytes (see `snapshot_blocks`).
 
-The .part file is never synced, and no progress is recorded. When a transfer is resumed, a block in the file is used if
-its digest is right. So after a power loss, some blocks may have to be sent again. Only the new state is synced.
+The .part file is never synced, and no progress is recorded. Instead, a resumed transfer checks the digest of each block
+in the file. After a power loss, some blocks may therefore have to be sent again. Only the new state is synced.
 
 All methods do blocking I/O. Call them from a worker thread, one at a time.
 """
@@ -40,8 +40,8 @@ from raftkv.storage.received_file import (
 from raftkv.storage.snapshot_blocks import Pieces, SnapshotBlock, block_digest, read_list
 from raftkv.storage.snapshot_format import BLOCK_HEADER, Records, pack_block, pack_payload
 
-CHECK_BYTES = 4 << 20
-"""How much of the snapshot one call of `next_wants` checks."""
+COMPARE_STEP_BYTES = 4 << 20
+"""How many bytes of the snapshot one call of `next_wants` compares with local data."""
 WANT_BYTES_MAX = 1 << 20
 """Adjacent ranges are merged into one request up to this size. A single block is never split, even if it is larger."""
 _UNKNOWN_SIZE = 1 << 62  # a placeholder for a snapshot size that is not known
@@ -60,21 +60,21 @@ class Want:
 
 
 class AssembledSnapshot(ReceivedFile):
-    """A snapshot that is being assembled. `open` reuses blocks from unfinished transfers, then deletes the old files.
+    """A snapshot that is being assembled. `open` copies blocks from unfinished transfers and deletes their files.
 
-    The base class manages the .part file: `put` writes to it, and `_descriptor` is its file descriptor.
+    The base class manages the .part file: `write_at` writes to it, and `_descriptor` is its file descriptor.
     """
 
     def __init__(
         self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int, block_list: bytes, state: Records
     ) -> None:
         super().__init__(data_dir, snapshot_id, meta, total)
-        start, self._blocks = read_list(block_list, total)  # the offset of the first block, and all blocks in order
+        first_block_offset, self._blocks = read_list(block_list, total)
         self._state = state
-        self._unsent_wants = [Want(0, start)]  # the first request is for the snapshot's header
+        self._unsent_wants = [Want(offset=0, length=first_block_offset)]  # the snapshot's header
         self._requested_wants: deque[Want] = deque()  # in flight; responses arrive in this order
         self._received_bytes = 0  # bytes received for `_requested_wants[0]`
-        self._checked_offset = start  # the end of the last block that `next_wants` has checked
+        self._checked_offset = first_block_offset  # the end of the last block that `next_wants` has checked
         self._all_checked = False
         self._initial_file_bytes = 0  # size of the file when it was opened
         self.requested_bytes = 0
@@ -127,7 +127,7 @@ class AssembledSnapshot(ReceivedFile):
         """
         wants, self._unsent_wants = self._unsent_wants, []
         start_offset = self._checked_offset
-        while not self._all_checked and self._checked_offset - start_offset < CHECK_BYTES:
+        while not self._all_checked and self._checked_offset - start_offset < COMPARE_STEP_BYTES:
             block = next(self._blocks, None)
             if block is None:
                 self._all_checked = True
@@ -148,7 +148,7 @@ class AssembledSnapshot(ReceivedFile):
             offset: where the bytes belong in the snapshot.
             data: the bytes. For a `Want` with pieces, these are only the new bytes that the recipe inserts.
             checksum: CRC32C of `data`.
-            recipe: see `Pieces.build`; empty for a `Want` without pieces.
+            recipe: how to combine the pieces with `data`; empty for a `Want` without pieces.
         Raises:
             ChunkRefused: the bytes are damaged or out of order.
             SnapshotFailed: the disk is full.
@@ -164,15 +164,15 @@ class AssembledSnapshot(ReceivedFile):
                 raise ChunkRefused(f"a block at offset {offset} was not requested", expected_offset)
             payload = want.pieces.build(recipe, data, want.length - BLOCK_HEADER.size)
             if block_digest(payload) == want.digest:
-                self.put(offset, pack_block(payload))
-            else:  # two different pieces had the same short digest, so request the whole block
+                self.write_at(offset, pack_block(payload))
+            else:  # the digests of pieces are short, and two of them collided; request the whole block
                 self._unsent_wants.append(Want(offset, want.length))
         else:
             if offset != expected_offset or not 0 < len(data) <= want.length - self._received_bytes:
                 raise ChunkRefused(
                     f"a chunk of {len(data)} bytes at offset {offset} was not requested", expected_offset
                 )
-            self.put(offset, data)
+            self.write_at(offset, data)
             self._received_bytes += len(data)
             if self._received_bytes < want.length:
                 return
@@ -195,7 +195,8 @@ class AssembledSnapshot(ReceivedFile):
         if block.end > self._initial_file_bytes:
             return False
         header = os.pread(self._descriptor, BLOCK_HEADER.size, block.offset)
-        if BLOCK_HEADER.unpack(header)[0] != block.length:
+        payload_length, _ = BLOCK_HEADER.unpack(header)
+        if payload_length != block.length:
             return False
         return block_digest(os.pread(self._descriptor, block.length, block.offset + BLOCK_HEADER.size)) == block.digest
 
@@ -210,7 +211,7 @@ class AssembledSnapshot(ReceivedFile):
         if not payload:
             return Want(block.offset, length)
         if len(payload) == block.length and block_digest(payload) == block.digest:
-            self.put(block.offset, pack_block(payload))
+            self.write_at(block.offset, pack_block(payload))
             return None
         return Want(block.offset, length, block.digest, Pieces(payload))
 
@@ -219,14 +220,15 @@ class AssembledSnapshot(ReceivedFile):
         name = self._part_path.stem
         other_ids = {path.stem for path in directory.iterdir()} - {name}
         if other_ids:
-            offsets = {block.digest: block.offset for block in read_list(block_list, self._total_bytes)[1]}
+            _, blocks = read_list(block_list, self._total_bytes)
+            offsets = {block.digest: block.offset for block in blocks}
             for other_id in other_ids:
                 for digest, payload in _blocks_in(directory / f"{other_id}.part"):
                     if digest in offsets:
-                        self.put(offsets[digest], pack_block(payload))
+                        self.write_at(offsets[digest], pack_block(payload))
                 for path in directory.glob(f"{other_id}.*"):
                     path.unlink()
-        # A later transfer needs the list to find these blocks.
+        # If this transfer is not finished, a later one needs the block list to find the blocks in the .part file.
         self._part_path.with_suffix(".list").write_bytes(block_list)
 
 
@@ -249,7 +251,8 @@ def _readable_records(state: Records, block: SnapshotBlock) -> Iterator[tuple[by
 def _blocks_in(part: Path) -> Iterator[tuple[bytes, bytes]]:
     """Yield (digest, payload) for each intact block that an unfinished transfer has received."""
     with contextlib.suppress(OSError, SnapshotFailed), part.open("rb") as file:
-        for block in read_list(part.with_suffix(".list").read_bytes(), _UNKNOWN_SIZE)[1]:
+        _, blocks = read_list(part.with_suffix(".list").read_bytes(), _UNKNOWN_SIZE)
+        for block in blocks:
             file.seek(block.offset)
             header = file.read(BLOCK_HEADER.size)
             if len(header) == BLOCK_HEADER.size and BLOCK_HEADER.unpack(header)[0] == block.length:

@@ -10,8 +10,8 @@ A snapshot consists of key-value *records*, sorted by key and grouped into *bloc
         length of the first key     4 bytes
         the first key
 
-A block holds the records from its first key up to the first key of the next block. So the receiver can compare each
-block's key range separately.
+A block holds the records from its first key up to the first key of the next block. So the receiver can build its own
+version of each block from its records in that key range.
 
 Two versions of a block are usually similar, because a put changes only one of the block's many records. The receiver
 therefore splits its version into *pieces* and sends their digests. The sender responds with a *recipe*, which says
@@ -78,19 +78,19 @@ def list_blocks(file: Readable) -> bytes:
         SnapshotFailed: the file is not a snapshot, or is truncated.
     """
     header = _read_exactly(file, len(MAGIC) + _U32.size)
-    (meta_bytes,) = _U32.unpack_from(header, len(MAGIC))
-    if not header.startswith(MAGIC) or meta_bytes > META_BYTES_MAX:
+    (meta_length,) = _U32.unpack_from(header, len(MAGIC))
+    if not header.startswith(MAGIC) or meta_length > META_BYTES_MAX:
         raise SnapshotFailed("the file does not begin with a valid snapshot header")
-    _read_exactly(file, meta_bytes + _U32.size)  # skip the snapshot's metadata and its checksum
-    parts = [_FIRST_BLOCK_OFFSET.pack(len(header) + meta_bytes + _U32.size)]
+    _read_exactly(file, meta_length + _U32.size)  # skip the snapshot's metadata and its checksum
+    parts = [_FIRST_BLOCK_OFFSET.pack(len(header) + meta_length + _U32.size)]
     while length := _U32.unpack(_read_exactly(file, _U32.size))[0]:
         if length > READ_BLOCK_BYTES_MAX:
             raise SnapshotFailed(f"the snapshot is damaged: a block of {length} bytes exceeds the limit")
         payload = _read_exactly(file, _U32.size + length)[_U32.size :]  # skip the checksum
-        (key_bytes, _) = RECORD_HEADER.unpack_from(payload)
+        (key_length, _) = RECORD_HEADER.unpack_from(payload)
         parts += (
-            _LIST_ENTRY.pack(length, block_digest(payload), key_bytes),
-            payload[RECORD_HEADER.size : RECORD_HEADER.size + key_bytes],
+            _LIST_ENTRY.pack(length, block_digest(payload), key_length),
+            payload[RECORD_HEADER.size : RECORD_HEADER.size + key_length],
         )
     return b"".join(parts)
 
@@ -117,20 +117,21 @@ def _blocks(block_list: bytes, offset: int, total: int) -> Iterator[SnapshotBloc
     while position < len(block_list):
         if position + _LIST_ENTRY.size > len(block_list):
             raise SnapshotFailed("the list of the snapshot's blocks is damaged: it ends within an entry")
-        length, digest, key_bytes = _LIST_ENTRY.unpack_from(block_list, position)
+        length, digest, key_length = _LIST_ENTRY.unpack_from(block_list, position)
         position += _LIST_ENTRY.size
-        key = block_list[position : position + key_bytes]
-        position += key_bytes
+        key = block_list[position : position + key_length]
+        position += key_length
         if previous is not None:
-            if key <= previous[3]:
+            _, _, _, previous_key = previous
+            if key <= previous_key:
                 raise SnapshotFailed("the list of the snapshot's blocks is damaged: it is not in order")
-            yield SnapshotBlock(*previous, key)
+            yield SnapshotBlock(*previous, end_key=key)
         previous = offset, length, digest, key
         offset += BLOCK_HEADER.size + length
         if not length or position > len(block_list) or offset >= total:
             raise SnapshotFailed("the list of the snapshot's blocks is damaged: it does not match this snapshot")
     if previous is not None:
-        yield SnapshotBlock(*previous, None)
+        yield SnapshotBlock(*previous, end_key=None)
 
 
 def block_digest(payload: bytes) -> bytes:
@@ -162,13 +163,13 @@ class Pieces:
         parts: list[bytes] = []
         data_offset = size = 0
         for position in range(0, len(recipe) - 2, 3):
-            new_bytes, first_piece, piece_count = recipe[position : position + 3]
+            new_byte_count, first_piece, piece_count = recipe[position : position + 3]
             stop = min(first_piece + piece_count, len(self._bounds) - 1)
             parts += (
-                data[data_offset : data_offset + new_bytes],
+                data[data_offset : data_offset + new_byte_count],
                 self.payload[self._bounds[min(first_piece, stop)] : self._bounds[stop]],
             )
-            data_offset += new_bytes
+            data_offset += new_byte_count
             size += len(parts[-2]) + len(parts[-1])
             if size >= length:
                 break
@@ -179,7 +180,7 @@ def make_recipe(payload: bytes, digests: bytes) -> tuple[list[int], bytes]:
     """Compute how to build `payload` from the receiver's pieces, whose concatenated digests are `digests`.
 
     Returns:
-        The recipe, and the new bytes. The recipe is a flat list of triples (new_bytes, first_piece, piece_count).
+        The recipe, and the new bytes. The recipe is a flat list of triples (new_byte_count, first_piece, piece_count).
         For example, (10, 4, 2) means: append the next 10 new bytes, then the receiver's pieces 4 and 5.
     Raises:
         SnapshotFailed: the payload is damaged.
@@ -191,43 +192,43 @@ def make_recipe(payload: bytes, digests: bytes) -> tuple[list[int], bytes]:
     bounds = [0, *_piece_ends(payload)]
     recipe: list[int] = []
     missing_parts: list[bytes] = []
-    new_bytes = first_piece = piece_count = 0
+    new_byte_count = first_piece = piece_count = 0
     for number, digest in enumerate(_piece_digests(payload, bounds)):
         piece = piece_by_digest.get(digest)
         if piece is not None and piece_count and piece == first_piece + piece_count:
             piece_count += 1
             continue
         if piece_count:
-            recipe += (new_bytes, first_piece, piece_count)
-            new_bytes = piece_count = 0
+            recipe += (new_byte_count, first_piece, piece_count)
+            new_byte_count = piece_count = 0
         if piece is None:
             missing_parts.append(payload[bounds[number] : bounds[number + 1]])
-            new_bytes += len(missing_parts[-1])
+            new_byte_count += len(missing_parts[-1])
         else:
             first_piece, piece_count = piece, 1
-    recipe += (new_bytes, first_piece if piece_count else 0, piece_count)
+    recipe += (new_byte_count, first_piece if piece_count else 0, piece_count)
     return recipe, b"".join(missing_parts)
 
 
 def _piece_ends(payload: bytes) -> Iterator[int]:
     """Yield the offsets at which pieces end.
 
-    Boundaries depend only on a record's key and size, so both sides split equal data at the same places. The
-    probability that a piece ends after a record is `record size / PIECE_BYTES`. The key's CRC32C serves as the 32-bit
-    random number for this decision.
+    A piece ends after a record if `CRC32C(key) / 2**32 < record size / PIECE_BYTES`. The left side acts as a random
+    number between 0 and 1, so pieces have about PIECE_BYTES on average. The rule depends only on the record's key and
+    size, so sender and receiver split equal data at the same places.
     """
     start = 0
     while start < len(payload):
         if start + RECORD_HEADER.size > len(payload):
             raise SnapshotFailed("a block of the snapshot is damaged: it ends within a record")
-        key_bytes, value_bytes = RECORD_HEADER.unpack_from(payload, start)
+        key_length, value_length = RECORD_HEADER.unpack_from(payload, start)
         key_start = start + RECORD_HEADER.size
-        end = key_start + key_bytes + value_bytes
+        end = key_start + key_length + value_length
         if end >= len(payload):
             if end > len(payload):
                 raise SnapshotFailed("a block of the snapshot is damaged: it ends within a record")
             yield end
-        elif crc32c(payload[key_start : key_start + key_bytes]) * PIECE_BYTES < (end - start) << 32:
+        elif crc32c(payload[key_start : key_start + key_length]) * PIECE_BYTES < (end - start) << 32:
             yield end
         start = end
 

@@ -10,8 +10,8 @@ holding one key and its value. Sizes in bytes are in parentheses:
 
 The metadata is the index and term of the last entry that the snapshot includes, and the membership after that entry.
 
-Records are sorted by key. Blocks use content-defined chunking. Once a block has reached BLOCK_BYTES_MIN, it may end
-after any record. The decision depends only on that record's key and size. A block that reaches BLOCK_BYTES_MAX always
+Records are sorted by key. Blocks use content-defined chunking. Once a block has reached BLOCK_BYTES_MIN, the key and
+size of each further record decide whether the block ends after that record. A block that reaches BLOCK_BYTES_MAX always
 ends. With these rules, a change of the state moves only nearby block boundaries, and two snapshots share most of their
 blocks.
 
@@ -101,8 +101,8 @@ def write_snapshot(file: IO[bytes], view: Records, meta: SnapshotMeta) -> bytes:
 def _ends_block(key: bytes, record_bytes: int) -> bool:
     """Return whether a block of at least BLOCK_BYTES_MIN ends after this record.
 
-    The block ends with probability `record_bytes / BLOCK_BYTES_MIN`. The key's CRC32C serves as the 32-bit random
-    number. The average block is thus twice the minimum size.
+    The block ends if `CRC32C(key) / 2**32 < record_bytes / BLOCK_BYTES_MIN`. The left side acts as a random number
+    between 0 and 1. On average, a block thus grows by another BLOCK_BYTES_MIN, to twice the minimum size.
     """
     return bool(crc32c(key) * BLOCK_BYTES_MIN < record_bytes << 32)
 

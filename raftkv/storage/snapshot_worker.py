@@ -3,9 +3,9 @@
     python -m raftkv.storage.snapshot_worker write    write a snapshot file from a copy of the state
     python -m raftkv.storage.snapshot_worker build    build a state directory from a received snapshot
 
-The process reads the task's arguments as one line of JSON from stdin and writes the result, or an error, as JSON to
-stdout. The parent keeps stdin open while it runs. EOF therefore means that the parent has exited, and this process
-then exits too.
+The *state* is the state machine's LevelDB database. The process reads the task's arguments as one line of JSON from
+stdin and writes the result, or an error, as JSON to stdout. The parent keeps the pipe to stdin open for as long as it
+lives. EOF therefore means that the parent has exited, and this process then exits too.
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ from raftkv.storage.received_file import build_state
 from raftkv.storage.snapshots import write_file
 from raftkv.storage.state_copy import CopyContent, opened_copy
 
+_STDIN, _STDOUT = 0, 1  # file descriptors
+
 NICENESS: Final = 10
 """The worker runs at a lower priority than the node. Under load, the worker still gets about a tenth of a CPU."""
 WORK_S: Final = 0.0003
 """How long the process works between two pauses."""
 PAUSE_S: Final = 0.0001
-"""The length of a pause. Without pauses, the node could wait milliseconds for the worker's time slice to end,
-despite the worker's low priority."""
+"""The length of a pause, in which the worker gives up the CPU. Low priority alone is not enough: the node could still
+wait milliseconds for the worker's time slice to end."""
 BUSY_PAUSE_FACTOR: Final = 20
-"""If a pause takes this many times longer than planned, the processors are overloaded. To avoid starvation, the worker
-then works for as long as it has just paused."""
+"""If a pause takes this many times longer than planned, the processors are overloaded. The next work period then lasts
+as long as that pause instead of WORK_S, so that the worker is not starved."""
 
 
 def _write(copy: str, source: str, content: dict[str, Any], mark: list[str], path: str, meta: str) -> dict[str, object]:
@@ -44,7 +46,7 @@ def _write(copy: str, source: str, content: dict[str, Any], mark: list[str], pat
     Args:
         copy, source: the directories of the copy and of the live state.
         content: the LevelDB files that belong to the copy.
-        mark: a key and the value that it must have in the copy, both in hex.
+        mark: a key and its expected value, both in hex. They prove that the copy is from the right point in time.
         meta: the snapshot's metadata, in hex.
     """
     key, value = map(bytes.fromhex, mark)
@@ -63,7 +65,7 @@ _TASKS: Final[dict[str, Callable[..., dict[str, object]]]] = {"write": _write, "
 
 
 def _exit_with_parent() -> None:
-    while os.read(0, 1):
+    while os.read(_STDIN, 1):
         pass
     os.kill(os.getpid(), signal.SIGKILL)  # no need to clean up: the node never uses an unfinished file or directory
 
@@ -82,24 +84,24 @@ def main() -> None:
     os.nice(NICENESS)
     with contextlib.suppress(OSError, AttributeError):  # not Linux, or not allowed
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a waking worker must not preempt the node
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the node, which terminates this process
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the node itself terminates this process
     line = bytearray()
     while not line.endswith(b"\n"):
-        part = os.read(0, 1 << 16)
-        if not part:
+        chunk = os.read(_STDIN, 1 << 16)
+        if not chunk:
             return  # the parent has exited
-        line += part
+        line += chunk
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     signal.signal(signal.SIGALRM, _pause)
-    signal.siginterrupt(signal.SIGALRM, False)  # LevelDB does not retry every interrupted system call
+    signal.siginterrupt(signal.SIGALRM, False)  # restart interrupted system calls; LevelDB does not always do so
     _pause()
     try:
         result = _TASKS[sys.argv[1]](**json.loads(line))
-    except Exception as fault:  # noqa: BLE001 - every error is reported to the parent
-        kind = "OSError" if isinstance(fault, OSError) else type(fault).__name__
-        result = {"fault": kind, "text": str(fault)}
+    except Exception as error:  # noqa: BLE001 - every error is reported to the parent
+        kind = "OSError" if isinstance(error, OSError) else type(error).__name__
+        result = {"fault": kind, "text": str(error)}
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
-    os.write(1, json.dumps(result).encode())
+    os.write(_STDOUT, json.dumps(result).encode())
 
 
 if __name__ == "__main__":

@@ -6,6 +6,8 @@
     receiver    IncomingSnapshot.write    appends the chunks to incoming/<id>.part
                 IncomingSnapshot.finish   turns that file into the directory state-<n>/, ready for `LogStore.install`
 
+The *state* is the state machine's database.
+
 `IncomingSnapshot` receives a whole snapshot sequentially, which is how older versions of raftkv send it. For delta
 transfers, which fetch only what the receiver lacks, see `snapshot_assembly`.
 
@@ -46,7 +48,7 @@ from raftkv.storage.snapshot_blocks import list_blocks, make_recipe
 from raftkv.storage.snapshot_format import BLOCK_HEADER, Records, SnapshotParser, write_snapshot
 
 SYNC_BYTES = 4 << 20
-"""The receiver syncs its file after this many bytes. A power loss costs at most what arrived after the last sync."""
+"""The receiver syncs its file after this many bytes. After a power loss, the unsynced bytes are sent again."""
 
 # The receiver's progress file holds the number of durable bytes, the snapshot's size, and a CRC32C of both numbers.
 _PROGRESS = struct.Struct(">QQI")
@@ -71,7 +73,7 @@ class SnapshotFile:
         """In bytes; a multiple of 512."""
         self.digest = digest  # SHA-256 of the snapshot
         self.snapshot_id = f"{meta.index:016x}-{meta.term:016x}-{digest[:8].hex()}".encode()
-        # `close_gradually` needs write access to truncate the file.
+        # Open for writing: if the file has been deleted, `close_gradually` truncates it in steps to avoid disk stalls.
         self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._close = weakref.finalize(self, close_gradually, self._descriptor)
         self._blocks = b""  # the cached result of `blocks`
@@ -205,7 +207,8 @@ class SnapshotSpool:
         for other_path in self._directory.iterdir():
             if other_path != path:
                 other_path.unlink()
-        # This assignment may close the previous file. It comes last: `close_gradually` shrinks only deleted files.
+        # This assignment may drop the last reference to the previous snapshot, which closes its file. The file must be
+        # deleted by then, because `close_gradually` frees the space in small steps only for a deleted file.
         self._latest = snapshot
         return snapshot
 
@@ -286,7 +289,7 @@ class IncomingSnapshot(ReceivedFile):
             raise ChunkRefused(
                 f"a chunk of {len(data)} bytes at offset {offset} is not the expected chunk", self.offset
             )
-        self.put(offset, data)  # write to the .part file
+        self.write_at(offset, data)
         self.offset += len(data)
         if self.offset - self._synced_offset >= SYNC_BYTES or self.offset == self._total_bytes:
             self._sync()

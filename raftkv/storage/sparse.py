@@ -9,7 +9,7 @@ from collections.abc import Callable
 _KEEP_SIZE, _PUNCH_HOLE = 1, 2  # fallocate flags from <linux/falloc.h>
 
 
-def free_beginning(descriptor: int, length: int) -> None:
+def punch_hole_at_start(descriptor: int, length: int) -> None:
     """Punch a hole over the first `length` bytes of a file.
 
     Do nothing if the OS or file system does not support this.

@@ -1,4 +1,4 @@
-"""Creates a cheap copy of the open state database, so that another process can read it.
+"""Creates a cheap copy of the *state*, the state machine's open LevelDB database, for another process to read.
 
 A copy is needed because only one process can open a LevelDB directory. Here, a *log* is one of LevelDB's write-ahead
 logs, not the Raft log. The steps are:
@@ -78,17 +78,20 @@ class StateCopy:
 
 
 @contextlib.contextmanager
-def opened_copy(directory: Path, source: Path, content: CopyContent, mark: tuple[bytes, bytes]) -> Iterator[StateStore]:
+def opened_copy(
+    directory: Path, source: Path, content: CopyContent, expected_pair: tuple[bytes, bytes]
+) -> Iterator[StateStore]:
     """Open a copy for reading.
 
     Args:
         directory: `StateCopy.directory`.
         source: `StateCopy.source`, the directory of the state.
         content: `StateCopy.content`.
-        mark: a key and its expected value in the copy. Choose a key that changes with every write.
+        expected_pair: a key and the value that it had when the copy was made. Choose a key whose value changes with
+            every write, so that the pair proves that the copy is from the right point in time.
     Raises:
         OSError: the disk is full.
-        ValueError, StoreUnusable: the copy cannot be opened, or it contains a different value for `mark`.
+        ValueError, StoreUnusable: the copy cannot be opened, or it does not contain `expected_pair`.
     """
     for name, size in content.logs.items():
         with (directory / f"{name}{_LINK_SUFFIX}").open("rb") as live_log, (directory / name).open("wb") as log_copy:
@@ -97,15 +100,16 @@ def opened_copy(directory: Path, source: Path, content: CopyContent, mark: tuple
     # The manifest may have grown since the copy was made. Cut off the newer records.
     cut_manifest(directory / content.manifest, set(content.tables))
     (directory / _CURRENT).write_text(f"{content.manifest}\n")
-    # Link only the listed tables, not newer tables of the live database. Opening the copy may create a table with the
-    # same name as a newer table. If that name were a hard link, LevelDB would overwrite the live database's file.
+    # Link only the listed tables, not those that the live database has created since. Opening the copy makes LevelDB
+    # write new tables, which may get the same names as those. Writing through a hard link would damage the live file.
     for number in content.tables:
         os.link(source / f"{number:06}.ldb", directory / f"{number:06}.ldb")
     # Bypass `StateStore.open`, which repairs damage from a power loss. A copy needs no such repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)
     try:
-        copy = StateStore(engine, engine.handle, filtered=b"")  # without the in-memory Bloom filter
-        if copy.get(mark[0]) != mark[1]:
+        copy = StateStore(engine, engine.handle, filtered=b"")  # an empty prefix disables the Bloom filter
+        key, expected_value = expected_pair
+        if copy.get(key) != expected_value:
             raise StoreDamaged(directory, "the copy is from a different point in time", "the original is unaffected")
         yield copy
     finally:

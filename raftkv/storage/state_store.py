@@ -20,7 +20,8 @@ Assumptions about the file system: fsync makes a file's content and size durable
 rename is atomic; after a sync of the directory, its names are durable. ext4, XFS and Btrfs do this with their default
 options.
 
-Every value ends with a CRC32C of key and value. The CRC32C of a whole intact record is the constant `RESIDUE`.
+Every value ends with a CRC32C of key and value. If a record is intact, the CRC32C of its key and its whole value,
+including that checksum, is always `CRC_RESIDUE`.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from raftkv.storage._leveldb import leveldb
 from raftkv.storage.engine import AFTER_EVERY_KEY, Engine, EngineOptions, error_text, is_locked
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, CorruptRecord, StoreDamaged
 from raftkv.storage.key_filter import KeyFilter
-from raftkv.storage.keys import RESIDUE
+from raftkv.storage.keys import CRC_RESIDUE
 from raftkv.storage.leveldb_files import log_files, repair_manifest, repair_unsynced_tail
 from raftkv.storage.watermark import sync_directory
 
@@ -147,8 +148,9 @@ class StateStore:
         self._filter = KeyFilter(_keys(engine, filtered) if filtered else iter(()))
         self._may_have = self._filter.may_have
         self.path = engine.path
-        # `sync` must not run during `compact`, which can temporarily leave an empty log file before a newer log. After
-        # a crash, `open` would mistake the empty file for lost writes and discard the newer log, even if it was synced.
+        # This lock keeps `sync` from running during `compact`. For a while, `compact` can leave an empty log file that
+        # is followed by a newer log. After a crash, `open` would mistake the empty file for lost writes and discard the
+        # newer log. So no write in that newer log may be reported as durable.
         self._maintenance_lock = threading.Lock()
         self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
         self._open_view_count = 0  # open `StateView`s and `HeldTables`; `retire` waits for them
@@ -165,8 +167,8 @@ class StateStore:
         Args:
             path: the state's directory.
             create: create a new state if there is none.
-            filtered: a one-byte key prefix. Keys with this prefix are tracked in a Bloom filter, because they
-                are often looked up before they exist. An empty prefix disables the filter.
+            filtered: a one-byte prefix of the keys to track in a Bloom filter. Choose keys that are often
+                looked up before they exist. An empty prefix disables the filter.
             options: LevelDB's settings; `STATE_OPTIONS` by default.
         Raises:
             StoreMissing: there is no database, and `create` is false.
@@ -272,14 +274,14 @@ class StateStore:
             if not self._retired:
                 self._sync()
 
-    def compact(self, cuts: Sequence[bytes] = ()) -> None:
+    def compact(self, split_keys: Sequence[bytes] = ()) -> None:
         """Reclaim disk space. This blocks the calling thread and `sync`, but not reads and writes.
 
         Args:
-            cuts: ascending keys that divide the work into parts. `sync` and `close` can run between two parts. The
-                compaction writes a tombstone at `cut + bytes([0])` for each cut, so those keys must be unused.
+            split_keys: ascending keys that divide the work into parts. `sync` and `close` can run between two parts.
+                For each split key, the compaction deletes `split_key + bytes([0])`, so those keys must be unused.
         """
-        for start, stop in itertools.pairwise((b"", *cuts, AFTER_EVERY_KEY)):
+        for start, stop in itertools.pairwise((b"", *split_keys, AFTER_EVERY_KEY)):
             with self._maintenance_lock:
                 if self._retired:
                     return
@@ -287,7 +289,7 @@ class StateStore:
                 self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
 
     def retire(self) -> threading.Thread:
-        """Close and delete this state, which has been replaced, as soon as all of its views are closed.
+        """Close and delete this state as soon as all of its views are closed. This is for a state that was replaced.
 
         Do not use this object after the call. A `sync` or `compact` that another thread begins later does nothing.
 
@@ -336,7 +338,7 @@ class StateStore:
                 _sync_file(file)
             sync_directory(self.path)
         except OSError as error:
-            raise self._engine.poison(error, sync=True) from error
+            raise self._engine.poison(error, sync=True) from error  # the engine rejects all further writes
 
 
 def _sync_file(path: Path) -> None:
@@ -357,7 +359,7 @@ def _get(source: leveldb.DB | leveldb.Snapshot, path: Path, key: bytes) -> bytes
         raise CorruptRecord(path, key, error_text(error)) from error
     if value is None:
         return None
-    if crc32c(key + value) != RESIDUE:
+    if crc32c(key + value) != CRC_RESIDUE:
         raise CorruptRecord(path, key, "checksum does not match")
     return value[:-4]
 
@@ -414,7 +416,7 @@ def _verify_checksums(pairs: Iterator[tuple[bytes, bytes]], path: Path, start: b
     key = start
     try:
         for key, value in pairs:
-            if crc32c(key + value) != RESIDUE:
+            if crc32c(key + value) != CRC_RESIDUE:
                 raise CorruptRecord(path, key, "checksum does not match")
             yield key, value[:-4]
     except leveldb.Error as error:

@@ -1,10 +1,11 @@
 """Gives each *store* (a node's data directory) a random id, and detects when the directory has been copied.
 
 A copy lacks the original's later writes, so the two must not share an id.
-The *identity file* records its own birth (creation) time. It also records the birth time of the *watermark*, a file
-that is created together with the Raft log. A copied file gets a new birth time, which no program can change. If a
-file's birth time differs from the recorded time, the directory or its log must therefore be a copy. The store then gets
-a new id, and its old id is added to its *origins*, the list of its earlier ids.
+
+Copies are detected by birth (creation) times. A copied file gets a new birth time, and no program can set that time.
+The *identity file* records two birth times: its own, and that of the *watermark*, a file that is created together with
+the Raft log. If either file's birth time differs from the recorded time, the directory or its log is a copy. The store
+then gets a new id, and its old id is added to its *origins*, the list of its earlier ids.
 
 The identity file holds a JSON object:
 
@@ -13,8 +14,8 @@ The identity file holds a JSON object:
     "born"      two birth times in nanoseconds: first the identity file's, then the watermark's
 
 Birth times do not reveal that a whole disk was rolled back to a volume or VM snapshot. The other nodes detect that
-case, because they remember what the store acknowledged. On a file system without birth times, this module cannot detect
-copies.
+case, because they remember which log entries this store has acknowledged. On a file system without birth times, this
+module cannot detect copies.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def claim(data_dir: Path, watermark: Path, *, new: bool) -> ClaimedIdentity:
     Args:
         data_dir: the node's data directory. The caller must hold the log open, to lock out other processes.
         watermark: a file that is created with the log and never replaced.
-        new: the log has just been created, so an existing identity belongs to another log.
+        new: whether the log has just been created. If so, an existing identity file is outdated and is replaced.
     """
     path = data_dir / FILE_NAME
     saved_identity = None if new else _read(path)
@@ -76,7 +77,7 @@ def renew(data_dir: Path, watermark: Path, store: Store) -> Store:
 
 
 def _new_id() -> StoreId:
-    return secrets.randbits(63) | 1
+    return secrets.randbits(63) | 1  # never 0
 
 
 def _read(path: Path) -> tuple[Store, list[int]] | None:

@@ -5,7 +5,7 @@ of the cluster, and the disk may be failing or mounted read-only. This module th
 
 A data directory holds the Raft log, in `log`, and the state machine's database (the *state*), in `state-N`.
 
-Errors in a copy are reported with the path of the original; see `reading`.
+Errors in a copy are reported with the path of the original.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftkv.storage.errors import (
     StoreUnusable,
 )
 from raftkv.storage.keys import BadRecord, Identity
-from raftkv.storage.leveldb_files import find_torn_tail, repair_manifest
+from raftkv.storage.leveldb_files import find_torn_write, repair_manifest
 from raftkv.storage.log_opening import watermark_path
 from raftkv.storage.log_store import LOG_OPTIONS, LogStore
 from raftkv.storage.watermark import Watermark
@@ -44,14 +44,14 @@ _STATE_DIR_PATTERN = re.compile(r"state-(\d+)")  # does not match unfinished dir
 
 
 class Survivor:
-    """The data directory of a stopped node. No node can start on it during the `with surviving(path)` block."""
+    """The data directory of a stopped node. No node can start on it while `surviving` holds the lock."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._log_dir = path / "log"
 
     def written_s(self) -> float:
-        """Return the Unix time of the log's last write. Copying a directory may falsify this mtime."""
+        """Return the Unix time of the log's last write. This is an mtime, so it may be wrong in a copied directory."""
         # The *watermark* is a file beside the log that records the last synced write.
         files = [*self._log_dir.glob("*.log"), watermark_path(self._log_dir)]
         return max(file.stat().st_mtime for file in (self._log_dir, *files) if file.exists())
@@ -89,9 +89,10 @@ class Survivor:
             watermark = watermark_path(self._log_dir)
             if proven and watermark.exists():
                 shutil.copyfile(watermark, watermark_path(copy))
-            # Discarding a torn write is safe here, because `LogStore.open` checks the result against the watermark.
+            # Discarding a torn write is safe here: if the watermark was copied and shows that the write was
+            # acknowledged, `LogStore.open` rejects the log.
             repair_manifest(copy)
-            if torn_write := find_torn_tail(copy):
+            if torn_write := find_torn_write(copy):
                 torn_write.cut()
             identity = _read_identity(copy)
             if not proven:
@@ -154,7 +155,7 @@ def reading(copy: Path, original: Path) -> Iterator[None]:
     except StoreUnusable as error:
         if isinstance(error.__cause__, leveldb.IOError):  # writing the copy failed; this is not corruption
             raise OSError(f"{copy.parent}: cannot be written: {error_text(error.__cause__)}") from error
-        advice = error.way_out if isinstance(error, StoreFormatUnknown) else RECOVERY_ADVICE
+        advice = error.advice if isinstance(error, StoreFormatUnknown) else RECOVERY_ADVICE
         raise type(error)(Path(with_original_path(str(error.path))), with_original_path(error.fault), advice) from error
     except CorruptRecord as error:
         location = f"record {error.key!r}" if error.index is None else f"log entry {error.index}"
@@ -170,7 +171,8 @@ def _read_identity(log: Path) -> Identity:
     try:
         return keys.decode_identity(value)
     except BadRecord:
-        return Identity(0, 0, "")  # the record is damaged or has another format; `LogStore.open` will report which
+        # The record is damaged or has another format. Return a placeholder, and let `LogStore.open` report the problem.
+        return Identity(cluster_id=0, node_id=0, name="")
 
 
 def _copy_database(source: Path, target: Path) -> None:

@@ -8,8 +8,8 @@ The file has one slot for even batch numbers and one for odd numbers. The slots 
 own checksums, so a torn write damages only one slot.
 
 A slot is written after its batch is durable, so the watermark is never ahead of the log. The slot itself is not synced,
-because that would cost a second fdatasync per batch. Only a power loss can leave the watermark behind, by a few
-seconds. A loss of batches from those seconds goes undetected.
+because that would cost a second fdatasync per batch. So after a power loss, the watermark may lag behind the log by a
+few seconds. If the log also loses batches from those seconds, that loss goes undetected.
 
 The even slot is at offset 0, and the odd slot is at offset 4096. Each slot has this layout:
 
@@ -50,8 +50,8 @@ class Watermark:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         try:
             os.pwrite(descriptor, bytes(_FILE_BYTES), 0)
-            watermark = cls(path, descriptor, cluster_id, node_id, 0)
-            watermark._write(0)
+            watermark = cls(path, descriptor, cluster_id, node_id, batch=0)
+            watermark._write(batch=0)
             os.fsync(descriptor)
             sync_directory(path.parent)
         except BaseException:
@@ -77,7 +77,7 @@ class Watermark:
                     "neither of its two records is readable, so the log beside it cannot be verified as complete",
                     DAMAGED_STORE_ADVICE,
                 )
-            cluster, node, batch = max(slots, key=lambda slot: slot[2])
+            cluster, node, batch = max(slots, key=lambda slot: slot[2])  # the slot with the higher batch number
             if (cluster, node) != (cluster_id, node_id):
                 raise StoreForeign(
                     path,
