@@ -9,29 +9,29 @@ The leader waits up to `config.founding_ticks` for all members to respond, and t
 turns the responding members into voters and records their stores. Absent members become learners, to be promoted later.
 
 Founders prevent a cluster from being formed twice. A member that has lost its disk looks like a new member, so it may
-try to form the cluster again. To do so, it needs the vote of every founder. A founder that still has its disk refuses
-that vote, even if the founder has since been removed from the voters.
+try to form the cluster again. To do so, it needs the vote of every founder. But a founder that still has its disk
+refuses to vote for that member. This holds even for a founder that has since been removed from the voters.
 
 A cluster that started as a single node has only one founder and lacks this protection. If that node restarts with an
 empty disk, it forms a new cluster unless it is configured to join the existing one.
 
-*A special case of founding.* If only two of three members are present, only the first founder becomes a voter. (With
-two voters, losing either disk would leave no majority.) The other two members are later promoted together. Until then,
-an entry commits only when the voter and one learner have it (`ConfState.copies_needed`). Despite this second copy, the
-cluster cannot yet survive the loss of the only voter's disk.
+*A special case of founding.* Suppose that only two of three members are present. Making both of them voters would be
+fragile, because losing either disk would leave no majority. So only the first founder becomes a voter, and the other
+two members are later promoted together. Until then, an entry commits only when the voter and one learner have it
+(`ConfState.copies_needed`). Despite this second copy, the cluster cannot yet survive the loss of the only voter's disk.
 
 *Recording stores.* The leader proposes new store records in three cases:
 
-1. The cluster was formed by an older version and has no records. The leader waits until every member has reported its
-   store, which proves that all members support store records.
+1. The cluster was formed by an older version and has no records. The leader first waits until every member has reported
+   its store. Older versions report no store, so this proves that all members support store records.
 2. The leader was elected in a *reunion*: a unanimous election after the cluster was copied to new disks.
    See `raftkv.raft.stores`.
-3. The commit index has advanced by `config.record_entries` since the records were last updated. Each record includes
-   the store's last log index, which lets any later leader detect that the store has lost entries.
+3. The commit index has advanced by `config.record_entries` since the records were last updated.
+   Each record includes the store's last log index, which lets any later leader detect that the store has lost entries.
 
 *Promotion.* The learners listed in `ConfState.joining` become voters once they have caught up.
 
-In the code, `raft.now` is the current time in ticks, and `raft.term_start` is the index of this term's first entry.
+`raft.now` is the current time in ticks. `raft.term_start` is the index of this term's first entry.
 """
 
 from __future__ import annotations
@@ -51,8 +51,7 @@ if TYPE_CHECKING:
 def tick(raft: Raft) -> None:
     """Propose a conf change if one is needed. The leader calls this at each heartbeat."""
     conf = raft.conf
-    # `_promote_learners` needs the commit index as of the previous heartbeat.
-    previous_commit, raft.heartbeat_commit = raft.heartbeat_commit, raft.log.commit
+    previous_commit, raft.commit_at_last_heartbeat = raft.commit_at_last_heartbeat, raft.log.commit
     if raft.pending_conf_index > raft.log.applied or raft.log.commit < raft.term_start or raft.lead_transferee:
         # An earlier conf change is not applied yet, this term has committed nothing yet, or leadership is being
         # transferred. So no conf change can be proposed now.
@@ -60,16 +59,17 @@ def tick(raft: Raft) -> None:
     if conf.founders:
         _propose_founding(raft)
     elif conf.joint:
-        leave(raft)
-    # The cluster needs new store records if it has none, or after a reunion. If `_record_stores` proposes them,
-    # the other changes must wait.
-    elif (conf.stores and not raft.reunion) or not _record_stores(raft):
+        leave_joint_conf(raft)
+    else:
+        needs_store_records = not conf.stores or raft.reunion
+        if needs_store_records and _record_stores(raft):
+            return  # only one conf change may be pending, so the other changes must wait
         _promote_learners(raft, previous_commit)
         _refresh_store_records(raft)
 
 
-def leave(raft: Raft) -> None:
-    """Propose leaving the joint conf state, if `auto_leave` is set and a conf change is currently allowed."""
+def leave_joint_conf(raft: Raft) -> None:
+    """Propose leaving the joint conf state, if the leader is to do so (`auto_leave`) and a conf change is allowed."""
     if (
         raft.conf.auto_leave
         and raft.pending_conf_index <= raft.log.applied
@@ -106,8 +106,8 @@ def _propose_founding(raft: Raft) -> None:
 def _record_stores(raft: Raft) -> bool:
     """Propose store records for all voters, if the required stores are known. Return whether they were proposed.
 
-    Normally every member, including each learner, must be responsive and have reported its store. A reunion needs
-    only the voters.
+    Normally every member, including each learner, must be responsive and have reported its store. After a reunion,
+    only the voters must.
     """
     active_records = [stores.current_record(raft, member) for member in raft.conf.members() if _is_active(raft, member)]
     records_by_node: dict[NodeId, StoreRecord] = {
@@ -138,11 +138,11 @@ def _refresh_store_records(raft: Raft) -> None:
     membership.append(raft, ConfChange(stores=tuple(records)))
 
 
-def _promote_learners(raft: Raft, commit: int) -> None:
+def _promote_learners(raft: Raft, previous_commit: int) -> None:
     """Promote the joining learners that have caught up.
 
     Args:
-        commit: the commit index at the previous heartbeat. A learner must have reached this index.
+        previous_commit: the commit index at the previous heartbeat. A learner must have reached this index.
     """
     joining = raft.conf.joining
     caught_up_learners = [
@@ -150,12 +150,16 @@ def _promote_learners(raft: Raft, commit: int) -> None:
         for peer in joining
         if (progress := raft.progress.get(peer)) is not None
         and progress.state is ProgressState.REPLICATE
-        and progress.match >= max(commit, raft.term_start)
+        and progress.match >= max(previous_commit, raft.term_start)
         and _is_active(raft, peer)
         # Skip a learner whose store is unknown. Otherwise `membership.propose` would reject the whole change.
         and (not raft.conf.stores or stores.current_record(raft, peer))
     ]
-    if not caught_up_learners or (raft.conf.copies_needed and len(caught_up_learners) < min(2, len(joining))):
-        return  # go directly from one voter to three, because two voters cannot survive the loss of a disk
+    if not caught_up_learners:
+        return
+    if raft.conf.copies_needed and len(caught_up_learners) < min(2, len(joining)):
+        # The cluster has a single voter. Wait for a second learner, so that the cluster goes directly from one voter to
+        # three. Two voters could not survive the loss of a disk.
+        return
     with contextlib.suppress(ProposalRefused):  # the next heartbeat retries
         membership.propose(raft, ConfChange(tuple([(ConfChangeKind.ADD_VOTER, peer) for peer in caught_up_learners])))

@@ -45,7 +45,7 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
     Raises:
         InvalidConfChange: `conf` does not allow this change.
     """
-    if conf.founders:  # set only while the cluster is forming
+    if conf.founders:  # the members that must agree to form the cluster; empty once it is formed
         return _conf_after_founding(conf, change)
     if not change.changes:  # an empty change either replaces the store records or ends the joint conf state
         if change.stores:
@@ -88,14 +88,14 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
             joining.discard(node)
     if not voters:
         raise InvalidConfChange("no voter would be left")
-    # `copies_needed` makes a lone voter replicate each entry to learners before committing it. The requirement is
-    # dropped once there are several voters or no learners.
+    # A new cluster may start with a single voter. An entry then commits only when `copies_needed` nodes have it,
+    # counting learners. This requirement ends once there are several voters or no learners.
     copies_needed = conf.copies_needed if not joint and len(voters) == 1 and learners else 0
     return ConfState(
-        _sorted(voters),
-        conf.voters if joint else (),
-        _sorted(learners),
-        _sorted(learners_next),
+        voters=_sorted(voters),
+        outgoing=conf.voters if joint else (),
+        learners=_sorted(learners),
+        learners_next=_sorted(learners_next),
         auto_leave=joint,
         joining=_sorted(joining),
         stores=_stores_after(conf, change, voters.union(conf.voters) if joint else voters),
@@ -106,7 +106,8 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
 def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> tuple[StoreRecord, ...]:
     """Return the store records of `voters` after `change`.
 
-    A voter keeps its recorded store. To vote with a different store, the node must become a learner first.
+    The change cannot replace the recorded store of a voter. To vote with a different store, the node must become a
+    learner first.
     """
     if not conf.stores:
         return ()
@@ -140,8 +141,8 @@ def _conf_after_founding(conf: ConfState, change: ConfChange) -> ConfState:
     joining = _sorted(set(conf.voters) - set(voters))
     if not voters or tuple([record.node for record in change.stores]) != voters:
         raise InvalidConfChange("the founding change needs at least one voter, and a store record for each voter")
-    copies = quorum.quorum_size(len(conf.voters)) if len(voters) == 1 and joining else 0
-    return ConfState(voters, learners=joining, joining=joining, stores=change.stores, copies_needed=copies)
+    copies_needed = quorum.quorum_size(len(conf.voters)) if len(voters) == 1 and joining else 0
+    return ConfState(voters, learners=joining, joining=joining, stores=change.stores, copies_needed=copies_needed)
 
 
 def _sorted(nodes: set[NodeId]) -> tuple[NodeId, ...]:
@@ -158,13 +159,20 @@ class ConfHistory:
 
     def add(self, index: Index, conf: ConfState) -> None:
         """Record that `conf` takes effect at `index`."""
-        assert index > self._states[-1][0], f"conf change index {index} must exceed {self._states[-1][0]}"
+        assert index > self.latest_index, f"conf change index {index} must exceed {self.latest_index}"
         self._states.append((index, conf))
 
     @property
-    def last(self) -> tuple[Index, ConfState]:
-        """The newest (index, conf state) pair."""
-        return self._states[-1]
+    def latest_index(self) -> Index:
+        """The index at which the newest conf state took effect."""
+        index, _ = self._states[-1]
+        return index
+
+    @property
+    def latest_conf(self) -> ConfState:
+        """The newest conf state."""
+        _, conf = self._states[-1]
+        return conf
 
     def at(self, index: Index) -> ConfState:
         """Return the conf state in effect at `index`.
@@ -179,6 +187,7 @@ class ConfHistory:
 
     def compacted(self, index: Index) -> None:
         """Discard the conf states that are no longer needed after the log was compacted up to `index`."""
+        # The oldest conf state is obsolete if the second oldest took effect at or before `index`.
         while len(self._states) > 1 and self._states[1][0] <= index:
             del self._states[0]
 
@@ -197,7 +206,7 @@ def history_from(storage: LogReader, conf: ConfState, applied: Index) -> ConfHis
         entries = storage.entries(next_index, applied + 1, 1 << 20)  # 1 MiB at a time
         for entry in entries:
             if entry.kind is EntryKind.CONF_CHANGE:
-                new_conf = conf_after_entry(history.last[1], entry)
+                new_conf = conf_after_entry(history.latest_conf, entry)
                 if new_conf is not None:
                     history.add(entry.index, new_conf)
         next_index += len(entries)

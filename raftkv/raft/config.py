@@ -36,22 +36,22 @@ class RaftConfig:
     they have a live leader (Ongaro 6.2, 4.2.3)."""
 
     evidence_rank_ticks: int = 1
-    """The delay between successive voters' campaigns after a leader crash. A refused connection to the leader is
-    *evidence* of a crash. The voters then skip the election timeout and campaign in a fixed order, by *rank*.
-    The default is about the duration of one election on a local network."""
+    """The delay between one voter's campaign and the next voter's, after the leader has crashed. A refused connection
+    to the leader proves a crash. The voters then skip the election timeout and campaign one after another, in a fixed
+    order. The default is about the duration of one election on a local network."""
 
     evidence_random_ticks: int = 1
     """The maximum random jitter added to the delay from `evidence_rank_ticks`, so that two voters rarely campaign
-    simultaneously. If there is evidence of a crash, the first voter in the order gets no jitter."""
+    simultaneously. After a proven crash, the first voter in the order gets no jitter."""
 
     pre_vote_resend_ticks: int = 3
     """The interval at which a pre-candidate resends its pre-vote request. A voter may have withheld its pre-vote
     because it had not yet detected the leader's failure."""
 
     split_vote_ticks: int = 8
-    """The initial timeout of an undecided election, n. The candidate campaigns again after a random time in [n, 2n),
-    and n doubles with each attempt, up to `election_ticks`. The timeout starts short because a split vote elects
-    nobody, so waiting only prolongs the outage."""
+    """How soon a candidate retries an election that it has neither won nor lost. The candidate waits for a random time
+    in [n, 2n), where n starts at this value and doubles with each attempt, up to `election_ticks`. The first wait is
+    short because a split vote elects no leader, so waiting only prolongs the outage."""
 
     append_bytes_max: int = 1 << 20
     """Maximum size of the entries in one append; a single entry may exceed it. The default, 1 MiB as in etcd, is large
@@ -98,8 +98,9 @@ class RaftConfig:
     """How long the first leader of a new cluster waits for missing members before it forms the cluster without them."""
 
     record_entries: int = 10_000
-    """Each time this many entries have been committed, the leader records every voter's last log index in the
-    membership. A later leader uses these records to detect that entries have disappeared from a voter's log."""
+    """Each time this many entries have been committed, the leader writes a record of every voter's *store* (its data
+    directory) into the cluster's membership. The record holds the voter's last log index, so a later leader can detect
+    that entries have disappeared from the voter's log."""
 
     strict_conf_change: bool = True
     """Reject a conf change if the currently responsive voters would not form a majority after the change. A new node

@@ -81,9 +81,9 @@ from raftkv.raft.types import (
     Term,
 )
 
-COPY_TERMS = 1000
-"""A candidate on a copied data directory skips this many terms. The original node may have voted in later terms, and
-the copy must not vote in those terms again."""
+TERM_INCREMENT_FOR_COPY = 1000
+"""A candidate that runs on a copied data directory raises its term by this much instead of by 1. After the copy was
+made, the original node may have voted in further terms. The copy must not cast a second vote in any of them."""
 
 
 class Raft:
@@ -121,7 +121,7 @@ class Raft:
         self.leader: NodeId = 0  # the leader of this term; 0: unknown
         self.log = Log(storage, hard_state, applied, config.cache_bytes_max)
         self.conf_history = conf_changes.history_from(storage, conf, applied)
-        self.conf = self.conf_history.last[1]  # the newest conf state; `last` is (index, conf state)
+        self.conf = self.conf_history.latest_conf
 
         # Store tracking; see the `stores` module.
         self.store = store
@@ -133,29 +133,32 @@ class Raft:
         self.stores_needing_snapshot: set[StoreId] = set()  # these stores lack the cluster's initial conf state
         # Whether this node's disk was replaced, according to a peer. Such a node must not form a new cluster.
         self.is_disk_replaced = False
-        self.reunion = False  # whether this leader was elected unanimously, with votes from copied stores
+        # Whether this leader won a *reunion*: an election in which too few stores were on record for a majority,
+        # because the cluster was copied to new disks. Copies may vote in a reunion, but the vote must be unanimous.
+        self.reunion = False
 
         # Used in every role but leader.
         self.election_elapsed = 0  # ticks since the leader's last message or the start of the last campaign
         self.election_timeout = 0  # ticks; drawn at random
         self.candidacy = Candidacy()  # votes received and campaign scheduling
         self.learned_timeout = ElectionTimeout(self)  # adaptive timeout for detecting a failed leader
-        self.verified: Index = 0  # the last index known to match the current leader's log
+        self.verified_index: Index = 0  # the last index known to match the current leader's log
         self.wants_commit_notice = False  # whether to ask the leader to announce each commit immediately
 
         # Used only by a leader.
         self.progress: dict[NodeId, Progress] = {}  # replication state of each peer; empty in other roles
         self.term_start: Index = 0  # the index of the first entry of this term
-        self.token = 0  # the sequence number of the latest heartbeat round
+        self.token = 0  # the sequence number of the latest heartbeat round; the replies echo it
         self.leader_since = 0  # the tick at which this node became leader
-        self.heartbeat_commit: Index = 0  # the commit index at the last heartbeat
+        self.commit_at_last_heartbeat: Index = 0
         self.pending_conf_index: Index = 0  # no conf change may be appended until this entry is applied (C2)
         self.uncommitted: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each proposal
         self.uncommitted_bytes = 0  # their total size
         self.lead_transferee: NodeId = 0  # the target of the current leadership transfer; 0 if none
         self.append_due = False  # some follower may lack entries: send appends with the next Ready
         self.transfer_elapsed = 0  # ticks since the transfer began
-        self.thrifty = ThriftyReplication(self)  # sends entries to just a majority first, to save work
+        # *Thrifty* replication saves work: a new entry goes to a bare majority first, and to the other followers later.
+        self.thrifty = ThriftyReplication(self)
         self.heartbeat_elapsed = 0  # ticks since the last heartbeat was due
         self.heartbeat_due = False  # send heartbeats with the next Ready
 
@@ -182,19 +185,21 @@ class Raft:
     def accepts_proposals(self) -> bool:
         """Return whether a proposal is currently allowed.
 
-        Call this before each `propose`, because `propose` does not check whether the cluster is still being formed.
+        A new cluster is *being formed* until its first conf change, and must take no proposals until then. `propose`
+        does not check this condition, so call this method before each `propose`.
         """
         return (
             self.role is Role.LEADER
             and not self.lead_transferee
-            and not self.conf.founders  # `founders` is non-empty only while the cluster is being formed
+            and not self.conf.founders  # the members that are forming the cluster; empty once it is formed
             and self.uncommitted_bytes < self.config.uncommitted_bytes_max
         )
 
     def conf_at(self, index: Index) -> ConfState:
         """Return the conf state in effect at an applied index.
 
-        While a received snapshot is being installed, `conf` may be newer than the conf state at the last applied index.
+        For the last applied index, the result usually equals `self.conf`. The exception is while a received snapshot is
+        being installed: `self.conf` then already holds the snapshot's conf state.
 
         Raises:
             LookupError: `index` is compacted.
@@ -236,13 +241,13 @@ class Raft:
         if isinstance(message, InstallSnapshot) and self.role is not Role.LEADER:
             snapshot.on_install_snapshot(self, sender, message)
         elif isinstance(message, (Append, Heartbeat, InstallSnapshot)):
-            self.send(sender, AppendReply(self.term, 0, True))  # a rejection that only conveys the term
+            self.send(sender, AppendReply(self.term, index=0, rejected=True))  # a rejection that only conveys the term
         elif isinstance(message, (PreVoteReply, VoteReply)):
             election.learn_commit(self, message)
         elif isinstance(message, Vote):
-            self.send(sender, VoteReply(self.term, False))
+            self.send(sender, VoteReply(self.term, granted=False))
         elif isinstance(message, PreVote):
-            self.send(sender, PreVoteReply(self.term, False))
+            self.send(sender, PreVoteReply(self.term, granted=False))
 
     def _step_newer(self, sender: NodeId, message: Message) -> bool:
         """Adopt the newer term of `message` where required (Ongaro 3.3). Return whether to process the message."""
@@ -371,7 +376,7 @@ class Raft:
         Does nothing if this node is not the leader.
         """
         if self.role is Role.LEADER:
-            self.thrifty.require(peer)
+            self.thrifty.include_in_next_append(peer)
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to the voter `target` once `target` has the whole log.
@@ -412,18 +417,18 @@ class Raft:
         if self.role is Role.LEADER:
             transfer.hand_over(self, reason)  # step down, and ask another voter to campaign
         elif self.role is not Role.FOLLOWER:
-            self.become_follower(self.term, 0, reason)
+            self.become_follower(self.term, leader=0, why=reason)
 
     def may_be_member(self, node: NodeId) -> bool:
         """Return whether `node` is a member, or is added by a change in the log that is not applied yet.
 
-        A node that has lost its disk may not know the real members. So always return True if this node knows no
-        members, or believes that the cluster is still being formed.
+        The result is always True if this node knows no members, or believes that the cluster is still being formed.
+        In both cases, this node may have lost its disk, and with it the real list of members.
         """
         return membership.may_be_member(self, node)
 
     def expected_store(self, peer: NodeId) -> tuple[StoreId, Index]:
-        """Return the store id on record for `peer` and the index that its log must reach, or (0, 0) if unknown."""
+        """Return the store id on record for `peer`, and the minimum last index of its log. Return (0, 0) if unknown."""
         return stores.expected_store(self, peer)
 
     def leader_unreachable(self, leader: NodeId) -> None:
@@ -458,11 +463,12 @@ class Raft:
     def set_wants_commit_notice(self, wanted: bool) -> None:
         """Set whether the leader should announce each commit immediately. Enable this while a local client waits.
 
-        Each heartbeat reply carries the flag. Enabling the flag sends an extra reply, because the leader's commit index
-        may already have advanced.
+        Each heartbeat reply carries the flag to the leader. When the flag is turned on, a follower also sends an extra
+        reply at once, because the client may be waiting for an entry that the leader has already committed.
         """
         if wanted and not self.wants_commit_notice and self.role is Role.FOLLOWER and self.leader:
-            self.send(self.leader, HeartbeatReply(self.term, 0, True))  # round 0 marks an unsolicited reply
+            # No heartbeat round has the token 0, so the leader can tell that this reply is unsolicited.
+            self.send(self.leader, HeartbeatReply(self.term, token=0, wants_commit_notice=True))
         self.wants_commit_notice = wanted
 
     def request_heartbeat(self) -> None:
@@ -484,7 +490,7 @@ class Raft:
         """Record that the state machine has applied all entries up to `index`."""
         self.log.applied_to(index)
         if self.conf.auto_leave and self.role is Role.LEADER:
-            automatic_changes.leave(self)  # leave the joint conf state
+            automatic_changes.leave_joint_conf(self)
         if self.candidacy.postponed_reason:  # set while a campaign waits for entries to be applied
             election.resume_campaign(self)
 
@@ -539,14 +545,14 @@ class Raft:
         """Send a message once this node's current state and log are durable."""
         self.ready_builder.messages_when_durable.append((to, message))
 
-    def event(self, kind: str, *, by: NodeId = 0, detail: str = "") -> None:
-        """Report an event for the driver to log. `by` is the other node involved, if any."""
+    def event(self, kind: str, *, peer: NodeId = 0, detail: str = "") -> None:
+        """Report an event for the driver to log. `peer` is the other node involved, if any."""
         assert kind in EVENT_KINDS, kind
-        self.ready_builder.events.append(RaftEvent(kind, self.term, self.leader, by, detail))
+        self.ready_builder.events.append(RaftEvent(kind, self.term, self.leader, peer, detail))
 
-    def report_ignored(self, sender: NodeId, fault: str) -> None:
+    def report_ignored(self, sender: NodeId, reason: str) -> None:
         """Report a message that is ignored because its content is invalid."""
-        self.event("message_ignored", by=sender, detail=fault)
+        self.event("message_ignored", peer=sender, detail=reason)
 
     # Changes of role.
 
@@ -567,13 +573,13 @@ class Raft:
         """
         assert term >= self.term, f"the term must not decrease from {self.term} to {term}"  # R11
         old_role = self.role
-        # `evidence` means that the previous leader is known to be dead. Waiting for that leader is pointless, so a
-        # failed campaign is retried soon.
-        campaign_again = self.candidacy.evidence and not leader and old_role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
+        was_campaigning = old_role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
+        # If the previous leader is known to be dead, waiting for it is pointless. So a failed campaign is retried soon.
+        campaign_again = self.candidacy.leader_is_dead and not leader and was_campaigning
         if term > self.term:
             self.term = term
             self.vote = 0  # only a new term clears the vote (R12)
-            self.verified = 0
+            self.verified_index = 0
         self.role = Role.FOLLOWER
         self.set_leader(leader)
         if old_role is Role.LEADER:
@@ -607,9 +613,9 @@ class Raft:
     def become_candidate(self) -> None:
         """Start an election in the next term, and vote for this node."""
         assert self.role is not Role.LEADER
-        self.term += 1 if self.on_record else COPY_TERMS
+        self.term += 1 if self.on_record else TERM_INCREMENT_FOR_COPY
         self.vote = self.node_id
-        self.verified = 0
+        self.verified_index = 0
         self.role = Role.CANDIDATE
         self.set_leader(0)
         self.candidacy.votes.clear()
@@ -631,7 +637,7 @@ class Raft:
         self.lead_transferee = 0
         self.progress = {}
         self.leader_since = self.now
-        self.heartbeat_commit = log.commit
+        self.commit_at_last_heartbeat = log.commit
         membership.sync_progress(self)
         # Only one conf change may be pending (C2), and the inherited log may already contain one. Instead of searching
         # the log, allow no new conf change until all inherited entries are applied.
@@ -639,8 +645,8 @@ class Raft:
         self.term_start = log.last + 1
         self.thrifty.reset()
         self.event("became_leader")
-        # Append an empty entry. Earlier entries can commit only through an entry of this term (Ongaro 3.6.2), and until
-        # then the leader does not know the commit index (Ongaro 6.4).
+        # Append an empty entry. Inherited entries commit only together with an entry of this term (Ongaro 3.6.2). Until
+        # such an entry is committed, the leader does not know the true commit index (Ongaro 6.4).
         self.append_as_leader([Entry(self.term_start, self.term, EntryKind.NORMAL, b"")])
 
     def _reset_election_timer(self) -> None:

@@ -64,8 +64,10 @@ def conf_change(value: ConfChange) -> str:
     `+` adds a voter, `~` adds a learner, and `-` removes a node. `>` adds a learner that will be promoted when it
     catches up.
 
-    Two changes list no nodes. `record stores` records the ids of the voters' data directories, and `leave` ends joint
-    consensus.
+    A change that lists no nodes is formatted as one of:
+
+    - `record stores`, if the change records the ids of the voters' data directories (their *stores*);
+    - `leave`, if the change ends joint consensus.
     """
     changes = " ".join(f"{_KIND_SIGN[kind]}{node}" for kind, node in value.changes)
     return changes or ("record stores" if value.stores else "leave")
@@ -111,7 +113,7 @@ def message(value: Message) -> str:
             details = f"rejected {value.index} hint={value.hint_term}/{value.hint_index}"
         case AppendReply():
             details = f"accepted {value.index}"
-        case Heartbeat():
+        case Heartbeat():  # `token` is the sequence number of the heartbeat round; 0 if no reply is expected
             details = f"commit={value.commit}" + (f" token={value.token}" if value.token else "")
         case HeartbeatReply():
             details = f"token={value.token}"
@@ -133,7 +135,7 @@ def message(value: Message) -> str:
 
 
 def event(value: RaftEvent) -> str:
-    """Format an event. `by` is the other node involved."""
+    """Format an event, for example `vote_granted by=2`. The number after `by=` is the other node involved."""
     parts = [value.kind]
     if value.kind in ("leader_changed", "leader_doubted"):
         parts.append(f"leader={value.leader or 'none'}")

@@ -24,16 +24,16 @@ if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 STALL_FACTOR = 3
-"""A disk has stalled when a write has lasted `max(STALL_FACTOR * average latency, disk_stall_ticks)`."""
+"""A disk has stalled when a write has lasted `max(STALL_FACTOR * average latency, config.disk_stall_ticks)`."""
 FIRST_WRITE_FACTOR = 10
-"""The first write has no average to compare with. It counts as stalled after this many times `disk_stall_ticks`."""
-BETTER_FACTOR = 3
-"""A voter's disk is clearly faster once the leader's current write has lasted `BETTER_FACTOR * voter's latency`."""
+"""The first write has no average to compare with. It has stalled after `FIRST_WRITE_FACTOR * disk_stall_ticks`."""
+FASTER_DISK_FACTOR = 3
+"""A voter's disk is clearly faster if the leader's current write has lasted this many times the voter's latency."""
 RISE_SMOOTHING, FALL_SMOOTHING = 2, 8
 """Smoothing of the moving average. A sample above the average has weight 1/RISE_SMOOTHING, and any other sample has
 weight 1/FALL_SMOOTHING. The average must rise quickly. Otherwise a node with a newly slow disk would still look fast,
 and might become leader."""
-VOTE_WRITES = 3
+VOTE_LATENCY_FACTOR = 3
 """The time allowed for a vote, as a multiple of the write latency. One write latency is not enough: the vote may be
 queued behind another write, and the reply also takes time."""
 PEER_TICKS_MAX = 10_000
@@ -43,26 +43,26 @@ PEER_TICKS_MAX = 10_000
 class DiskLatencies:
     """The disk write latencies of this node and its peers, in ticks."""
 
-    __slots__ = ("_average_ticks", "_busy_ticks", "_oldest_write", "_peer_ticks", "_raft")
+    __slots__ = ("_average_ticks", "_busy_ticks", "_oldest_write_number", "_peer_ticks", "_raft")
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
         self._average_ticks: float | None = None  # moving average of this node's write times
         self._peer_ticks: dict[NodeId, int] = {}  # the write times that the other nodes have reported
-        self._oldest_write = 0  # sequence number of the write in progress at the last tick; 0 if none
+        self._oldest_write_number = 0  # sequence number of the write in progress at the last tick; 0 if none
         self._busy_ticks = 0  # duration of the current write so far
 
     # This node's disk.
 
     def tick(self) -> None:
         """Advance by one tick and check whether the disk is making progress."""
-        write = self._raft.log.oldest_write
-        if write and write == self._oldest_write:
+        write_number = self._raft.log.oldest_write_number
+        if write_number and write_number == self._oldest_write_number:
             self._busy_ticks += 1
             if self._busy_ticks == self._stall_limit:
                 self._raft.event("disk_stalled", detail=f"nothing written for {self._busy_ticks} ticks")
         else:
-            self._oldest_write = write
+            self._oldest_write_number = write_number
             self._busy_ticks = 0
 
     def write_done(self) -> None:
@@ -110,14 +110,14 @@ class DiskLatencies:
             peer
             for peer, progress in raft.progress.items()
             if peer in raft.conf.voters
-            and progress.on_record  # the voter still has its data directory, so its vote counts
+            and progress.on_record  # the voter still uses the data directory that the membership records for it
             and progress.state is ProgressState.REPLICATE
             and progress.match > raft.log.stable  # the voter has persisted more entries than the leader
-            and BETTER_FACTOR * self._peer_ticks.get(peer, 0) <= busy_ticks
+            and FASTER_DISK_FACTOR * self._peer_ticks.get(peer, 0) <= busy_ticks
         ]
 
     @property
-    def vote_ticks(self) -> int:
+    def ticks_to_persist_votes(self) -> int:
         """How long a majority may need to persist its votes. Unknown latencies are assumed to equal this node's."""
         own_ticks = self.write_ticks
         if not own_ticks and not self._peer_ticks:
@@ -126,4 +126,4 @@ class DiskLatencies:
         latencies = sorted(
             [own_ticks if voter == self._raft.node_id else self._peer_ticks.get(voter, own_ticks) for voter in voters]
         )
-        return VOTE_WRITES * latencies[quorum_size(len(voters)) - 1] if latencies else 0
+        return VOTE_LATENCY_FACTOR * latencies[quorum_size(len(voters)) - 1] if latencies else 0

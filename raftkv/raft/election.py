@@ -8,14 +8,15 @@
     (PRE_)CANDIDATE  FOLLOWER       the voters refuse, or the node hears from a leader
     LEADER           FOLLOWER       the node sees a later term, hears from no quorum, has a stalled disk, or is removed
 
-*Evidence* is proof that the leader's process is dead, such as a refused connection. Voters with evidence do not wait
-for the election timeout. They campaign one after another, and a voter's position in that order is its *rank*.
+A refused connection, for example, proves that the leader's process is dead. Voters with such proof do not wait for the
+election timeout. They campaign one after another, and a voter's position in that order is its *rank*.
 
 A vote counts only once it is durable. This also applies to a candidate's vote for itself.
 
-A *store* is a node's data directory, identified by a random id. A store is *on record* if the conf state lists its id.
-Normally, only votes from these stores count. A copy of a store gets a new id. Its vote counts only if all voters vote
-for the same candidate. Such an election is a *reunion* (see the `stores` module).
+A *store* is a node's data directory, identified by a random id. A store is *on record* if the conf state (the cluster's
+membership) lists its id. Normally, only votes from stores on record count. A copy of a store gets a new id, so the copy
+is not on record. A vote from a copy counts only in a *reunion*: an election in which all voters vote for the same
+candidate (see the `stores` module).
 
 See: Ongaro 3.4, 3.6.1, 3.10, 6.2, 9.6.
 """
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 # Why a node campaigns, as reported in events.
 TIMEOUT = "timeout"  # the election timeout expired
-EVIDENCE = "evidence"  # the leader's process is known to be dead
+LEADER_DEAD = "evidence"  # the leader's process is known to be dead
 TRANSFER = "transfer"  # the leader sent `TimeoutNow`
 REQUESTED = "requested"  # `Raft.campaign` was called
 
@@ -55,8 +56,8 @@ class Candidacy:
     __slots__ = (
         "attempts",
         "campaign_delay",
-        "evidence",
         "ignored_pre_votes",
+        "leader_is_dead",
         "postponed_last_index",
         "postponed_reason",
         "pre_vote_retry_ticks",
@@ -69,15 +70,15 @@ class Candidacy:
     def __init__(self) -> None:
         self.votes: dict[NodeId, bool] = {}  # replies in the current campaign; empty unless (pre-)candidate
         self.stores: dict[NodeId, Store] = {}  # the store of each voter that replied
-        self.reason = ""  # why the current campaign started: TIMEOUT, EVIDENCE, TRANSFER or REQUESTED
-        # The conf state that an uncommitted conf change in our log would produce. Other nodes may know that the change
-        # is committed, so we must also win a majority under this conf state (see `stores.uncommitted_conf`).
+        self.reason = ""  # why the current campaign started: TIMEOUT, LEADER_DEAD, TRANSFER or REQUESTED
+        # If our log has an uncommitted conf change that records a new store, this is the resulting conf state. Other
+        # nodes may already know that the change is committed, so we must win a majority under this conf state too.
         self.uncommitted_conf: ConfState | None = None
         self.attempts = 0  # elections started since a leader was last known
-        self.evidence = False  # whether the last leader is known to be dead; if so, failed campaigns retry quickly
+        self.leader_is_dead = False  # whether the last leader is proven dead; if so, failed campaigns retry quickly
         self.campaign_delay = -1  # ticks until a scheduled campaign; -1: none is scheduled
         self.pre_vote_retry_ticks = 0  # ticks until pre-votes are requested again
-        # The `reason` of a campaign that waits for committed conf changes to be applied, or "".
+        # A campaign is postponed until all committed conf changes are applied. This is its `reason`, or "" if none.
         self.postponed_reason = ""
         self.postponed_last_index: Index = 0  # the last log index when that campaign was postponed
         self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}  # the latest request from each sender
@@ -91,7 +92,7 @@ class Candidacy:
         """Reset the state, after finding a leader or voting for another candidate."""
         self.votes.clear()
         self.attempts = 0
-        self.evidence = False
+        self.leader_is_dead = False
         self.campaign_delay = -1
         self.postponed_reason = ""
         self.ignored_pre_votes.clear()
@@ -101,9 +102,9 @@ def promotable(raft: Raft) -> bool:
     """Return whether this node may become leader."""
     return (
         raft.conf.is_voter(raft.node_id)
-        and raft.log.install is None  # no received snapshot waits to be installed
-        # A node whose disk was replaced must not form a second cluster. `founders` lists the members that are forming
-        # a new cluster, and is empty afterwards.
+        and raft.log.snapshot_to_install is None
+        # `founders` is non-empty only while a new cluster is being formed. If this node's disk was replaced, the
+        # cluster exists already, and this node must not form a second one.
         and not (raft.is_disk_replaced and raft.conf.founders)
         # This node's store must be on record, or be a copy of the store on record.
         and (raft.on_record or stores.is_recorded_or_copy(raft, raft.node_id, raft.store))
@@ -115,7 +116,7 @@ def campaign(raft: Raft, reason: str) -> None:
 
     Args:
         raft: the campaigning node.
-        reason: TIMEOUT, EVIDENCE, TRANSFER or REQUESTED.
+        reason: TIMEOUT, LEADER_DEAD, TRANSFER or REQUESTED.
     """
     if raft.role is Role.LEADER or not promotable(raft) or raft.disk_stalled:
         return
@@ -128,14 +129,14 @@ def campaign(raft: Raft, reason: str) -> None:
     raft.candidacy.postponed_reason = ""
     raft.candidacy.reason = reason
     raft.candidacy.uncommitted_conf = stores.uncommitted_conf(raft)
-    # A node with a copied store can only win unanimously. It holds a pre-vote even if pre-votes are disabled.
+    # A node with a copied store needs every vote to win. So it asks for pre-votes first, even if they are disabled.
     if reason == TRANSFER or (raft.on_record and not raft.config.pre_vote):
         _start_election(raft)
         return
     raft.become_pre_candidate()
     raft.event("pre_campaign", detail=reason)
     raft.candidacy.pre_vote_retry_ticks = raft.config.pre_vote_resend_ticks
-    raft.candidacy.record_vote(raft.node_id, raft.store, True)
+    raft.candidacy.record_vote(raft.node_id, raft.store, granted=True)
     if not _decide_pre_vote(raft):
         _request_pre_votes(raft)
 
@@ -144,8 +145,8 @@ def resume_campaign(raft: Raft) -> None:
     """Retry a postponed campaign after more entries have been applied."""
     candidacy = raft.candidacy
     if candidacy.postponed_reason == TRANSFER and candidacy.postponed_last_index != raft.log.last:
-        # A leader appends nothing during a transfer. Our log has changed, so the transfer must have been aborted (see
-        # `on_timeout_now`).
+        # Our log has changed since the campaign was postponed. A leader appends nothing during a transfer, so the
+        # leader must have aborted the transfer (see `on_timeout_now`).
         candidacy.postponed_reason = ""
     else:
         campaign(raft, candidacy.postponed_reason)
@@ -170,7 +171,7 @@ def _decide_pre_vote(raft: Raft) -> bool:
         _start_election(raft)
         return True
     if result is VoteResult.LOST:
-        raft.become_follower(raft.term, 0, "pre-vote refused")
+        raft.become_follower(raft.term, leader=0, why="pre-vote refused")
     return False
 
 
@@ -184,14 +185,14 @@ def _start_election(raft: Raft) -> None:
     raft.election_timeout = raft.random.randrange(base_ticks, 2 * base_ticks)
     raft.candidacy.attempts += 1
     raft.event("campaign", detail=raft.candidacy.reason)
-    request = Vote(raft.term, raft.log.last, raft.log.last_term, raft.candidacy.reason == TRANSFER)
+    request = Vote(raft.term, raft.log.last, raft.log.last_term, transfer=raft.candidacy.reason == TRANSFER)
     for voter in _other_voters(raft):
         raft.send(voter, request)
 
 
 def own_vote_durable(raft: Raft) -> None:
     """Count our vote for ourselves, now that the term and the vote are on disk."""
-    raft.candidacy.record_vote(raft.node_id, raft.store, True)
+    raft.candidacy.record_vote(raft.node_id, raft.store, granted=True)
     _decide_vote(raft)
 
 
@@ -202,7 +203,7 @@ def _decide_vote(raft: Raft) -> None:
         raft.reunion = reunion
         raft.become_leader()
     elif result is VoteResult.LOST:
-        raft.become_follower(raft.term, 0, "election lost")
+        raft.become_follower(raft.term, leader=0, why="election lost")
 
 
 def schedule_retry(raft: Raft) -> None:
@@ -217,20 +218,20 @@ def has_live_leader(raft: Raft) -> bool:
         and raft.leader != 0
         and (
             raft.role is Role.LEADER
-            # `learned_timeout` adapts to the gaps between the leader's messages. It is 0 until they are measured.
+            # The learned timeout adapts to the gaps between the leader's messages. It is 0 until the gaps are measured.
             or raft.election_elapsed < (raft.learned_timeout.ticks or raft.config.election_ticks)
         )
     )
 
 
 def _report_suspected_leader(raft: Raft, sender: NodeId) -> None:
-    """Emit an event that `sender` suspects our leader, so that the server can probe whether the leader is alive."""
+    """Report that `sender` believes our leader has failed. The server then probes whether the leader is alive."""
     if raft.leader == raft.node_id:
         return
     previous_request = raft.candidacy.ignored_pre_votes.get(sender)
     # Rate-limit the events.
     if previous_request is None or raft.now - previous_request.tick >= raft.config.heartbeat_ticks:
-        raft.event("leader_doubted", by=sender)
+        raft.event("leader_doubted", peer=sender)
 
 
 def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
@@ -245,20 +246,21 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
         candidacy = raft.candidacy
         if not stores.is_on_record(raft, sender, raft.sender_store):
-            pass  # the sender's store is not on record, so it can only win unanimously; do not wait for it
+            pass  # such a sender needs every vote to win, so do not delay our own campaign for it
         elif candidacy.campaign_delay >= 0:
             # The sender's log is at least as up to date as ours. Let its election finish first, because our campaign
             # would split the vote.
             candidacy.campaign_delay = max(candidacy.campaign_delay, raft.config.pre_vote_resend_ticks)
         elif raft.role is Role.PRE_CANDIDATE and _rank(raft, sender) < _rank(raft, raft.node_id):
             # Both nodes could win, so they would split the vote. The node with the lower rank campaigns first.
-            raft.become_follower(raft.term, 0, f"{sender} goes first")
+            raft.become_follower(raft.term, leader=0, why=f"{sender} goes first")
             schedule_retry(raft)
-        raft.send(sender, PreVoteReply(message.term, True, disk_ticks=raft.disk_latencies.write_ticks))
+        raft.send(sender, PreVoteReply(message.term, granted=True, disk_ticks=raft.disk_latencies.write_ticks))
     else:
         # The rejection carries our term, so that a candidate in an earlier term adopts it. Otherwise the candidate
         # would be rejected forever (etcd #8243).
-        raft.send(sender, PreVoteReply(raft.term, False, *_commit_and_term(raft)))
+        commit, commit_term = _commit_and_term(raft)
+        raft.send(sender, PreVoteReply(raft.term, granted=False, commit=commit, commit_term=commit_term))
 
 
 def _commit_and_term(raft: Raft) -> tuple[Index, Term]:
@@ -304,19 +306,20 @@ def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
     can_vote = raft.vote == sender or (raft.vote == 0 and raft.leader == 0)
     if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
         if raft.role is not Role.FOLLOWER:
-            raft.become_follower(raft.term, 0, f"votes for {sender}")
+            raft.become_follower(raft.term, leader=0, why=f"votes for {sender}")
         assert raft.vote in (0, sender)  # R12 in docs/invariants.md: one vote per term
         raft.vote = sender
         raft.election_elapsed = 0
         raft.candidacy.clear()
-        raft.event("vote_granted", by=sender)
-        raft.send(sender, VoteReply(raft.term, True))
+        raft.event("vote_granted", peer=sender)
+        raft.send(sender, VoteReply(raft.term, granted=True))
     else:
         if raft.candidacy.campaign_delay >= 0:
-            # The other voters may elect the sender, so let its election finish first. A campaign of ours would raise
-            # the term and depose the winner, and we would still lose.
+            # We reject the sender, but the other voters may still elect it. So delay our own campaign. Campaigning now
+            # would raise the term and depose the winner, without getting us elected.
             raft.candidacy.campaign_delay = max(raft.candidacy.campaign_delay, raft.config.pre_vote_resend_ticks)
-        raft.send(sender, VoteReply(raft.term, False, *_commit_and_term(raft)))
+        commit, commit_term = _commit_and_term(raft)
+        raft.send(sender, VoteReply(raft.term, granted=False, commit=commit, commit_term=commit_term))
 
 
 def on_vote_reply(raft: Raft, sender: NodeId, message: VoteReply) -> None:
@@ -331,9 +334,10 @@ def on_vote_reply(raft: Raft, sender: NodeId, message: VoteReply) -> None:
 
 def on_timeout_now(raft: Raft, sender: NodeId, message: TimeoutNow) -> None:
     """Campaign immediately because the leader is transferring leadership to this node. Ignore a stale message."""
-    # A stale message must not depose a leader that has aborted the transfer (raft-rs #234). A leader appends an empty
-    # entry when it aborts. If we have that entry, our log no longer ends at `last_index`. If we lack it, the other
-    # voters' logs are ahead of ours, and we cannot win.
+    # A stale message must not depose a leader that has aborted the transfer (raft-rs #234). To prevent that, the leader
+    # appends an empty entry when it aborts:
+    # - If we have that entry, our log no longer ends at `last_index`, so the check below fails.
+    # - If we lack that entry, we campaign. But the voters that have the entry refuse us, so we cannot win.
     if raft.role is Role.FOLLOWER and sender == raft.leader and message.last_index == raft.log.last:
         campaign(raft, TRANSFER)
 
@@ -342,7 +346,7 @@ def leader_unreachable(raft: Raft, leader: NodeId) -> None:
     """Start replacing `leader`, whose process is known to be dead."""
     if leader == 0 or leader != raft.leader or raft.role is Role.LEADER:
         return
-    raft.candidacy.evidence = True
+    raft.candidacy.leader_is_dead = True
     _abandon_leader(raft, leader)
 
 
@@ -366,8 +370,8 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
     config = raft.config
     rank = _rank(raft, raft.node_id, lost_leader)
     delay = rank * config.evidence_rank_ticks + raft.random.randint(0, config.evidence_random_ticks)
-    if rank == 0 and raft.candidacy.evidence:
-        delay = 0  # jitter would only shorten the lead of rank 0 over rank 1
+    if rank == 0 and raft.candidacy.leader_is_dead:
+        delay = 0  # jitter would only move the first voter's campaign closer to the second voter's
     if delay:
         raft.candidacy.campaign_delay = delay
     else:
@@ -377,7 +381,7 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
 
 def _campaign_reason(raft: Raft) -> str:
     """Return the reason to report for a campaign that this node starts on its own."""
-    return EVIDENCE if raft.candidacy.evidence else TIMEOUT
+    return LEADER_DEAD if raft.candidacy.leader_is_dead else TIMEOUT
 
 
 def _rank(raft: Raft, node: NodeId, lost_leader: NodeId = 0) -> int:
@@ -408,10 +412,10 @@ def tick(raft: Raft) -> None:
             return
         raft.set_leader(0)
     elif raft.ready_builder.durable_vote == (raft.term, raft.vote):
-        # Vote requests are sent only once our term and vote are durable, so the timer starts only then.
+        # Our term and vote are on disk. Vote requests cannot be sent before that, so the timer runs only from then on.
         raft.election_elapsed += 1
         if raft.role is not Role.PRE_CANDIDATE:
-            timeout += raft.disk_latencies.vote_ticks  # voters must write their votes before they answer
+            timeout += raft.disk_latencies.ticks_to_persist_votes  # voters must write their votes before they answer
     if candidacy.campaign_delay > 0:
         candidacy.campaign_delay -= 1
         if candidacy.campaign_delay == 0:
@@ -419,8 +423,8 @@ def tick(raft: Raft) -> None:
             campaign(raft, _campaign_reason(raft))
             return
     if raft.conf.voters == (raft.node_id,) and not raft.conf.joint:
-        # A sole voter normally campaigns immediately. A sole founder waits for possible peers to connect, because it
-        # may have lost its disk and really belong to a larger cluster.
+        # A sole voter normally campaigns immediately. But if it is about to form a new cluster, it first waits for any
+        # peers to connect. The node may have lost its disk, and really belong to a larger cluster.
         timeout = raft.config.election_ticks if raft.conf.founders else 1
     if raft.election_elapsed >= timeout:
         raft.election_elapsed = 0

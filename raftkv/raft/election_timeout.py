@@ -5,16 +5,16 @@ longest *silence* (gap between two messages from its leader), and suspects a fai
 Three adjustments apply:
 
 - The timeout is at least `HEARTBEATS_MISSED_MIN` heartbeat intervals.
-- A leader with long pauses occasionally has much longer pauses. So the part of a silence above the minimum timeout
-  counts twice. With a minimum of 15 ticks, a silence of 20 ticks counts as 15 + 2 * 5 = 25.
+- If a leader has paused for long, it may later pause for much longer. So the part of a silence that exceeds the minimum
+  timeout counts twice. For example, if the minimum is 15 ticks, a silence of 20 ticks counts as 15 + 2 * 5 = 25.
 - The learned timeout never exceeds `TIMEOUTS_MAX` times the ordinary election timeout, `election_ticks`.
 
 The follower measures in consecutive periods, each twice as long as the last: 1 s, 2 s, 4 s, up to about 4 minutes. Long
 periods are needed to catch rare delays. During the first period, the follower uses the ordinary election timeout. Only
 the current and the previous period count, so a one-off pause is eventually forgotten.
 
-A false suspicion does little harm, because voters that are still in contact with the leader ignore pre-votes. If the
-suspected leader turns out to be alive, its silence is recorded and can lengthen the timeout.
+A false suspicion does little harm. The follower asks for pre-votes, but voters that still hear from the leader ignore
+the request. If the suspected leader turns out to be alive, its silence is recorded and can lengthen the timeout.
 """
 
 from __future__ import annotations

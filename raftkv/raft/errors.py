@@ -73,4 +73,4 @@ class ConfChangePending(ProposalRefused):
 
 
 class InvalidConfChange(ProposalRefused):
-    """The current membership does not allow the change, or the change would leave no responsive majority."""
+    """The current membership does not allow the change, or too few voters would be responsive after the change."""

@@ -21,12 +21,12 @@ def tick(raft: Raft) -> None:
     config = raft.config
     faster_voters = raft.disk_latencies.voters_with_better_disk()
     if faster_voters:
-        # A leader with a stalled disk keeps committing as long as its followers alone form a majority. But the cluster
-        # would hang as soon as a commit also needed the leader's disk (hashicorp/raft #503).
-        transfer.hand_over(raft, "disk stalled", faster_voters)
+        # This leader's disk has stalled. Entries still commit while the followers alone form a majority. But the
+        # cluster would hang as soon as a commit also needed the leader's disk (hashicorp/raft #503). So step down now.
+        transfer.hand_over(raft, "disk stalled", among=faster_voters)
         return
     transfer.tick(raft)
-    # Thrifty replication saves work by sending entries to only a majority. The tick catches up the other followers.
+    # *Thrifty* replication first sends each entry to only a majority. This call sends it to the remaining followers.
     raft.thrifty.tick()
     raft.heartbeat_elapsed += 1
     if raft.heartbeat_elapsed < config.heartbeat_ticks:
@@ -34,7 +34,7 @@ def tick(raft: Raft) -> None:
     raft.heartbeat_elapsed = 0
     if config.check_quorum and not _quorum_active(raft):
         raft.event("quorum_lost")
-        raft.become_follower(raft.term, 0, "no quorum answers")  # 0: no known leader
+        raft.become_follower(raft.term, leader=0, why="no quorum answers")
         return
     raft.heartbeat_due = True
     transfer.send_timeout_now(raft)  # during a transfer, resend TimeoutNow in case it was lost
@@ -46,6 +46,8 @@ def _quorum_active(raft: Raft) -> bool:
     cutoff_tick = raft.now - raft.config.election_ticks
     if raft.leader_since > cutoff_tick:
         return True  # a majority has just elected this node; with slow disks, the first replies take a while
-    # Active nodes, including this leader, get the value 1. The agreed value is 1 exactly when they form a quorum.
+    # Give each active node the value 1, and each other node 0. A quorum reaches 1 only if the active nodes form one.
+    # `stores` leaves out any voter whose data directory was replaced.
     active_flags = {peer: int(progress.active_tick > cutoff_tick) for peer, progress in raft.progress.items()}
-    return stores.agreed_value(raft, 1, active_flags) == 1
+    own_flag = 1
+    return stores.agreed_value(raft, own_flag, active_flags) == 1

@@ -3,21 +3,21 @@
 Entries to write and entries to apply are *handed out* to the caller in numbered batches called Readys. The log tracks
 these indexes:
 
-    first          the first entry that is not compacted
-    stable         the last entry that is durable on disk
-    in_progress    the last entry that was handed out to be written
-    last           the last entry
+    first            the first entry that is not compacted
+    stable           the last entry that is durable on disk
+    last_submitted   the last entry that was handed out to be written
+    last             the last entry
 
-    applied        the last entry that the caller has applied
-    applying       the last entry that was handed out to be applied
-    commit         the last committed entry
+    applied          the last entry that the caller has applied
+    applying         the last entry that was handed out to be applied
+    commit           the last committed entry
 
 Entries after `stable` are always in memory. Recent durable entries stay cached, up to `cache_bytes_max`. Older entries
 are read through `LogReader`.
 
 Invariants (ids such as R6 refer to docs/invariants.md):
 
-- applied <= applying <= commit <= last, and stable <= in_progress <= last.
+- applied <= applying <= commit <= last, and stable <= last_submitted <= last.
 - applying <= stable, so only locally durable entries are applied. (Exception: `stable` is 0 during a snapshot install.)
 - Indexes have no gaps, and terms never decrease (R6).
 
@@ -25,9 +25,10 @@ Several disk writes may be in flight, and a truncation may replace entries that 
 entries must not count as durable when their write completes. Each write therefore tracks the last index that it makes
 durable (`_Write.last`), and a truncation lowers that index.
 
-Comparing terms when a write completes would not be enough. Suppose that three writes are in flight for the same index:
-entry A, entry B, and entry A again. When the first write completes, its term matches the entry in memory. But A is not
-durable yet, because the second write is about to overwrite it with B.
+A simpler design would mark an entry durable if the completed write has the same term as the entry in memory. That is
+not safe. Suppose that three writes are in flight for the same index: entry A, entry B, and entry A again. When the
+first write completes, its term matches the entry in memory. But A is not durable yet, because the second write is about
+to overwrite it with B.
 
 See: Ongaro 3.5, 3.6, 5.1.
 """
@@ -71,8 +72,8 @@ class Log:
         assert self.last >= self.first - 1, f"log ends at {self.last}, before its beginning at {self.first}"
         self.last_term: Term = storage.term(self.last) if self.last >= self.first else self._compacted_term
         self.stable = self.last
-        self._replaced_last: Index = 0  # the end of the old log on disk, while a received snapshot is replacing it
-        self.in_progress = self.last
+        self._old_log_last: Index = 0  # the end of the old log on disk, while a received snapshot is replacing it
+        self.last_submitted = self.last
         assert self.first - 1 <= applied <= self.last, (
             f"the state machine has applied {applied}, which is outside the log range {self.first}..{self.last}"
         )
@@ -80,7 +81,7 @@ class Log:
         self.commit = max(min(hard_state.commit, self.last), applied)
         self.applied = applied
         self.applying = applied
-        self.install: SnapshotMeta | None = None  # a received snapshot, to be handed out in the next Ready
+        self.snapshot_to_install: SnapshotMeta | None = None  # a received snapshot, to be handed out in the next Ready
         self._offset = self.last + 1  # index of _entries[0]; _offset - 1 <= stable
         self._entries: list[Entry] = []  # the entries in memory
         self._bytes = 0  # total `entry_bytes` of `_entries`
@@ -141,13 +142,14 @@ class Log:
         return tuple(entries[position:stop])
 
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
-        """Return the index and term of our last entry that may match a peer's log, searching back from `index`.
+        """Find our last entry at or before `index` whose term is at most `term`. Return its index and term.
 
-        `term` is the term of the peer's entry at `index`. The returned term is 0 if our entry is compacted.
+        The returned term is 0 if that entry is compacted.
 
-        The peer's earlier terms are at most `term`, so our entries with higher terms cannot match. Skipping them
-        lets one rejected append rule out whole terms instead of a single entry (Ongaro 3.5). Terms never decrease along
-        the log, which allows a binary search.
+        The result is the last point at which our log can match a peer's log, given that the peer's entry at `index` has
+        the term `term`. None of the peer's earlier entries has a higher term, so our entries with higher terms cannot
+        match. One rejected append thus rules out whole terms instead of a single entry (Ongaro 3.5). Terms never
+        decrease along the log, which allows a binary search.
         """
         low, high = self.first - 1, min(index, self.last)
         if high < low or (self.term(low) or 0) > term:
@@ -162,7 +164,7 @@ class Log:
         return low, self.term(low) or 0
 
     def has_conf_change(self, low: Index, high: Index, bytes_max: int = 1 << 20) -> bool:
-        """Return whether [low, high) holds a conf change; also True if these entries are compacted."""
+        """Return whether [low, high) holds a conf change. If the entries are compacted, assume that it does."""
         while low < high:
             entries = self.slice(low, high, bytes_max)
             if not entries:
@@ -175,7 +177,7 @@ class Log:
     @property
     def durable(self) -> Index:
         """The last index on disk. During a snapshot install, this is the end of the old log."""
-        return self.stable or self._replaced_last
+        return self.stable or self._old_log_last
 
     # Changes.
 
@@ -210,7 +212,7 @@ class Log:
         assert term is not None, f"no entry at {start - 1}"
         self.last, self.last_term = start - 1, term
         self.stable = min(self.stable, self.last)
-        self.in_progress = min(self.in_progress, self.last)
+        self.last_submitted = min(self.last_submitted, self.last)
         for write in self._writes:
             write.last = min(write.last, self.last)
 
@@ -232,10 +234,10 @@ class Log:
         self._compacted_term = meta.term
         self.last, self.last_term = meta.index, meta.term
         self.commit = self.applying = meta.index
-        self.in_progress = meta.index
-        self._replaced_last = self.durable
+        self.last_submitted = meta.index
+        self._old_log_last = self.durable
         self.stable = 0
-        self.install = meta
+        self.snapshot_to_install = meta
         for write in self._writes:
             write.last = 0
 
@@ -259,26 +261,26 @@ class Log:
         return bool(self._writes)
 
     @property
-    def oldest_write(self) -> int:
+    def oldest_write_number(self) -> int:
         """The Ready number of the oldest in-flight write, or 0 if there is none."""
         return self._writes[0].number if self._writes else 0
 
     def take_unstable(self) -> tuple[Entry, ...]:
-        """Return the entries whose write has not started yet, and mark them as in progress."""
-        if self.in_progress == self.last:
+        """Return the entries whose write has not started yet, and mark them as handed out."""
+        if self.last_submitted == self.last:
             return ()
-        entries = tuple(self._entries[self.in_progress + 1 - self._offset :])
-        self.in_progress = self.last
+        entries = tuple(self._entries[self.last_submitted + 1 - self._offset :])
+        self.last_submitted = self.last
         return entries
 
-    def take_install(self) -> SnapshotMeta | None:
+    def take_snapshot_to_install(self) -> SnapshotMeta | None:
         """Return and clear the received snapshot, if any. The caller must install it before writing entries."""
-        meta, self.install = self.install, None
+        meta, self.snapshot_to_install = self.snapshot_to_install, None
         return meta
 
     def write_begins(self, number: int) -> None:
-        """Record the start of write `number`, which covers the latest results of `take_unstable` and `take_install`."""
-        self._writes.append(_Write(number, self.in_progress))
+        """Record the start of the disk write of Ready `number`. It persists what was just handed out for writing."""
+        self._writes.append(_Write(number, self.last_submitted))
 
     def persisted(self, number: int) -> bool:
         """Record that all writes up to `number` are durable. Return whether `stable` advanced."""
@@ -287,8 +289,8 @@ class Log:
             stable = max(stable, self._writes.popleft().last)
         if stable == self.stable:
             return False
-        assert self.stable < stable <= self.in_progress, (
-            f"the new stable index {stable} must be above {self.stable} and at most {self.in_progress}"
+        assert self.stable < stable <= self.last_submitted, (
+            f"the new stable index {stable} must be above {self.stable} and at most {self.last_submitted}"
         )
         self.stable = stable
         self.applied = max(self.applied, min(self.first - 1, stable))  # an installed snapshot counts as applied

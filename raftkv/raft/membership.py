@@ -1,7 +1,7 @@
 """Membership changes: proposing, checking and applying them.
 
 A change takes effect when a node applies it, so truncating the log never reverts a change. This differs from Ongaro
-4.1, where appending suffices (see docs/raft.md).
+4.1, where a change takes effect as soon as it is appended (see docs/raft.md).
 
 A leader has at most one unapplied change at a time. It must commit an entry in its own term before it proposes a change
 (invariant C2; see the erratum to Ongaro 4.1).
@@ -38,12 +38,12 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
     """
     if raft.pending_conf_index > raft.log.applied:
         raise ConfChangePending(f"the change at index {raft.pending_conf_index} is not applied yet")
-    if raft.log.commit < raft.term_start:  # `term_start` is the index of this term's first entry
+    if raft.log.commit < raft.term_start:
         raise ConfChangePending("no entry has been committed in this term yet")
-    if raft.conf.founders:
+    if raft.conf.founders:  # the members that must agree to form a new cluster; empty once it is formed
         raise ConfChangePending("the cluster is still being formed")
     if raft.conf.stores and change.changes:
-        change = replace(change, stores=stores.records_for(raft, change))
+        change = replace(change, stores=stores.records_for_change(raft, change))
     new_conf = conf_changes.conf_after(raft.conf, change)
     if raft.config.strict_conf_change and change.changes:
         _require_enough_active(raft, new_conf)
@@ -57,9 +57,9 @@ def append(raft: Raft, change: ConfChange) -> tuple[int, int]:
     entry = Entry(raft.log.last + 1, raft.term, EntryKind.CONF_CHANGE, change.encode())
     raft.pending_conf_index = entry.index
     raft.append_as_leader([entry])
-    # In *thrifty* replication, new entries first go only to a majority. Send this entry to all members now, because a
-    # removed member cannot receive it later.
-    raft.thrifty.require_all()
+    # To save work, the leader may send a new entry to only a majority at first (*thrifty* replication). This entry must
+    # go to all members now: if it removes a member, the leader stops sending to that member once the entry is applied.
+    raft.thrifty.send_next_append_to_all()
     return entry.term, entry.index
 
 
@@ -67,8 +67,8 @@ def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
     """Check that enough members of `new_conf` are *healthy*: responsive and up to date (etcd #3477).
 
     Raises:
-        InvalidConfChange: the healthy voters are not a majority, or too few members are healthy to store
-            `copies_needed` copies of an entry.
+        InvalidConfChange: the healthy voters are not a majority, or fewer than `copies_needed` members are healthy.
+            (While a new cluster has a single voter, an entry commits only when `copies_needed` members have it.)
     """
     is_healthy = {raft.node_id: True}
     for peer, progress in raft.progress.items():
@@ -92,14 +92,15 @@ def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
 def may_be_member(raft: Raft, node: NodeId) -> bool:
     """Return whether `node` is a member or may become one by a change in the log.
 
-    This implements `Raft.may_be_member`, which explains the special cases.
+    The result is always True if this node knows no members, or believes that the cluster is still being formed. In both
+    cases, this node may have lost its disk, and with it the real list of members.
     """
     if node in raft.conf.members() or not raft.conf.members() or raft.conf.founders:
         return True
     # Search the unapplied entries for a conf change that mentions the node.
     next_index, log = raft.log.applied + 1, raft.log
     while next_index <= log.last:
-        entries = log.slice(next_index, log.last + 1, 1 << 20)
+        entries = log.slice(next_index, log.last + 1, bytes_max=1 << 20)
         if not entries:
             return True  # the entries were compacted in the meantime, and one of them may have added the node
         for entry in entries:
@@ -123,7 +124,7 @@ def context_of(raft: Raft, entry: Entry) -> bytes:
 
 def apply(raft: Raft, entry: Entry) -> ConfState:
     """Apply a CONF_CHANGE entry; return the conf state after it."""
-    if entry.index <= raft.conf_history.last[0]:  # the index at which the newest conf state took effect
+    if entry.index <= raft.conf_history.latest_index:
         return raft.conf  # a snapshot received meanwhile already includes the change
     new_conf = conf_changes.conf_after_entry(raft.conf, entry)
     if new_conf is None:
@@ -147,8 +148,8 @@ def switch_to_conf(raft: Raft, conf: ConfState) -> None:
     if raft.lead_transferee and not conf.is_voter(raft.lead_transferee):
         transfer.abort(raft)
     if not conf.is_voter(raft.node_id) or not (raft.on_record or raft.reunion):
-        # A leader must be a voter (Ongaro 4.2.2). It must also be on record, unless it won a *reunion*: a unanimous
-        # election after the cluster was copied to new disks.
+        # A leader must be a voter (Ongaro 4.2.2), and must be on record. A leader that won a *reunion* need not be on
+        # record. A reunion is a unanimous election after the whole cluster was copied to new disks.
         transfer.hand_over(raft, "removed from the voters")
         return
     replication.maybe_commit(raft)  # the new majority may be smaller
@@ -167,7 +168,7 @@ def sync_progress(raft: Raft) -> None:
         if member_progress is None:
             inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
             member_progress = Progress(raft.log.last + 1, raft.now, inflights)
-            # If stores are recorded, the member counts only after it has reported its store.
+            # If the conf state records stores, ignore the member's acknowledgements until it has reported its store.
             member_progress.on_record = not raft.conf.stores
         progress[member] = member_progress
     raft.progress = progress

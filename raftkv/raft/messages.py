@@ -2,7 +2,7 @@
 
 `term` is the sender's term, except in `PreVote` and a granted `PreVoteReply`. The sender and receiver ids are passed
 separately from the message. A message may be lost, delayed or duplicated, or arrive after a restart of either side. A
-handler must therefore rely only on the fields of the message.
+handler must therefore rely only on the fields of the message. A *tick* is one step of Raft's logical clock.
 
 Citations such as "Ongaro 9.6" refer to sections of Ongaro's Raft dissertation.
 """
@@ -46,8 +46,8 @@ class PreVote:
 class PreVoteReply:
     """The response to a `PreVote`. `term` is the requested term if granted, and the voter's own term otherwise.
 
-    A rejection carries the voter's commit index and the term of that entry. A candidate that has the entry can mark
-    it committed.
+    A rejection identifies the voter's last committed entry by its index (`commit`) and its term (`commit_term`). If the
+    candidate has that entry too, the candidate can advance its own commit index.
 
     A granted reply carries the voter's disk write latency, `disk_ticks`, so that the candidate waits long enough for
     votes.
@@ -112,8 +112,8 @@ class AppendReply:
 
     Rejections have two more uses:
 
-    - A follower rejects a `Heartbeat` if it cannot confirm that the logs match up to `Heartbeat.commit`. The reply's
-      `index` echoes `Heartbeat.commit`.
+    - A follower also sends a rejection in response to a `Heartbeat`, if it cannot confirm that the logs match up to
+      `Heartbeat.commit`. In that case `index` echoes `Heartbeat.commit`.
     - A rejection with index 0 tells a stale leader about the newer term.
     """
 
@@ -142,7 +142,10 @@ class HeartbeatReply:
     """The response to a `Heartbeat`. It proves that the follower still accepted this leader during round `token`.
 
     `wants_commit_notice` is set while a client of the follower is waiting for commits. `disk_ticks` is the follower's
-    disk write latency. To request an immediate commit notice, a follower sends an unprompted reply with token 0.
+    disk write latency.
+
+    A follower may also send this message without having received a heartbeat. The token is then 0, and the message asks
+    the leader for an immediate commit notice.
     """
 
     term: Term
@@ -155,7 +158,8 @@ class HeartbeatReply:
 class InstallSnapshot:
     """Reports that a snapshot has been received, verified and written to disk.
 
-    This message is not sent between nodes. The snapshot's receiver passes the message to its own `Raft.step`.
+    This message is not sent between nodes. The node that received the snapshot creates the message and passes it to
+    its own Raft core.
     """
 
     term: Term

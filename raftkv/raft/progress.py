@@ -59,7 +59,8 @@ class Inflights:
         """Release the appends covered by an acknowledgement of `index`."""
         appends = self._appends
         while appends and appends[0][0] <= index:
-            self.bytes -= appends.popleft()[1]
+            _, size = appends.popleft()
+            self.bytes -= size
 
     def clear(self) -> None:
         """Forget all appends."""
@@ -72,19 +73,19 @@ class Progress:
 
     __slots__ = (
         "acked_since_heartbeat",
+        "acked_token",
         "active_tick",
-        "commit_notice",
         "commit_sent",
+        "commit_to_announce",
         "inflights",
         "match",
         "next",
         "on_record",
         "paused",
         "pending_snapshot",
-        "refusals",
+        "rejections_of_acked",
         "state",
         "store",
-        "token",
         "wants_commit_notice",
     )
 
@@ -98,12 +99,13 @@ class Progress:
         self.active_tick = tick  # the tick of the follower's latest reply in this term
         self.acked_since_heartbeat = False  # whether the follower acknowledged entries since its last heartbeat reply
         self.commit_sent: Index = 0  # the greatest commit index sent to the follower
-        self.commit_notice: Index = 0  # a commit index to announce when the follower reaches it; 0 if none
+        self.commit_to_announce: Index = 0  # a commit index to send once the follower has that entry; 0 if none
         self.wants_commit_notice = False  # whether a client of the follower is waiting for commits
-        self.refusals = 0  # consecutive rejections of an index that the follower had already acknowledged
-        self.token = 0  # the latest heartbeat round that the follower has acknowledged
+        self.rejections_of_acked = 0  # consecutive rejections of an index that the follower had already acknowledged
+        self.acked_token = 0  # the sequence number of the latest heartbeat round that the follower has answered
         self.store = UNKNOWN_STORE  # the identity of the follower's data directory
-        self.on_record = True  # the follower's acks count only if the membership lists `store`
+        # Whether the membership lists `store` for this follower. If not, the follower's acknowledgements do not count.
+        self.on_record = True
 
     def become_probe(self) -> None:
         """Go back to probing for the last matching index. After a snapshot, start at the snapshot's last index."""
@@ -148,7 +150,7 @@ class Progress:
 
     def accepted(self, index: Index) -> bool:
         """Record an acknowledgement of all entries up to `index`. Return whether `match` advanced."""
-        self.refusals = 0
+        self.rejections_of_acked = 0
         if index <= self.match:
             return False
         self.match = index
@@ -168,16 +170,16 @@ class Progress:
             match_hint: the last index at which the logs can match, according to the follower.
         """
         if self.state is ProgressState.REPLICATE:
-            # The follower may have restarted, or the reply may be stale.
+            # The follower may have restarted, or the reply may be stale. Probing is safe in both cases.
             self.become_probe()
             return True
         if self.state is ProgressState.SNAPSHOT or index != self.next - 1:
-            return False
+            return False  # the rejection does not answer the current probe
         if self.next == self.match + 1:
             # The follower rejects an index that it has already acknowledged. Retrying immediately could loop forever.
             # After the second rejection the leader waits for a heartbeat reply before each probe.
-            self.refusals += 1
-            if self.refusals > 1:
+            self.rejections_of_acked += 1
+            if self.rejections_of_acked > 1:
                 return False
         self.next = max(min(index, match_hint + 1), self.match + 1)
         self.paused = False

@@ -20,7 +20,7 @@ class VoteResult(enum.Enum):
     PENDING = "pending"
     WON = "won"
     LOST = "lost"
-    """So many voters have rejected the candidate that it can no longer win."""
+    """The candidate has too many rejections to win."""
 
 
 def quorum_size(voters: int) -> int:
@@ -49,11 +49,11 @@ def vote_result(conf: ConfState, votes: Mapping[NodeId, bool]) -> VoteResult:
     return joint_result(result, _majority_vote(conf.outgoing, votes)) if conf.outgoing else result
 
 
-def joint_result(one: VoteResult, other: VoteResult) -> VoteResult:
+def joint_result(first: VoteResult, second: VoteResult) -> VoteResult:
     """Combine the results of two sets of voters that must both agree."""
-    if VoteResult.LOST in (one, other):
+    if VoteResult.LOST in (first, second):
         return VoteResult.LOST
-    return one if one is other else VoteResult.PENDING
+    return first if first is second else VoteResult.PENDING
 
 
 def unanimous(nodes: Iterable[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:

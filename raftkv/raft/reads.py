@@ -6,7 +6,8 @@ chooses tokens, and they strictly increase within a term. So a late reply to an 
 read (etcd #20418). A confirmed round also confirms all earlier rounds, so a lost heartbeat need not be resent.
 
 - On the leader, a read waits for the next round. The leader must first commit an entry of its own term.
-- A follower forwards its queued reads to the leader, in one message per `Ready`. The leader's reply confirms them.
+- A follower forwards its queued reads to the leader, in one message per `Ready` (a batch of work for the caller). The
+  leader's reply confirms the reads.
 - If the leader or the term changes, unconfirmed reads are dropped, and the caller must request them again.
 
 The caller identifies each read by an integer, its *context*. A follower forwards reads in numbered batches. The numbers
@@ -27,6 +28,8 @@ from raftkv.raft.types import Index, NodeId, Role
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
+_LOCAL = 0  # the origin of a read that was requested on this node; no node has the id 0
+
 
 class _Round:
     """The reads that one heartbeat round confirms."""
@@ -44,7 +47,7 @@ class ReadIndexQueue:
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        # An ordered set of the reads waiting for the next round. The key is (0, context) for a local read, and
+        # An ordered set of the reads waiting for the next round. The key is (_LOCAL, context) for a local read, and
         # (follower id, batch number) for a forwarded batch.
         self._waiting: dict[tuple[NodeId, int], None] = {}
         self._rounds: deque[_Round] = deque()  # in-flight rounds, oldest first
@@ -62,7 +65,7 @@ class ReadIndexQueue:
         """
         raft = self._raft
         if raft.role is Role.LEADER:
-            self._waiting[0, context] = None
+            self._waiting[_LOCAL, context] = None
         elif raft.leader:
             self._queued.append(context)
         else:
@@ -111,13 +114,14 @@ class ReadIndexQueue:
         raft = self._raft
         if not self._rounds:
             return
-        tokens = {peer: progress.token for peer, progress in raft.progress.items()}
-        # Find the greatest token that a quorum has echoed. The leader contributes its latest token, `raft.token`.
+        tokens = {peer: progress.acked_token for peer, progress in raft.progress.items()}
+        # Find the greatest token that a quorum has echoed. The leader counts as having echoed its own latest token.
+        # `stores` leaves out any voter whose data directory was replaced.
         quorum_token = stores.agreed_value(raft, raft.token, tokens)
         while self._rounds and self._rounds[0].token <= quorum_token:
             confirmed_round = self._rounds.popleft()
             for origin, context in confirmed_round.reads:
-                if origin == 0:
+                if origin == _LOCAL:
                     self.confirmed.append((context, confirmed_round.index))
                 else:
                     raft.send(origin, ReadIndexReply(raft.term, context, confirmed_round.index))
@@ -126,7 +130,7 @@ class ReadIndexQueue:
     def on_read_index(self, sender: NodeId, message: ReadIndex) -> None:
         """Queue a batch of reads that a follower has forwarded."""
         raft = self._raft
-        # A healthy follower has only a few batches in flight, so only a faulty follower can reach `reads_max`.
+        # A healthy follower has only a few batches in flight, so only a faulty follower can fill the queue.
         # Dropping a request is safe because followers retry.
         if raft.role is Role.LEADER and len(self._waiting) < raft.config.reads_max:
             self._waiting[sender, message.context] = None
@@ -153,7 +157,7 @@ class ReadIndexQueue:
         """Drop all unconfirmed reads, after a change of leader or term."""
         if self._waiting or self._rounds:
             for reads in (*(pending_round.reads for pending_round in self._rounds), self._waiting):
-                self.dropped.extend(context for origin, context in reads if origin == 0)
+                self.dropped.extend(context for origin, context in reads if origin == _LOCAL)
             self._waiting = {}
             self._rounds.clear()
         if self._queued or self._forwarded:

@@ -2,19 +2,19 @@
 
 The driver calls `Raft.ready` and processes the fields of the result as follows:
 
-    1. Persist the snapshot in `install`, then `hard_state` and `entries`, as one atomic and synced write. The new
+    1. Persist `snapshot_to_install`, then `hard_state` and `entries`, as one atomic and synced write. The new
        entries replace any existing entries from `entries[0].index` on. The write may run in the background; meanwhile,
        the driver may take and write further Readys, in order. When the write is durable, pass this Ready's `number` to
        `Raft.persisted`.
     2. Send `messages` immediately, in parallel with the disk write.
     3. Send `messages_when_durable` once this Ready and all earlier Readys are durable. These messages are votes,
-       acknowledgements, and any message whose term is not on disk yet. A Ready with nothing to persist can still have
-       messages that wait for an earlier write.
+       acknowledgements, and any message whose term is not on disk yet. Even a Ready with nothing to persist can have
+       such messages, which then wait for the write of an earlier Ready.
     4. Apply the entries in `committed`, in order. For a CONF_CHANGE entry, call `Raft.apply_conf_change`.
        Finally, call `Raft.applied_to`.
 
-A new commit index alone never causes a write, because a restarted node learns it again. The commit index is saved as
-part of the next write.
+A new commit index alone never causes a write, because a restarted node learns the commit index again from the leader.
+The commit index is saved as part of the next write.
 
 Step 3 upholds the invariants D1 and R14 in docs/invariants.md.
 """
@@ -59,7 +59,9 @@ EVENT_KINDS = frozenset(
         "snapshot_needed",  # node `by` needs entries that this node has already compacted
         "snapshot_accepted",  # a received snapshot replaces log and state
         "snapshot_ignored",  # the log already covers a received snapshot
-        "store_lost",  # node `by` lost entries that it had acknowledged (see `detail`), so its votes no longer count
+        # The data directory (store) of node `by` lost entries that it had acknowledged (see `detail`). The node's
+        # votes no longer count.
+        "store_lost",
         "message_ignored",  # node `by` sent an invalid message; `detail` describes the problem
     }
 )

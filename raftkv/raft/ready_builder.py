@@ -40,11 +40,11 @@ class ReadyBuilder:
         raft, log = self._raft, self._raft.log
         return bool(
             self.messages
-            or log.in_progress < log.last  # some entries have not been handed out for writing
+            or log.last_submitted < log.last  # some entries have not been handed out for writing
             or log.has_committed  # some committed entries can be handed out for applying
             or self.messages_when_durable
             or self._submitted_vote != (raft.term, raft.vote)
-            or log.install is not None  # a received snapshot waits to be installed
+            or log.snapshot_to_install is not None
             or self.send_snapshots
             or self.events
         )
@@ -53,16 +53,17 @@ class ReadyBuilder:
         """Return the collected output as a Ready, and reset the builder."""
         raft, log = self._raft, self._raft.log
         self._number += 1
-        install = log.take_install()
+        snapshot = log.take_snapshot_to_install()
         entries = log.take_unstable()
         term_and_vote = (raft.term, raft.vote)
-        must_sync = bool(entries) or install is not None or term_and_vote != self._submitted_vote
+        must_sync = bool(entries) or snapshot is not None or term_and_vote != self._submitted_vote
         hard_state = None
         if must_sync:
-            # Conf changes rely on saving the commit index with the entries. The leader appends change B only after the
-            # previous change A is committed. So a node that restarts with B in its log knows that it may apply A.
-            # Once the node has applied its committed entries, its conf state lags its log by at most one change.
-            # That limit keeps majorities overlapping (see docs/raft.md).
+            # The commit index must be saved together with the entries, or membership changes would be unsafe:
+            # 1. The leader appends change B only after the previous change A is committed.
+            # 2. So whenever B is on a node's disk, the saved commit index covers A, and a restarted node applies A.
+            # 3. So once a node has applied its committed entries, at most one change in its log is not yet in effect.
+            # This limit keeps the majorities of competing candidates and leaders overlapping (see docs/raft.md).
             hard_state = HardState(raft.term, raft.vote, log.commit)
             log.write_begins(self._number)
             if term_and_vote != self._submitted_vote:
@@ -77,7 +78,7 @@ class ReadyBuilder:
             self._number,
             hard_state,
             entries,
-            install,
+            snapshot,
             tuple(messages),
             tuple(when_durable),
             log.take_committed(raft.config.committed_bytes_max),
@@ -109,5 +110,5 @@ class ReadyBuilder:
         self._raft.disk_latencies.write_done()
         writes = self._vote_writes
         while writes and writes[0][0] <= number:
-            self.durable_vote = writes.popleft()[1]
+            _, self.durable_vote = writes.popleft()
         return self._raft.log.persisted(number)

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _AppendCache = dict[tuple[Index, int], tuple[Append, int]]
 
 
-REFUSALS_MAX = 3
+REJECTIONS_OF_ACKED_MAX = 3
 """A follower may reject entries that it has already acknowledged. A few such rejections may be delayed messages.
 This many in a row mean that the follower has lost the entries."""
 
@@ -47,8 +47,8 @@ def broadcast_append(raft: Raft) -> None:
     log = raft.log
     target_peers = raft.thrifty.append_targets()
     for peer, progress in raft.progress.items():
-        # The latest broadcast to all followers ended at index `sent_to_all`.
-        if target_peers is not None and peer not in target_peers and progress.next > raft.thrifty.sent_to_all:
+        may_skip = target_peers is not None and peer not in target_peers  # None means all followers
+        if may_skip and progress.next > raft.thrifty.last_index_sent_to_all:
             continue  # the follower lacks only the newest entries, so it can wait for the next tick
         while progress.next <= log.last and not progress.paused:
             is_cached = log.in_memory(progress.next)
@@ -106,10 +106,10 @@ def _send_snapshot(raft: Raft, peer: NodeId, progress: Progress) -> bool:
     if raft.now - progress.active_tick >= raft.config.election_ticks:
         return False  # the follower is unresponsive
     # The snapshot must include the latest conf change. An older snapshot might not list this follower as a member.
-    index = max(raft.log.first - 1, raft.conf_history.last[0])  # `last` is (index, conf state)
+    index = max(raft.log.first - 1, raft.conf_history.latest_index)
     progress.become_snapshot(index)
     raft.ready_builder.send_snapshots.append((peer, index))
-    raft.event("snapshot_needed", by=peer)
+    raft.event("snapshot_needed", peer=peer)
     return True
 
 
@@ -138,35 +138,37 @@ def notify_commit(raft: Raft, peers: Iterable[NodeId]) -> None:
     for peer in peers:
         progress = raft.progress.get(peer)
         if progress is not None:
-            progress.commit_notice = raft.log.commit  # the index still to announce; 0 once announced
+            progress.commit_to_announce = raft.log.commit  # reset to 0 once announced
             _send_commit_notice(raft, peer, progress)
 
 
 def _send_commit_notice(raft: Raft, peer: NodeId, progress: Progress) -> None:
     """Send a commit notice to a follower, capped at the last entry sent to that follower."""
-    # The announced index may cover entries that are still in flight. They were sent first, so they normally arrive
-    # before this notice. If they were lost, the follower rejects the commit index (see `on_heartbeat`).
+    # The announced index may cover entries that are still in flight. Those entries normally arrive before this notice,
+    # because they were sent earlier. If they were lost, the follower rejects the notice (see `on_heartbeat`).
     last_sent_index = progress.next - 1 if progress.state is ProgressState.REPLICATE else progress.match
     commit = min(last_sent_index, raft.log.commit)
-    if commit >= progress.commit_notice:
-        progress.commit_notice = 0
+    if commit >= progress.commit_to_announce:
+        progress.commit_to_announce = 0
     if commit > progress.commit_sent:
         progress.commit_sent = commit
-        raft.send(peer, Heartbeat(raft.term, commit, 0))
+        raft.send(peer, Heartbeat(raft.term, commit, token=0))
 
 
 def maybe_commit(raft: Raft) -> bool:
     """Advance the commit index to the last entry that a majority has on disk. Return whether it advanced."""
     log = raft.log
     matches = {peer: progress.match for peer, progress in raft.progress.items()}
-    index = stores.agreed_value(raft, log.stable, matches)  # the leader counts only once its own write is done
-    # In a new cluster with a single voter, `copies_needed` nodes must have the entry, counting learners.
+    # The leader's own match index is `log.stable`, the last entry that is durable on its disk.
+    index = stores.agreed_value(raft, log.stable, matches)
+    # `copies_needed` is set only in a new cluster that has a single voter so far. An entry then commits only when that
+    # many nodes have it. Learners count too.
     if raft.conf.copies_needed:
         highest_matches = sorted([log.stable, *matches.values()], reverse=True)[: raft.conf.copies_needed]
         index = min(index, highest_matches[-1]) if len(highest_matches) == raft.conf.copies_needed else 0
     # An entry of an earlier term can be overwritten even though a majority has it (Ongaro 3.6.2). So the leader commits
     # only up to an entry of its own term, which commits all earlier entries too.
-    if index <= log.commit or index < raft.term_start:  # `term_start` is the index of this term's first entry
+    if index <= log.commit or index < raft.term_start:
         return False
     assert log.term(index) == raft.term, (
         f"cannot commit entry {index} of term {log.term(index)} in term {raft.term}"
@@ -175,7 +177,8 @@ def maybe_commit(raft: Raft) -> bool:
     raft.thrifty.commit_advanced()
     uncommitted = raft.uncommitted  # (last index, bytes) of each proposal
     while uncommitted and uncommitted[0][0] <= index:
-        raft.uncommitted_bytes -= uncommitted.popleft()[1]
+        _, size = uncommitted.popleft()
+        raft.uncommitted_bytes -= size
     return True
 
 
@@ -189,12 +192,12 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
     if message.rejected:
         match_hint = message.hint_index
         if message.hint_term > 0:
-            # Up to `hint_index`, the follower's terms are at most `hint_term`. Our entries with higher terms cannot
-            # match, so skip them (fast backtracking).
+            # None of the follower's entries up to `hint_index` has a term above `hint_term`. So our entries with higher
+            # terms cannot match, and we skip them (fast backtracking).
             match_hint, _ = log.find_conflict_by_term(match_hint, message.hint_term)
         if progress.rejected(message.index, match_hint):
             send_append(raft, sender, progress, even_empty=True)
-        elif progress.refusals >= REFUSALS_MAX:
+        elif progress.rejections_of_acked >= REJECTIONS_OF_ACKED_MAX:
             # Acknowledged entries are gone, perhaps because the follower was restored from an old copy. Resend them.
             stores.reset_progress(raft, sender, progress.store)
         return
@@ -210,7 +213,7 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
             progress.become_replicate()
         if message.index > log.commit:
             maybe_commit(raft)
-        if progress.commit_notice:
+        if progress.commit_to_announce:
             _send_commit_notice(raft, sender, progress)
         if progress.next <= log.last:
             raft.append_due = True
@@ -227,17 +230,17 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
     progress.wants_commit_notice = message.wants_commit_notice
     if message.wants_commit_notice and not message.token:
         # An unsolicited reply: a client of the follower has just started waiting for commits.
-        raft.thrifty.require(sender)  # do not skip this follower in the next append
+        raft.thrifty.include_in_next_append(sender)
         notify_commit(raft, (sender,))
         return
     raft.disk_latencies.record_peer(sender, message.disk_ticks)  # how long the follower's disk writes take
-    if progress.token < message.token <= raft.token:
-        progress.token = message.token
+    if progress.acked_token < message.token <= raft.token:
+        progress.acked_token = message.token
         raft.reads.confirm_rounds()
     if progress.state is ProgressState.SNAPSHOT:
         return
-    acked, progress.acked_since_heartbeat = progress.acked_since_heartbeat, False
-    if progress.state is ProgressState.PROBE or (not acked and progress.match < raft.log.last):
+    acked_recently, progress.acked_since_heartbeat = progress.acked_since_heartbeat, False
+    if progress.state is ProgressState.PROBE or (not acked_recently and progress.match < raft.log.last):
         # The follower lacks entries and has acknowledged none since its last heartbeat reply. An append or its
         # acknowledgement may be lost, so send the entries again.
         progress.paused = False
@@ -255,7 +258,8 @@ def snapshot_sent(raft: Raft, peer: NodeId, index: Index, *, ok: bool) -> None:
     progress.paused = True
 
 
-# The follower's side. Appends have proved that the follower's log matches the leader's up to `raft.verified`.
+# The follower's side. `raft.verified_index` is the last index at which the follower knows that its log matches the
+# leader's.
 
 
 def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
@@ -270,14 +274,15 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
         return
     if not log.matches(prev_index, message.prev_term):
         hint, hint_term = log.find_conflict_by_term(prev_index, message.prev_term)
-        raft.send(sender, AppendReply(raft.term, prev_index, True, hint, hint_term))
+        raft.send(sender, AppendReply(raft.term, prev_index, rejected=True, hint_index=hint, hint_term=hint_term))
         return
-    fault = _describe_invalid_entries(message)
-    if fault:
-        raft.report_ignored(sender, fault)
+    problem = _describe_invalid_entries(message)
+    if problem:
+        raft.report_ignored(sender, problem)
         return
     entries = message.entries
     if prev_index != log.last:
+        # Skip the entries that this log already has.
         start = 0
         while start < len(entries) and log.matches(entries[start].index, entries[start].term):
             start += 1
@@ -288,11 +293,11 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
                 return
             assert raft.role is Role.FOLLOWER  # R2: a leader never overwrites its own log
             log.truncate(entries[0].index)
-            raft.verified = min(raft.verified, log.last)
+            raft.verified_index = min(raft.verified_index, log.last)
     if entries:
         log.append(entries)
     last = prev_index + len(message.entries)
-    raft.verified = max(raft.verified, last)
+    raft.verified_index = max(raft.verified_index, last)
     if message.commit > log.commit:
         log.commit_to(min(message.commit, last))  # R9: commit only the entries that this append has verified
     reply_append(raft, sender, last)
@@ -319,17 +324,19 @@ def reply_append(raft: Raft, leader: NodeId, index: Index) -> None:
 
 
 def on_heartbeat(raft: Raft, sender: NodeId, message: Heartbeat) -> None:
-    """Adopt the leader's commit index, capped at `raft.verified`, and reply."""
+    """Adopt the leader's commit index, capped at `raft.verified_index`, and reply."""
     if not raft.accept_leader(sender):
         return
     log = raft.log
     if message.commit > log.commit:
-        log.commit_to(max(min(message.commit, raft.verified), log.commit))
-        if message.commit > raft.verified:
-            # An append was lost, or a restart has reset `verified`. Reject the heartbeat, so that the leader probes our
-            # log again.
+        log.commit_to(max(min(message.commit, raft.verified_index), log.commit))
+        if message.commit > raft.verified_index:
+            # An append was lost, or this node has restarted and forgotten how far the logs match. Reject the heartbeat,
+            # so that the leader probes our log again.
             hint, hint_term = log.find_conflict_by_term(min(message.commit, log.last), raft.term)
-            raft.send(sender, AppendReply(raft.term, message.commit, True, hint, hint_term))
+            raft.send(
+                sender, AppendReply(raft.term, message.commit, rejected=True, hint_index=hint, hint_term=hint_term)
+            )
     if message.token:
         raft.send(
             sender, HeartbeatReply(raft.term, message.token, raft.wants_commit_notice, raft.disk_latencies.write_ticks)

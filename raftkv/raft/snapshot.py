@@ -26,32 +26,32 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
     if sender == raft.leader:
         raft.election_elapsed = 0
     log, meta = raft.log, message.meta
-    fault = ""
+    problem = ""
     if not 0 < meta.term <= message.term or meta.index > INDEX_MAX or not meta.conf.voters:
-        fault = f"snapshot {meta.term}/{meta.index} in term {message.term} with voters {meta.conf.voters}"
+        problem = f"snapshot {meta.term}/{meta.index} in term {message.term} with voters {meta.conf.voters}"
     elif raft.node_id not in meta.conf.members():
-        fault = f"snapshot {meta.index} does not list this node as a member"
-    if fault:
-        raft.report_ignored(sender, fault)
+        problem = f"snapshot {meta.index} does not list this node as a member"
+    if problem:
+        raft.report_ignored(sender, problem)
         return
     if meta.index <= log.commit:
-        raft.event("snapshot_ignored", by=sender, detail=f"{meta.index} is behind commit {log.commit}")
+        raft.event("snapshot_ignored", peer=sender, detail=f"{meta.index} is behind commit {log.commit}")
         replication.reply_append(raft, sender, log.commit)
         return
     if log.matches(meta.index, meta.term):
         # The log already contains the snapshot's entries. Keep the log, because it may also contain later entries (R10
         # in docs/invariants.md).
-        raft.event("snapshot_ignored", by=sender, detail=f"the log holds {meta.term}/{meta.index}")
+        raft.event("snapshot_ignored", peer=sender, detail=f"the log holds {meta.term}/{meta.index}")
         log.commit_to(meta.index)
     else:
         if raft.role is not Role.FOLLOWER:
-            raft.become_follower(raft.term, 0, "a snapshot replaces the log")  # 0: no known leader
+            raft.become_follower(raft.term, leader=0, why="a snapshot replaces the log")
         log.restore(meta)
-        # The history keeps the earlier memberships, because the state machine stays at an older index until the
-        # snapshot is installed.
+        # Add the snapshot's membership (`meta.conf`) to the history, but keep the earlier memberships too. They are
+        # still needed, because the state machine stays at an older index until the snapshot is installed.
         raft.conf_history.add(meta.index, meta.conf)
         membership.switch_to_conf(raft, meta.conf)
-        raft.event("snapshot_accepted", by=sender, detail=f"{meta.term}/{meta.index}")
-    # `verified` is the last index at which this log is known to match the leader's.
-    raft.verified = max(raft.verified, meta.index)
+        raft.event("snapshot_accepted", peer=sender, detail=f"{meta.term}/{meta.index}")
+    # This log is known to match the leader's up to the end of the snapshot.
+    raft.verified_index = max(raft.verified_index, meta.index)
     replication.reply_append(raft, sender, meta.index)

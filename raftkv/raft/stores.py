@@ -8,19 +8,19 @@ Votes and acknowledgements from any other store are ignored.
 A store is *lost* (`Raft.lost_stores`) if its log no longer reaches an index that it had acknowledged. Replies from a
 lost store do not count either, although the conf state still lists that store.
 
-Raft's safety proof still holds if each (node, store) pair is treated as a separate server. A lost store is then a
-permanently failed server, and a different store under the same node id is a new server. Like any new server, the node
-joins as a learner, catches up, and is then promoted with its new store on record.
+To see why this is safe, treat each (node, store) pair as a separate server in Raft's safety proof. A lost store is then
+a permanently failed server. The same node with a different store is a new server. Like any new server, the node joins
+as a learner and catches up. When it is promoted, its new store goes on record.
 
 A node whose store is not on record still receives the log, serves reads, and may be asked for its vote.
 
-The sender's store is checked for replies, but not for requests. A node that was offline may have outdated records, so
-it could wrongly reject requests from a legitimate leader or candidate (Ongaro 4.1).
+A node checks the sender's store when it receives a reply, but not when it receives a request. A node that was offline
+may have outdated records. If it checked requests too, it could reject a legitimate leader or candidate (Ongaro 4.1).
 
 A copy of a store gets a new id. So when a whole cluster is copied to new disks, too few stores are on record to form a
-majority. The voters may then elect a leader unanimously, each using its recorded store or a copy of it. This is called
-a *reunion*. Since every voter takes part, the leader has every entry that still exists on any of their disks. The
-leader records the new stores in an entry that all voters must acknowledge.
+majority. The voters may then still elect a leader, but only unanimously. Each voter must use its recorded store or a
+copy of that store. Such an election is called a *reunion*. Since every voter takes part, the leader has every entry
+that still exists on any voter's disk. The leader records the new stores in an entry that all voters must acknowledge.
 
 `docs/membership.md` has the full argument, including how a cluster is formed.
 """
@@ -68,7 +68,7 @@ def is_recorded_or_copy(raft: Raft, node: NodeId, store: Store) -> bool:
 
 
 def _descends_from(store: Store, origin: StoreId) -> bool:
-    """Return whether `origin` is the id of `store`, or one of its earlier ids."""
+    """Return whether `origin` is the id of `store`, or one of its earlier ids (`store.origins`)."""
     return origin in (store.id, *store.origins)
 
 
@@ -108,7 +108,8 @@ def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
 def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
     """Reset and return the progress of `peer`, which has switched to another store or has lost entries."""
     config = raft.config
-    progress = Progress(raft.log.last + 1, raft.now, Inflights(config.inflight_appends_max, config.inflight_bytes_max))
+    inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
+    progress = Progress(next_index=raft.log.last + 1, tick=raft.now, inflights=inflights)
     progress.store = store
     progress.on_record = is_on_record(raft, peer, store)
     raft.progress[peer] = progress
@@ -148,8 +149,9 @@ def vote_result(raft: Raft) -> tuple[VoteResult, bool]:
         result, reunion = _result_on_record(raft, raft.conf, on_record=raft.on_record)
     else:
         result, reunion = quorum.vote_result(raft.conf, candidacy.votes), False
-    if candidacy.uncommitted_conf is not None:  # see the function `uncommitted_conf`
-        result = quorum.joint_result(result, _result_on_record(raft, candidacy.uncommitted_conf, on_record=True)[0])
+    if candidacy.uncommitted_conf is not None:  # the candidate must win under both conf states; see `uncommitted_conf`
+        uncommitted_result, _ = _result_on_record(raft, candidacy.uncommitted_conf, on_record=True)
+        result = quorum.joint_result(result, uncommitted_result)
     return result, reunion
 
 
@@ -191,7 +193,7 @@ def uncommitted_conf(raft: Raft) -> ConfState | None:
     log, records = raft.log, raft.store_records
     next_index = log.commit + 1
     while next_index <= log.last:
-        entries = log.slice(next_index, log.last + 1, 1 << 20)
+        entries = log.slice(next_index, log.last + 1, bytes_max=1 << 20)
         if not entries:
             break
         for entry in entries:
@@ -204,7 +206,7 @@ def uncommitted_conf(raft: Raft) -> ConfState | None:
     return None
 
 
-def records_for(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...]:
+def records_for_change(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...]:
     """Return the store records to attach to `change`: one for each voter and each promoted learner."""
     nodes = {*raft.conf.voters, *(node for kind, node in change.changes if kind is ConfChangeKind.ADD_VOTER)}
     return tuple([record for node in sorted(nodes) if (record := current_record(raft, node)) is not None])
@@ -224,10 +226,11 @@ def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
 
 
 def expected_store(raft: Raft, peer: NodeId) -> tuple[int, Index]:
-    """Return the store id expected of `peer` and the index that its log must reach, or (0, 0) if unknown.
+    """Return the store id expected of `peer`, and the minimum last index of its log. Return (0, 0) if unknown.
 
-    The peer receives both values, and gives its store a new id if its log is too short. A lost store needs a new id
-    even after catching up, so the required index is `INDEX_MAX`.
+    Both values are sent to the peer. If the peer's log is shorter than the minimum, the peer gives its store a new id.
+    A lost store must take a new id even if its log has caught up since. So for a lost store the minimum is `INDEX_MAX`,
+    which no log reaches.
     """
     record, progress = raft.store_records.get(peer), raft.progress.get(peer)
     if progress is not None and progress.store.id in raft.lost_stores:
@@ -246,9 +249,9 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     """
     if not store.id:  # the peer runs an older version, which reports no store
         return
-    # A peer can replay the log from index 1 only if it starts from the same conf state as the cluster did. A peer with
-    # an empty store starts with `founders` (the members that must agree to form a new cluster). Such a peer needs a
-    # snapshot if an older version formed the cluster without `founders`.
+    # A peer can replay the log from index 1 only if its initial conf state equals the cluster's. With an empty store, a
+    # peer's initial conf state lists `founders` (the members that must agree to form a new cluster). But if an older
+    # version formed this cluster, the cluster's initial conf state lists none. Such a peer then needs a snapshot.
     formed_by_older_version = raft.log.first == 1 and raft.log.commit and not raft.conf_at(0).founders
     if blank or (last == 0 and formed_by_older_version):
         raft.stores_needing_snapshot.add(store.id)
@@ -260,15 +263,15 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     required_index = record.last if record is not None and record.store == store.id else 0
     lacks_entries = last < required_index
     if progress is not None and progress.match and progress.store.id == store.id and term <= raft.term:
-        # The peer acknowledged `match` in our current term. It has lost data if it now reports a shorter log or an
-        # earlier term. The check is skipped for a peer in a later term, which may have legitimately truncated
-        # uncommitted entries.
+        # In our current term, the peer has acknowledged the entries up to `progress.match`. If it now reports a shorter
+        # log or an earlier term, it has lost data. A peer in a later term is exempt from this check, because a newer
+        # leader may have made it truncate uncommitted entries.
         required_index = max(required_index, progress.match)
         lacks_entries = last < required_index or term < raft.term
     if not lacks_entries:
         return
     if record is not None and record.store == store.id and store.id not in raft.lost_stores:
         raft.lost_stores[store.id] = required_index
-        raft.event("store_lost", by=peer, detail=f"its log ends at {last}, but it had acknowledged {required_index}")
+        raft.event("store_lost", peer=peer, detail=f"its log ends at {last}, but it had acknowledged {required_index}")
     if progress is not None:
         reset_progress(raft, peer, store)

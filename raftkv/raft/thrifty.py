@@ -3,8 +3,10 @@
 Every follower that gets an entry must parse it, sync it to disk and apply it, but the leader needs only a majority.
 So while the leader is not busy, it sends each entry first to its *preferred* followers, which are just enough to form a
 majority with the leader. The skipped followers receive the missing entries in one message at the next tick, or earlier
-if `send_skipped` is called. If the entry is not committed within two ticks, it goes to all followers, and the first
-followers to acknowledge it become preferred. The heartbeats that confirm a linearizable read are sent in the same way.
+if `send_skipped` is called. If an entry is not committed within two ticks, the leader sends it to all followers. The
+first followers to acknowledge that entry then become the preferred ones.
+
+The heartbeats that confirm a linearizable read also go to the preferred followers first.
 
 Skipping followers is safe because only the timing changes. Raft lets a leader send at any time (Ongaro 3.5), and an
 entry still commits only when a majority has it.
@@ -41,7 +43,7 @@ class ThriftyReplication:
         "_required_match",
         "_required_peers",
         "_waited_a_tick",
-        "sent_to_all",
+        "last_index_sent_to_all",
     )
 
     def __init__(self, raft: Raft) -> None:
@@ -51,9 +53,9 @@ class ThriftyReplication:
         self._all_required = True  # the next append goes to all followers
         self._has_skipped_entries = False  # some followers have not been sent the newest entry yet
         self._has_skipped_heartbeats = False  # since the last tick, a heartbeat round for reads left out some followers
-        self.sent_to_all: Index = 0
-        """The last log index when the leader last sent to all followers. A follower that was not sent this index yet
-        is catching up and is never skipped."""
+        self.last_index_sent_to_all: Index = 0
+        """Where the log ended at the latest broadcast to all followers. A follower that has not been sent this entry
+        yet is catching up, and is never skipped."""
         self._waited_a_tick = False  # the in-flight entry was still uncommitted at the last tick
         self._required_match = 0  # followers must reach this index by the next tick to stay preferred
 
@@ -63,31 +65,34 @@ class ThriftyReplication:
         return self._preferred
 
     def reset(self) -> None:
-        """Forget the preferred followers at the start of a new term as leader."""
+        """Forget the preferred followers. Called when this node becomes leader."""
         self._preferred = ()
         self._required_peers.clear()
         self._all_required = True
         self._has_skipped_entries = self._has_skipped_heartbeats = self._waited_a_tick = False
         self._required_match = 0
-        self.sent_to_all = 0
+        self.last_index_sent_to_all = 0
 
-    def require(self, peer: NodeId) -> None:
+    def include_in_next_append(self, peer: NodeId) -> None:
         """Include `peer` in the next append, because one of its clients is waiting for the newest entries."""
         if self._has_skipped_entries or self._preferred:
             self._required_peers.add(peer)
             self._raft.append_due = True  # send appends with the next Ready
 
-    def require_all(self) -> None:
+    def send_next_append_to_all(self) -> None:
         """Skip no follower in the next append."""
         self._all_required = True
         self._raft.append_due = True
 
     def send_skipped(self) -> None:
-        """Send the skipped entries if they are committed. One message then carries the entries and the commit index."""
+        """Send the skipped followers their missing entries, but only if all entries are committed.
+
+        A single message can then carry both the entries and the commit index.
+        """
         raft = self._raft
         if self._has_skipped_entries and raft.log.last == raft.log.commit:
             self._has_skipped_entries = self._waited_a_tick = False
-            self.require_all()
+            self.send_next_append_to_all()
 
     def append_targets(self) -> Collection[NodeId] | None:
         """Return the followers to send entries to now, or None for all followers."""
@@ -105,7 +110,7 @@ class ThriftyReplication:
                 if required_peers or waiting_peers
                 else self._preferred
             )
-        self.sent_to_all = raft.log.last
+        self.last_index_sent_to_all = raft.log.last
         return None
 
     def _may_skip(self) -> bool:
@@ -129,11 +134,11 @@ class ThriftyReplication:
         raft = self._raft
         if not self._preferred:
             return False
-        # In these transitional states, a simple majority is not enough for a commit:
+        # Skip no follower in these transitional states, because a simple majority is not enough for a commit:
         # - `outgoing`: the configuration is joint.
         # - `founders`: the cluster is new, and all its founding members must have each entry.
         # - `copies_needed`: the cluster is new and has a single voter, so learners must have each entry too.
-        # - `reunion`: this leader was elected while some voters ran on copied data directories.
+        # - `reunion`: some voters run on copied data directories, so all voters must have each entry.
         if raft.conf.outgoing or raft.conf.founders or raft.conf.copies_needed or raft.reunion:
             return False
         commit, voters = raft.log.commit, raft.conf.voters
@@ -171,13 +176,13 @@ class ThriftyReplication:
         """Send skipped followers their missing entries, and stop preferring followers that have fallen behind."""
         raft = self._raft
         if self._has_skipped_entries:
-            # The entry may have been sent just before this tick, so it has until the next tick to be committed.
-            # Otherwise many entries would go to all followers for no reason.
+            # An uncommitted entry may have been sent just before this tick. Give it one more tick to commit before
+            # sending it to all followers. Without this wait, many entries would go to all followers needlessly.
             if raft.log.last > raft.log.commit and not self._waited_a_tick:
                 self._waited_a_tick = True
             else:
                 self._has_skipped_entries = self._waited_a_tick = False
-                self.require_all()
+                self.send_next_append_to_all()
         if self._has_skipped_heartbeats:
             self._has_skipped_heartbeats = False
             if raft.reads.has_rounds:  # reads are still unconfirmed, so send a heartbeat to all followers
@@ -188,6 +193,7 @@ class ThriftyReplication:
             or any(peer not in progress or progress[peer].match < self._required_match for peer in self._preferred)
         ):
             self._preferred = ()
-        # While an entry is waiting to be committed, the preferred followers must reach that entry. Requiring only the
-        # commit index would hide a dead follower, because its failure stalls the commit index too.
+        # Set the index that a preferred follower must reach by the next tick. Normally this is the commit index. But if
+        # a preferred follower is dead, the commit index stops advancing, and the dead follower would pass the check.
+        # So if an entry was uncommitted at this tick, require that entry instead.
         self._required_match = raft.log.last if self._waited_a_tick else raft.log.commit

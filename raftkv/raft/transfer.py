@@ -38,8 +38,9 @@ def start(raft: Raft, target: NodeId) -> None:
         return
     if target == raft.lead_transferee:
         return
-    # While the cluster is being formed, a leader that loses its disk may win the same term twice. It must append the
-    # same entries both times. A transfer could break this rule, because `abort` appends an extra entry.
+    # `founders` is non-empty while a new cluster is being formed. In that phase, a leader that loses its disk may be
+    # elected again in the same term. That is safe only if the leader appends the same entries both times. So transfers
+    # are refused, because an aborted transfer appends an extra entry.
     if raft.conf.founders:
         raise InvalidTransferee(target, "cannot lead yet: the cluster is still being formed")
     # A voter's *store* is its data directory. The store is *on record* if the cluster configuration lists it.
@@ -49,10 +50,10 @@ def start(raft: Raft, target: NodeId) -> None:
         abort(raft)
     raft.lead_transferee = target
     raft.transfer_elapsed = 0
-    raft.event("transfer_started", by=target)
+    raft.event("transfer_started", peer=target)
     if not send_timeout_now(raft):
         raft.progress[target].paused = False  # send the missing entries without waiting for a reply
-        raft.thrifty.require_all()  # send the next append to all followers, not just to a majority
+        raft.thrifty.send_next_append_to_all()  # by default, an append may go to only a majority
 
 
 def send_timeout_now(raft: Raft) -> bool:
@@ -68,18 +69,17 @@ def tick(raft: Raft) -> None:
     """Advance the transfer timer by one tick, and abort the transfer if it has timed out."""
     if raft.lead_transferee:
         raft.transfer_elapsed += 1
-        # `vote_ticks` is the time that a majority needs to write its votes to disk.
-        if raft.transfer_elapsed >= raft.config.election_ticks + raft.disk_latencies.vote_ticks:
+        if raft.transfer_elapsed >= raft.config.election_ticks + raft.disk_latencies.ticks_to_persist_votes:
             abort(raft)
 
 
 def abort(raft: Raft) -> None:
     """Cancel the transfer and remain leader."""
-    raft.event("transfer_aborted", by=raft.lead_transferee)
+    raft.event("transfer_aborted", peer=raft.lead_transferee)
     raft.lead_transferee = 0
-    # A delayed `TimeoutNow` may still reach the target. Appending an empty entry makes that message harmless. If the
-    # target has the entry, it ignores the message because its log no longer ends at `TimeoutNow.last_index`. If the
-    # target lacks the entry, it cannot win an election once a majority has the entry.
+    # A delayed `TimeoutNow` may still reach the target. Appending an empty entry makes that message harmless:
+    # - If the target has the entry, it ignores the message, because its log no longer ends at `TimeoutNow.last_index`.
+    # - If the target lacks the entry, it campaigns. But it cannot win once a majority has the entry.
     raft.append_as_leader([Entry(raft.log.last + 1, raft.term, EntryKind.NORMAL, b"")])
 
 
@@ -99,8 +99,8 @@ def hand_over(raft: Raft, why: str, among: Collection[NodeId] | None = None) -> 
         and progress.state is ProgressState.REPLICATE
     ]
     if successors:
-        # Compare sent entries, not acknowledged entries, because in-flight entries arrive before the election. The
-        # successor then has the longest log, so no other follower rejects it.
+        # Choose by the last entry sent, not the last entry acknowledged, because the entries in flight arrive before
+        # the election begins. The successor will then have the longest log, so no other follower will reject it.
         last_sent, _, successor = max(successors)
         raft.send(successor, TimeoutNow(raft.term, last_sent))
-    raft.become_follower(raft.term, 0, why)
+    raft.become_follower(raft.term, leader=0, why=why)

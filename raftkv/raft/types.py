@@ -70,8 +70,9 @@ ORIGINS_MAX = 16
 class Store(NamedTuple):
     """The identity of one data directory.
 
-    A data directory holds a node's votes and acknowledged entries. A copy may lack some of them, so the copy gets a
-    new id. A directory that has lost entries also gets a new id. The old id moves to `origins`.
+    A data directory holds a node's votes and acknowledged entries. A copy of the directory may lack the latest votes
+    and entries, so the copy gets a new id. A directory that has lost entries also gets a new id. In both cases, the old
+    id is kept in `origins`.
     """
 
     id: StoreId = 0
@@ -119,16 +120,16 @@ class ConfState:
     auto_leave: bool = False
     """Whether the leader leaves the joint conf state automatically."""
     joining: tuple[NodeId, ...] = ()
-    """Learners that the leader promotes to voters once they have caught up."""
+    """Learners that are promoted to voters automatically once they have caught up."""
     stores: tuple[StoreRecord, ...] = ()
-    """The store of each voter. A cluster has no records while it is being formed, or if an older version formed it.
-    Votes and acknowledgements from any store then count."""
+    """The store of each voter. Votes and acknowledgements from other stores are ignored. The tuple is empty while the
+    cluster is being formed, or if an older version formed the cluster. If the tuple is empty, every store counts."""
     founders: tuple[NodeId, ...] = ()
     """While the cluster is being formed, every election and every commit needs all these members. Afterwards the tuple
     is empty. See `raftkv.raft.automatic_changes`."""
     copies_needed: int = 0
-    """While a new cluster has a single voter, an entry needs this many copies to commit. Otherwise the value is 0.
-    See `raftkv.raft.automatic_changes`."""
+    """While a new cluster has a single voter, an entry commits only when this many nodes have it, counting learners.
+    Otherwise the value is 0. See `raftkv.raft.automatic_changes`."""
 
     @property
     def joint(self) -> bool:
@@ -172,8 +173,8 @@ class ConfChangeKind(enum.IntEnum):
     """Adds a learner, or demotes an existing voter."""
     REMOVE = 2
     JOIN = 3
-    """Adds a learner that the leader promotes once it has caught up. A voter that has lost its store rejoins the
-    same way, as a learner."""
+    """Adds a learner, which the leader promotes when the learner has caught up. A voter that has lost its store also
+    rejoins in this way."""
 
 
 _CHANGE_COUNT = struct.Struct(">H")  # the number of changes, or of store records
@@ -249,8 +250,8 @@ class Compacted(LookupError):
 class LogReader(Protocol):
     """Read-only access to the durable log.
 
-    Raft reads only entries that were reported durable (`Raft.persisted`) and not overwritten since. So while a write is
-    in flight, an implementation may return the log as it was before the write.
+    Raft never reads an entry that an in-flight write is adding or replacing. It reads an entry only after the entry was
+    reported durable (`Raft.persisted`). So during a write, an implementation may return the log as it was before.
     """
 
     def initial_state(self) -> tuple[HardState, ConfState]:
