@@ -16,8 +16,8 @@ For each `Effects`, the driver
 When the replica has no more effects, the driver applies the buffered entries in one batch, and answers their callers.
 Meanwhile, the other nodes are already processing the messages.
 
-This order is chosen for speed. Sending before the write is safe, because the replica holds back every message that
-depends on a write. Such a message appears in `Effects.send` only after the write was reported durable.
+This order is chosen for speed. It is safe to send messages before the write is done, because the replica holds back
+every message that depends on a write. Such a message appears in `Effects.send` only after the write is durable.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ APPLY_WAIT_TICKS = 2
 
 
 class DriverHost(Protocol):
-    """What the driver needs from its node."""
+    """What the driver needs from the node that it runs on (its *host*): disk, network, state machine and callers."""
 
     def begin_write(self, persist: Persist) -> bool:
         """Try to start a background write. When it is durable, the host must call `Driver.persisted` and `Driver.run`.
@@ -57,14 +57,15 @@ class DriverHost(Protocol):
         ...
 
     def flush(self) -> None:
-        """Flush all buffered messages, including lease messages, which bypass `send`."""
+        """Flush all buffered messages. This includes lease messages, which the host buffers without a `send` call."""
         ...
 
     def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
         """Apply committed entries.
 
         Returns:
-            The command results, indexed as [entry][group][command]. A group holds the commands from one node.
+            The command results, indexed as [entry][group][command]. Within an entry, the commands are grouped by the
+            node that received them from its clients.
         """
         ...
 
@@ -126,7 +127,7 @@ class Driver:
         self._unapplied: list[Apply] = []  # committed entries, in order
         self._unapplied_bytes = 0
         self._unapplied_ticks = 0  # how long the oldest unapplied entry has waited
-        self._last_write = 0  # `Persist.number` of the latest background write; 0 once it is durable
+        self._pending_write_number = 0  # `Persist.number` of the latest background write; 0 once it is durable
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
 
     @property
@@ -143,8 +144,8 @@ class Driver:
 
     def persisted(self, number: int) -> None:
         """Record that all writes up to and including `number` are durable."""
-        if number >= self._last_write:
-            self._last_write = 0
+        if number >= self._pending_write_number:
+            self._pending_write_number = 0
         for write_number in [write for write in self._installing if write <= number]:
             meta = self._installing.pop(write_number)
             self._replica.installed(meta)
@@ -155,13 +156,13 @@ class Driver:
         """Execute effects until none are left or the host requests a pause."""
         host, next_effects = self._host, self._replica.next_effects
         while True:
-            self._leases.update()
+            self._leases.update()  # reacts to a loss of leadership, and sends waiting keepalives to the leader
             while (effects := next_effects()) is not None:
                 replica_changed = self._execute(effects)
                 if host.must_pause():
                     host.flush()
                     return
-                if not (replica_changed or effects.more):
+                if not (replica_changed or effects.has_more):
                     break
             host.flush()
             if not self._unapplied or self._should_defer_apply():
@@ -174,19 +175,21 @@ class Driver:
         Applying during the write would slow down the writing thread, because both need the GIL.
         """
         return (
-            bool(self._last_write) and self._unapplied_ticks < APPLY_WAIT_TICKS and not self._host.has_waiting_clients
+            bool(self._pending_write_number)
+            and self._unapplied_ticks < APPLY_WAIT_TICKS
+            and not self._host.has_waiting_clients
         )
 
     def _execute(self, effects: Effects) -> bool:
         """Execute `effects`. Return whether this changed the replica's state, which may produce more effects."""
         host, persist, replica_changed = self._host, effects.persist, False
         if persist is not None:
-            if persist.install is not None:  # the write installs a received snapshot
+            if persist.install is not None:
                 self._apply_buffered()  # apply the buffered entries to the old state before the snapshot replaces it
                 replica_changed = True
                 self._installing[persist.number] = persist.install
             if host.begin_write(persist):
-                self._last_write = persist.number
+                self._pending_write_number = persist.number
                 persist = None
         host.send(effects.send)
         if persist is not None:
@@ -200,7 +203,8 @@ class Driver:
                 self._apply_buffered()
                 replica_changed = True
         if self._replica.has_answers:
-            host.answer(self._replica.applied((), ()))  # with no entries, this only collects the ready answers
+            # With no entries, `applied` only collects the answers that are already available.
+            host.answer(self._replica.applied(applies=(), results=()))
             replica_changed = True
         for peer, index in effects.send_snapshots:
             host.send_snapshot(peer, index)

@@ -22,8 +22,8 @@ from raftkv.state.commands import Command, Group
 class Forward:
     """Commands that a node has received from its clients and sends to the leader.
 
-    The leader proposes the commands only in `term`, and terms never decrease along the log. So once the sender applies
-    an entry of a later term, its unapplied commands are certainly lost.
+    The leader may propose the commands only in `term`. Terms never decrease along the log, so the commands cannot come
+    after an entry of a later term. If the sender applies such an entry first, it knows that the commands are lost.
     """
 
     term: int
@@ -39,7 +39,7 @@ PeerMessage = Message | Forward
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """One atomic write to the log (rule Z4 in docs/invariants.md)."""
+    """One write to the log. It must be atomic (rule Z4 in docs/invariants.md)."""
 
     number: int
     """The number to pass to `Replica.persisted` when the write is durable. Later writes have higher numbers."""
@@ -71,7 +71,7 @@ class Effects:
     """(peer, index): send `peer` a snapshot that includes at least `index`."""
     events: tuple[RaftEvent, ...]
     """Raft events, such as elections, for the node's diagnostic log."""
-    more: bool
+    has_more: bool
     """Whether to call `Replica.next_effects` again. If False, there is no more work until the replica gets new
     input."""
 

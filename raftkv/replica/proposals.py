@@ -1,18 +1,20 @@
 """Tracks each state machine command submitted on this node, such as a put, until its outcome is known.
 
-A command is QUEUED until a leader is known. Then it is SENT in that leader's term. A leader proposes the command, and a
-follower forwards it. The command completes when it appears in an applied entry. If an entry of a *later*
-term is applied first, the command can never be committed, because terms never decrease along the log. The command is
-then queued again under a new sequence number. So when a leader fails, the caller waits a little longer instead of
-getting an unknown outcome.
+A command is QUEUED until a leader is known. Then it is SENT in that leader's term: this node proposes the command if it
+is the leader, and otherwise forwards the command to the leader. The command completes when it appears in an applied
+entry.
+
+If an entry of a *later* term is applied first, the command can never be committed, because terms never decrease along
+the log. The command is then queued again under a new sequence number. So when a leader fails, the caller waits a little
+longer instead of getting an unknown outcome.
 
     QUEUED --leader known--> SENT --applied--> answered
        ^                      |
        +--later term applied--+
 
-A leader also creates *leader-only* commands, such as lease expiries, which are valid only in its term (rule Z7 in
-docs/invariants.md). They go ahead of client commands and are never forwarded or requeued. If such a command is lost,
-its caller gets an unknown outcome.
+A leader also creates *leader-only* commands, such as lease expiries. These are valid only in that leader's term (rule
+Z7 in docs/invariants.md). They are proposed before client commands, and are never forwarded or requeued. If such a
+command is lost, its caller gets an unknown outcome.
 
 An *incarnation* is one run of a node's process. An incarnation never reuses a sequence number, and the leader accepts
 each incarnation's numbers only in increasing order. So if the stream to the leader breaks, commands can be resent
@@ -123,7 +125,8 @@ class Proposals:
     def commands_to_resend(self, term: int) -> tuple[Command, ...]:
         """Return the pending commands of `term`, in their original order, for resending after a broken stream.
 
-        Abandoned commands are dropped instead. They may still take effect if the first attempt reached the leader.
+        Abandoned commands are not resent, and are forgotten. Such a command may still take effect, if it reached the
+        leader when it was first sent.
         """
         sent_commands = [(seq, pending) for seq, pending in self._pending.items() if pending.term == term]
         for seq, pending in sent_commands:
@@ -143,7 +146,7 @@ class Proposals:
                 del self._pending[seq]
 
     def applied(self, group: Group, results: Sequence[object], out: list[tuple[object, object]]) -> None:
-        """Complete commands that were applied. Ignore those from other nodes or incarnations.
+        """Complete the commands in `group`, which were applied. Ignore a group from another node or incarnation.
 
         Args:
             group: the commands of one node in an entry.
@@ -163,7 +166,9 @@ class Proposals:
                 out.append((pending.waiter, result))
 
     def term_applied(self, term: int) -> list[object]:
-        """Requeue the commands sent before `term`. They are known to be lost once an entry of `term` is applied.
+        """Requeue the commands that were sent before `term`. Call this when the first entry of `term` is applied.
+
+        At that point, any pending command of an earlier term is known to be lost.
 
         Returns:
             The waiters of lost leader-only commands, which are not queued again.
@@ -227,6 +232,6 @@ class ForwardFilter:
         if commands[0].seq <= last_seq:
             commands = [command for command in commands if command.seq > last_seq]
         if len(self._seen) >= self.INCARNATIONS_MAX:
-            del self._seen[next(iter(self._seen))]
+            del self._seen[next(iter(self._seen))]  # the least recently seen incarnation
         self._seen[sender] = commands[-1].seq if commands else last_seq
         return commands

@@ -1,6 +1,6 @@
 """Linearizable reads that wait for a read index (Ongaro 6.4).
 
-Each *round* requests one read index from Raft. A read can only use a round that *began* after the read arrived.
+A *round* is one request to Raft for a read index. A read can only use a round that began after the read arrived.
 All reads that arrive during a round share the next round, so more readers do not cause more rounds.
 
 A read goes through these states:
@@ -57,11 +57,11 @@ class PendingReads:
         return read
 
     def ask(self, tick: int, read_index: Callable[[int], None]) -> None:
-        """Start a round for all waiting reads. An in-flight round must finish or time out first.
+        """Start a round for all waiting reads. Do nothing if a round is in flight and has not timed out.
 
         Args:
             tick: the current time.
-            read_index: `Raft.read_index`. Its argument, the context, identifies the round.
+            read_index: asks Raft for a read index. It is called with the round's id (the context).
         """
         if self.in_round and tick - self._round_tick > self._retry_ticks:
             self.cancel_round()
@@ -98,7 +98,8 @@ class PendingReads:
     def take_served(self, applied: int, out: list[object]) -> None:
         """Remove the reads whose read index has been applied, and add their waiters to `out`."""
         while self._confirmed and self._confirmed[0][0] <= applied:
-            out.extend(read.waiter for read in self._confirmed.popleft()[1] if not read.abandoned)
+            _, reads = self._confirmed.popleft()
+            out.extend(read.waiter for read in reads if not read.abandoned)
 
     @property
     def awaited_index(self) -> int:

@@ -37,8 +37,8 @@ _Fields = TypeVar("_Fields", bound=CommandFields)  # a command, as a (sequence n
 
 BATCH_COMMANDS_MIN = 256
 """While earlier commands are in flight, new commands are held back until this many have accumulated. Batching pays off
-because the cost is per message, not per byte. A single sequential caller is never delayed, since nothing is in flight
-when it submits a command."""
+because the cost is per message, not per byte. A lone caller that waits for each result is never delayed, since nothing
+is in flight when it submits its next command."""
 
 ENTRIES_IN_FLIGHT_MAX = 8
 """While this many entries are uncommitted, the leader proposes nothing, and all commands wait."""
@@ -47,7 +47,7 @@ ENTRY_BYTES_MAX = 1 << 20
 """The maximum size of an entry or a forwarded message. Only a single oversized command may exceed it. Larger messages
 would delay heartbeats or be rejected by peers."""
 
-KIND_MAX = 255
+COMMAND_KIND_MAX = 255
 """The highest `CommandKind` value that the command encoding supports."""
 
 FORGET_TICKS = 64
@@ -90,7 +90,8 @@ class Replica:
         self._reconnected_peers: set[NodeId] = set()  # peers whose old stream may have lost commands
         # For each in-flight write: (write number, messages to send once the write is durable).
         self._held_messages: deque[tuple[int, tuple[tuple[NodeId, Message], ...]]] = deque()
-        # Index -> (term, command groups) for entries proposed by this node. Avoids decoding them when they are applied.
+        # Index -> (term, command groups) for each entry that this node has proposed. With this cache, the node need not
+        # decode its own entries when it applies them.
         self._proposed: dict[int, tuple[int, Sequence[Group]]] = {}
         self._applied_term = 0  # the term of the last applied entry; 0 until one is applied
         self._applied = raft.status().applied  # the applied index
@@ -126,8 +127,8 @@ class Replica:
     def waiting(self) -> int:
         """The number of pending commands and reads.
 
-        An abandoned request counts until it is purged. A sent command is purged once its outcome is known. Reads and
-        unsent commands are purged within `FORGET_TICKS`.
+        The count includes abandoned requests that are not purged yet. An abandoned read or unsent command is purged
+        within `FORGET_TICKS`. An abandoned command that was already sent is purged once its outcome is known.
         """
         return len(self._proposals) + len(self._reads)
 
@@ -173,11 +174,12 @@ class Replica:
         """Record that all writes up to `number` are durable, and release the messages that waited for them."""
         self.raft.persisted(number)
         while self._held_messages and self._held_messages[0][0] <= number:
-            self._outbox.extend(self._held_messages.popleft()[1])
+            _, messages = self._held_messages.popleft()
+            self._outbox.extend(messages)
 
     def connected(self, peer: NodeId) -> None:
         """Handle a new stream to `peer`, by retrying requests that may have been lost on the old stream."""
-        # Remember every peer, because any peer may turn out to be this term's leader.
+        # Commands are resent only to the leader. But `peer` may yet turn out to lead this term, so always remember it.
         self._reconnected_peers.add(peer)
         if peer == self.raft.leader:
             self._reads.cancel_round()  # the read index must be requested again
@@ -199,7 +201,7 @@ class Replica:
         Returns:
             The answers for this node's callers, including reads that may be served now.
         """
-        answers = Answers([], [], self._unknown_outcome_waiters)
+        answers = Answers([], [], self._unknown_outcome_waiters)  # the results and reads are added below
         self._unknown_outcome_waiters = []
         for apply, results_by_group in zip(applies, results, strict=True):
             entry = apply.entry
@@ -232,9 +234,9 @@ class Replica:
     # Output for the driver.
 
     def next_effects(self) -> Effects | None:
-        """Return the driver's next work, or None. If `Effects.more` is set, call this method again."""
+        """Return the driver's next work, or None. If `Effects.has_more` is set, call this method again."""
         raft, proposals, reads = self.raft, self._proposals, self._reads
-        # Usually there is nothing to propose. This method runs after every event, so the check saves a call.
+        # This method runs after every event, and usually there is nothing to propose. Checking here saves a call.
         if (
             proposals.queue
             or proposals.leader_only_queue
@@ -249,17 +251,17 @@ class Replica:
             return self._handle_ready(raft.ready())
         if self._outbox:
             outgoing_messages, self._outbox = self._outbox, []
-            return Effects(None, outgoing_messages, [], (), (), more=False)
+            return Effects(persist=None, send=outgoing_messages, apply=[], send_snapshots=(), events=(), has_more=False)
         return None
 
     def _handle_ready(self, ready: Ready) -> Effects:
+        """Convert a `Ready` (a batch of work from the Raft core) to `Effects`."""
         raft = self.raft
         for context, index in ready.reads:
             self._reads.confirmed(context, index)
         for context in ready.dropped_reads:
             self._reads.dropped(context)
         persist = None
-        # `ready.install` is a received snapshot.
         if ready.hard_state is not None or ready.entries or ready.install is not None:
             persist = Persist(ready.number, ready.hard_state, ready.entries, ready.install)
             self._held_messages.append((ready.number, ready.messages_when_durable))
@@ -277,8 +279,8 @@ class Replica:
         if applies and raft.role is Role.LEADER:
             self._notify_waiting_followers(applies)
         # There is more to do if reads have progressed, or if Raft still has messages to send or entries to apply.
-        more = bool(ready.reads or ready.dropped_reads or raft.ready_builder.messages or raft.log.has_committed)
-        return Effects(persist, outgoing_messages, applies, ready.send_snapshots, ready.events, more)
+        has_more = bool(ready.reads or ready.dropped_reads or raft.ready_builder.messages or raft.log.has_committed)
+        return Effects(persist, outgoing_messages, applies, ready.send_snapshots, ready.events, has_more)
 
     # Proposals.
 
@@ -286,8 +288,8 @@ class Replica:
         """Queue forwarded commands for this leader's next proposal."""
         raft = self.raft
         if raft.role is not Role.LEADER or forward.term != raft.term:
-            return  # the sender sends its commands again once an entry of a later term is applied
-        if any(command.kind > KIND_MAX for command in forward.commands):
+            return  # dropping is safe: the sender resends its commands once it has applied an entry of a later term
+        if any(command.kind > COMMAND_KIND_MAX for command in forward.commands):
             return  # a malformed message: the kind could not be encoded in an entry
         commands = self._forward_filter.unseen(forward.term, sender, forward.incarnation, forward.commands)
         if commands:
@@ -299,7 +301,8 @@ class Replica:
     def _send_proposals(self) -> None:
         """Propose the waiting commands if this node is the leader; otherwise forward them to the leader.
 
-        The commands stay queued if there is no leader, or if the batch is small and earlier commands are in flight.
+        The commands stay queued if there is no leader. A small batch also stays queued while earlier commands are in
+        flight.
         """
         raft = self.raft
         leader = raft.leader
@@ -333,7 +336,7 @@ class Replica:
         """Propose all waiting commands in one entry, or in several if they are large."""
         raft = self.raft
         if not raft.accepts_proposals():
-            return  # Keep the commands queued during a leadership transfer, cluster formation or overload
+            return  # keep the commands queued during a leadership transfer, cluster formation or overload
         groups: list[Group] = []
         # Leader-only commands come first. An overloaded leader must not delay lease expiries, because clients may be
         # waiting for them (etcd #20492).
@@ -354,14 +357,17 @@ class Replica:
                 self._proposed[first_index + offset] = (term, batch)
             for group in groups:
                 if group.origin != raft.node_id:
-                    # Clients are waiting at the follower that forwarded this group, so replicate to it without delay.
+                    # Raft may send a new entry to only a majority at first. Include the follower that forwarded this
+                    # group, because its clients are waiting.
                     raft.include_in_next_append(group.origin)
 
     def _groups_of(self, entry: Entry) -> Sequence[Group]:
         """Return the decoded commands of a committed entry."""
         proposed = self._proposed.pop(entry.index, None)
-        if proposed is not None and proposed[0] == entry.term:
-            return proposed[1]
+        if proposed is not None:
+            term, groups = proposed
+            if term == entry.term:  # otherwise another leader has replaced the proposed entry
+                return groups
         return decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ()
 
     def _notify_waiting_followers(self, applies: Sequence[Apply]) -> None:

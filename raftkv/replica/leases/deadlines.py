@@ -1,8 +1,8 @@
 """A priority queue of deadlines for items that are often postponed and rarely become due.
 
 Postponing an item only updates a dictionary, and the heap keeps the item's old deadline. When the old deadline is
-reached, the item is pushed back onto the heap with its current deadline. A lease that is kept alive therefore costs one
-heap operation per TTL rather than one per renewal, and no periodic scan is needed.
+reached, the item is pushed back onto the heap with its current deadline. For example, a lease that is renewed many
+times within its time to live (TTL) costs only one heap operation per TTL. No periodic scan is needed.
 
 Invariant: each item has exactly one valid heap entry, whose time is no later than the item's deadline. All other heap
 entries are stale and are skipped.
@@ -43,7 +43,7 @@ class Deadlines:
         """Remove an item. Its heap entry becomes stale and is removed later."""
         if self._deadlines.pop(item, None) is not None:
             del self._heap_times[item]
-            if len(self._heap) > 2 * len(self._deadlines) + 1_000:
+            if len(self._heap) > 2 * len(self._deadlines) + 1_000:  # most heap entries are stale, so rebuild the heap
                 self._heap = [(heap_time, live_item) for live_item, heap_time in self._heap_times.items()]
                 heapq.heapify(self._heap)
 

@@ -17,8 +17,8 @@ still being processed; see `Lessor.postpone_expiry`.
   1. A client sends a keepalive at time s. The leader of term T starts a new round of heartbeats and waits for a
      majority to answer. It then sets the deadline to at least s + TTL, and acknowledges the keepalive.
   2. Any later leader needs the vote of a node in that majority. That node was still in term T when it answered the
-     heartbeat, so it votes after time s. The later leader therefore starts after s. By the formula above, its
-     deadline is also at least s + TTL.
+     heartbeat, which was after time s. So it casts its vote after s, and the later leader also starts after s. By the
+     formula above, the later leader's deadline is at least s + TTL too.
   3. Once the leader of term T is deposed, its deadlines have no effect: its expiry commands are valid only in the term
      in which they were proposed.
 
@@ -33,18 +33,18 @@ counts the time left from that moment:
 
     deadline = time at which this node applied the checkpoint + time left in the checkpoint + grace
 
-If the lease is renewed after a checkpoint, the checkpoint understates the time left. So the leader first clears the
-checkpoint through the log, and only then acknowledges the renewal. A new leader can therefore trust any checkpoint that
-it finds.
+If the lease is renewed after a checkpoint, the checkpoint understates the time left. So the leader first commits an
+entry that clears the checkpoint, and only then acknowledges the renewal. A new leader can therefore trust any
+checkpoint that it finds.
 
 An abandoned lease expires within three times its TTL, however often leaders change. Two more rules ensure this:
 
-  - If every leader lasted less than half the TTL, no checkpoint would ever become due. So if the previous term was that
-    short, the new leader checkpoints the lease immediately. If the lease is still in use, its next renewal clears the
-    checkpoint.
-  - A node that has restarted does not know when it applied a checkpoint. If it becomes leader, it counts the time left
-    from the start of its leadership. This extends the lease by the age of the checkpoint. Leaders keep that age small
-    by writing new checkpoints periodically.
+  - If the previous term lasted less than half the TTL, the new leader checkpoints the lease immediately. Otherwise, in
+    a series of such short terms, no checkpoint would ever become due. If the lease is still in use, its next renewal
+    clears the checkpoint.
+  - Leaders rewrite each checkpoint periodically, so that it never gets old. This matters after a restart, because the
+    restarted node has forgotten when it applied the checkpoint. If that node becomes leader, it counts the time left
+    from the start of its leadership, which extends the lease by the age of the checkpoint.
 
 The leases are never scanned. Their timers are kept in a heap (`Deadlines`), and each lease costs about two heap
 operations per TTL.
@@ -62,7 +62,7 @@ from raftkv.state.leases import LeaseChange, LeaseEvent, LeaseRecord
 from raftkv.state.sessions import SessionChange, SessionEvent
 
 GRACE_S = 0.5
-GRACE_SHARE = 0.02
+GRACE_TTL_FRACTION = 0.02
 """The grace period is `GRACE_S` or this fraction of the TTL, whichever is longer. Expiring a lease late is safe."""
 
 SESSION_GRACE_S = 30.0
@@ -76,13 +76,13 @@ EXPIRED_KEYS_MAX = 1_000
 
 CHECKPOINTS_PER_SECOND = 1_000
 """The rate limit for checkpoints. Excess checkpoints are delayed. Checkpoints due together share one log entry."""
-CHECKPOINT_SHARE = 0.5
+CHECKPOINT_TTL_FRACTION = 0.5
 """A lease is checkpointed after this fraction of its TTL passes without a renewal. Clients renew after a third of the
 TTL, so a lease in use normally needs no checkpoint."""
 CHECKPOINT_INTERVAL_MIN_S = 5.0
-CHECKPOINT_INTERVAL_MIN_SHARE = 0.25
+CHECKPOINT_INTERVAL_MIN_TTL_FRACTION = 0.25
 CHECKPOINT_INTERVAL_MAX_S = 300.0
-CHECKPOINT_INTERVAL_MAX_SHARE = 1 / 16
+CHECKPOINT_INTERVAL_MAX_TTL_FRACTION = 1 / 16
 """A lease is checkpointed again after half of its remaining time, within these bounds:
 
 - The shortest interval is 5 s or a quarter of the time to live, whichever is shorter.
@@ -90,11 +90,11 @@ CHECKPOINT_INTERVAL_MAX_SHARE = 1 / 16
 """
 
 BURST_S = 0.2
-"""The capacity of the token buckets that enforce the rates above, in seconds' worth of tokens."""
+"""Token buckets enforce the rate limits above. A bucket holds at most the tokens that accrue in this many seconds."""
 
-STEPS_MAX = 5_000
-"""One `take_due` call starts at most this many timers, and checks at most this many. The limits apply separately to
-leases and sessions, and keep a call to a few milliseconds."""
+TIMERS_PER_CALL_MAX = 5_000
+"""One `take_due` call starts at most this many lease timers, and checks at most this many. The same limits apply to
+session timers. They keep the call within a few milliseconds."""
 
 PAUSE_S = GRACE_S
 """If two calls of `take_due` are further apart than this, the process was paused. Its sockets may then hold unread
@@ -165,7 +165,7 @@ class _LeaseTimer:
             checkpoint_now: checkpoint the lease at once if `record` has no checkpoint.
         """
         self.ttl_s = record.ttl_ms / 1000
-        self.grace_s = max(GRACE_S, GRACE_SHARE * self.ttl_s)
+        self.grace_s = max(GRACE_S, GRACE_TTL_FRACTION * self.ttl_s)
         self.checkpoint_number = checkpoint_number if record.remaining_ms else 0
         """The sequence number of the lease's newest checkpoint, whether proposed or applied; 0 if there is none."""
         self.expiring = False  # the lease's expiry has been proposed
@@ -176,11 +176,11 @@ class _LeaseTimer:
         if record.remaining_ms:
             self.checkpoint_at = self._next_checkpoint_at(start)  # when to propose the next checkpoint
         else:
-            self.checkpoint_at = start if checkpoint_now else start + CHECKPOINT_SHARE * self.ttl_s
+            self.checkpoint_at = start if checkpoint_now else start + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
     def renew(self, now: float) -> None:
         self.deadline = max(self.deadline, now + self.ttl_s + self.grace_s)
-        self.checkpoint_at = now + CHECKPOINT_SHARE * self.ttl_s
+        self.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
     def checkpoint_proposed(self, now: float, checkpoint_number: int) -> None:
         self.checkpoint_number = checkpoint_number
@@ -197,8 +197,8 @@ class _LeaseTimer:
     def _next_checkpoint_at(self, now: float) -> float:
         """Return the time of the next checkpoint, given a checkpoint at `now`."""
         remaining_s = self.remaining_s(now)
-        shortest_s = min(CHECKPOINT_INTERVAL_MIN_S, CHECKPOINT_INTERVAL_MIN_SHARE * self.ttl_s)
-        longest_s = max(CHECKPOINT_INTERVAL_MAX_S, CHECKPOINT_INTERVAL_MAX_SHARE * self.ttl_s)
+        shortest_s = min(CHECKPOINT_INTERVAL_MIN_S, CHECKPOINT_INTERVAL_MIN_TTL_FRACTION * self.ttl_s)
+        longest_s = max(CHECKPOINT_INTERVAL_MAX_S, CHECKPOINT_INTERVAL_MAX_TTL_FRACTION * self.ttl_s)
         interval_s = max(shortest_s, min(remaining_s / 2, longest_s))
         return now + interval_s if interval_s < remaining_s else float("inf")  # inf: the lease expires first
 
@@ -215,8 +215,8 @@ class Lessor:
         self._leases: Mapping[int, LeaseRecord] = {}
         self._session_ttls_ms: Mapping[int, int] = {}
         self._promoted_at = 0.0  # when this leadership began
-        # Checkpoints have sequence numbers, because a new checkpoint may be proposed while an old one is being cleared.
-        # Without the numbers, the new checkpoint would be mistaken for the cleared one (see `checkpoints_cleared`).
+        # A new checkpoint may be proposed while the lease's old checkpoint is being cleared. Sequence numbers tell the
+        # two apart, so that the new checkpoint is not considered cleared too (see `checkpoints_cleared`).
         self._last_checkpoint_number = 0
         # These leases and sessions predate this leadership, and still need timers.
         self._inherited_leases: list[int] = []
@@ -325,17 +325,18 @@ class Lessor:
     def postpone_expiry(self, lease: int) -> None:
         """Keep a lease from expiring for one TTL plus grace, because a keepalive for it has just arrived.
 
-        `renew` must wait for a heartbeat round, which can outlast the lease's deadline on an overloaded cluster. This
-        method needs no round, because it leaves the deadline unchanged and so promises nothing to clients.
+        The renewal itself (`renew`) must wait for a heartbeat round. On an overloaded cluster, the lease's deadline can
+        pass during that round. This method may be called before the round, because it promises nothing to clients: it
+        only delays the expiry proposal, and leaves the deadline unchanged.
 
-        The next checkpoint is postponed too. Otherwise the keepalive would also have to wait until that checkpoint has
-        been committed and cleared.
+        The next checkpoint is postponed too. If a checkpoint were written now, the keepalive would have to wait until
+        the checkpoint was committed and then cleared.
         """
         timer = self._timer_of(lease)
         if timer is not None and not timer.expiring:
             now = self._clock()
             timer.postponed_until = now + timer.ttl_s + timer.grace_s
-            timer.checkpoint_at = now + CHECKPOINT_SHARE * timer.ttl_s
+            timer.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * timer.ttl_s
             self._wakeups.set(lease, timer.wake_at())
 
     def renew(self, lease: int) -> LeaseTimeLeft:
@@ -346,7 +347,7 @@ class Lessor:
         """
         timer = self._timer_of(lease)
         if timer is None or timer.expiring:
-            return LeaseTimeLeft(lease, 0, 0)
+            return LeaseTimeLeft(lease, remaining_ms=0, granted_ms=0)
         timer.renew(self._clock())
         self._wakeups.set(lease, timer.wake_at())
         ttl_ms = round(timer.ttl_s * 1000)
@@ -373,7 +374,7 @@ class Lessor:
         """Return a lease's remaining time. Leadership must have been confirmed first, as for `renew`."""
         timer = self._timer_of(lease)
         if timer is None or timer.expiring:
-            return LeaseTimeLeft(lease, 0, 0)
+            return LeaseTimeLeft(lease, remaining_ms=0, granted_ms=0)
         return LeaseTimeLeft(lease, int(timer.remaining_s(self._clock()) * 1000), round(timer.ttl_s * 1000))
 
     def expiry_times(self, leases: Iterable[int]) -> dict[int, float]:
@@ -394,15 +395,15 @@ class Lessor:
             return due_work
         now = self._clock()
         if now - self._last_poll_at > PAUSE_S:
-            # Expiries that were due before the pause do not wait. Otherwise, a node that is paused before every call
-            # would never expire anything.
+            # The process was paused, so new expiries must wait for unread keepalives. But first take the expiries that
+            # were already due before the pause. Otherwise a node that is paused before every call would expire nothing.
             self._take_expired(now, due_work, count_keys, due_by=self._last_poll_at)
             self._no_expiry_before = now + GRACE_S
         self._last_poll_at = now
         self._start_inherited_timers()
-        for lease in self._wakeups.pop_due(now, STEPS_MAX):
+        for lease in self._wakeups.pop_due(now, TIMERS_PER_CALL_MAX):
             self._queue_lease(lease, now)
-        for session in self._session_deadlines.pop_due(now, STEPS_MAX):
+        for session in self._session_deadlines.pop_due(now, TIMERS_PER_CALL_MAX):
             if session not in self._queued_sessions:
                 self._queued_sessions.add(session)
                 self._due_sessions.append(session)
@@ -414,7 +415,7 @@ class Lessor:
     def expiry_failed(self, leases: Iterable[int], sessions: Iterable[int]) -> None:
         """Schedule a retry in one second, after an expiry proposal has failed or its outcome is unknown.
 
-        The leases still cannot be renewed, because the first proposal may yet be committed.
+        Renewals of these leases are still refused, because the earlier expiry proposal may yet be committed.
         """
         retry_at = self._clock() + 1.0
         for lease in leases:
@@ -472,7 +473,7 @@ class Lessor:
             timer = self._timers.get(lease)
             if timer is None or timer.expiring or timer.checkpoint_at > now:
                 continue  # the lease is gone, or was renewed while it was queued
-            # The state machine treats a remaining time equal to the full TTL as "no checkpoint". So record at most the
+            # If the remaining time equals the full TTL, the state machine stores no checkpoint. So record at most the
             # TTL minus one millisecond. The grace period makes up for that millisecond.
             remaining_ms = min(int(timer.remaining_s(now) * 1000), round(timer.ttl_s * 1000) - 1)
             if remaining_ms > 0:
@@ -493,9 +494,9 @@ class Lessor:
 
     def _start_inherited_timers(self) -> None:
         """Start the next batch of timers for the leases and sessions inherited from earlier leaders."""
-        for _ in range(min(STEPS_MAX, len(self._inherited_leases))):
+        for _ in range(min(TIMERS_PER_CALL_MAX, len(self._inherited_leases))):
             self._timer_of(self._inherited_leases.pop())
-        for _ in range(min(STEPS_MAX, len(self._inherited_sessions))):
+        for _ in range(min(TIMERS_PER_CALL_MAX, len(self._inherited_sessions))):
             session = self._inherited_sessions.pop()
             if session not in self._session_deadlines:
                 self._restart_session_timer(session, self._promoted_at)
@@ -506,7 +507,7 @@ class Lessor:
         if record.remaining_ms:
             start = self._checkpoint_applied_at.get(lease, start)
         # If the previous leader did not last long enough to checkpoint the lease, this leader does so immediately.
-        checkpoint_now = self._previous_term_s < CHECKPOINT_SHARE * record.ttl_ms / 1000
+        checkpoint_now = self._previous_term_s < CHECKPOINT_TTL_FRACTION * record.ttl_ms / 1000
         return self._start_timer(lease, record, start, checkpoint_now=checkpoint_now)
 
     def _start_granted_lease(self, lease: int, now: float) -> None:

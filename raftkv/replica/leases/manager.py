@@ -1,8 +1,8 @@
 """`LeaseManager`: handles lease keepalives and the expiry of leases and sessions on one node.
 
 A *session* lets a client retry a write without having it executed twice; see `raftkv.state.sessions`. Every node
-forwards lease requests to the leader. Only the leader tracks deadlines (in its `Lessor`) and proposes the expiry of
-leases and sessions.
+forwards lease requests to the leader. Only the leader proposes the expiry of leases and sessions. It tracks their
+deadlines in a `Lessor`, which is *promoted* (started) when the node becomes leader and *demoted* (stopped) afterwards.
 
 A *checkpoint* records a lease's remaining TTL in the log, so that a new leader does not restart the full TTL. A renewal
 makes the checkpoint obsolete and must clear it (see the `lessor` module).
@@ -14,8 +14,8 @@ A keepalive takes these steps:
 3. The `Lessor` renews the lease. If the lease has a checkpoint, the leader waits until the checkpoint is cleared.
 4. The leader sends a `LeaseReply`, and the client's node answers the client.
 
-The leader handles the requests of its own clients in the same way. This code uses no sockets, tasks or real time: a
-`LeaseHost` connects it with its node.
+The leader handles the requests of its own clients in the same way. This code uses no sockets, tasks or real time. It
+reaches its node through the `LeaseHost` protocol.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ class LeaseHost(Protocol):
     def read_barrier(self, then: Callable[[], None]) -> None:
         """Call `then` once this node has applied everything that was committed before this call.
 
-        The callback also proves that a majority answered a heartbeat round that started after this call. On a timeout,
-        `then` is never called.
+        By the time `then` runs, a majority has also answered a heartbeat round that started after this call. On a
+        timeout, `then` is never called.
         """
         ...
 
@@ -100,14 +100,14 @@ class LeaseManager:
             is_abandoned: takes a waiter (see `ask`) and returns whether its caller has stopped waiting.
         """
         self._host = host
-        self.lessor = Lessor(clock)  # `lessor.term` is 0 while the lessor is stopped
+        self.lessor = Lessor(clock)  # `lessor.term` is the term in which this node leads; 0 while demoted
         self._requests = PendingLeaseRequests(incarnation, RETRY_TICKS, is_abandoned)
         self._machine: StateMachine | None = None  # the state machine at the last call of `applied`
         self._ticks = 0
         # On the leader: the (sender, request) pairs waiting for the next heartbeat round.
         self._batched_requests: list[tuple[NodeId, LeaseRequest]] = []
         self._round_tick = -BATCH_INTERVAL_TICKS  # the tick at which the last round began
-        self._last_round_was_single = False  # the last round has completed and renewed exactly one lease
+        self._last_round_renewed_one_lease = False  # set when that round completes
 
     # Requests of this node's clients.
 
@@ -150,7 +150,7 @@ class LeaseManager:
         if machine is not self._machine:  # installing a snapshot replaces the state machine object
             self._machine = machine
             self.lessor.state_replaced()
-        # Followers call `note_applied` too, because a future leader needs to know when it applied each checkpoint.
+        # Followers also note when they apply each checkpoint. They need these times if they become leader later.
         self.lessor.note_applied(machine.applied_term, lease_events, machine.leases)
         if self.lessor.term == host.term:
             self.lessor.update_timers(lease_events, session_events)
@@ -180,7 +180,9 @@ class LeaseManager:
             leases = due_work.expired_leases
             payload = LeaseExpire(proposer_term=term, ids=leases).SerializeToString(deterministic=True)
             host.submit_as_leader(
-                CommandKind.LEASE_EXPIRE, payload, lambda result: self._on_expiry_result(term, result, leases, [])
+                CommandKind.LEASE_EXPIRE,
+                payload,
+                lambda result: self._on_expiry_result(term, result, leases, sessions=[]),
             )
         if due_work.checkpoints:
             self._propose_checkpoints(due_work.checkpoints, lambda result: None)
@@ -188,7 +190,9 @@ class LeaseManager:
             sessions = due_work.expired_sessions
             payload = SessionExpire(proposer_term=term, sessions=sessions).SerializeToString(deterministic=True)
             host.submit_as_leader(
-                CommandKind.SESSION_EXPIRE, payload, lambda result: self._on_expiry_result(term, result, [], sessions)
+                CommandKind.SESSION_EXPIRE,
+                payload,
+                lambda result: self._on_expiry_result(term, result, leases=[], sessions=sessions),
             )
 
     # Peer messages. The leader also uses these methods for requests from its own clients.
@@ -215,15 +219,15 @@ class LeaseManager:
         Do nothing if the previous round started too recently (see `BATCH_INTERVAL_TICKS`).
         """
         requests = self._batched_requests
-        may_start_round = self._last_round_was_single or self._ticks - self._round_tick >= BATCH_INTERVAL_TICKS
+        may_start_round = self._last_round_renewed_one_lease or self._ticks - self._round_tick >= BATCH_INTERVAL_TICKS
         if not requests or not (may_start_round or any(request.query for _, request in requests)):
             return
         self._batched_requests = []
         self._round_tick = self._ticks
-        self._last_round_was_single = False
+        self._last_round_renewed_one_lease = False
 
         def reply_to_all() -> None:
-            self._last_round_was_single = sum(len(request.renew) for _, request in requests) == 1
+            self._last_round_renewed_one_lease = sum(len(request.renew) for _, request in requests) == 1
             for sender, request in requests:
                 self._reply_to(sender, request)
             self._start_round()
@@ -259,6 +263,7 @@ class LeaseManager:
                         LeaseReply(request.term, request.context, tuple(map(lessor.time_left, checkpoints_to_clear))),
                     )
 
+            # A remaining time of 0 clears the checkpoint.
             self._propose_checkpoints([(lease, 0) for lease in checkpoints_to_clear], on_cleared)
 
     def _send(self, receiver: NodeId, reply: LeaseReply) -> None:

@@ -1,7 +1,7 @@
 """Batches lease keepalives and TTL queries for the leader, which is the only node that tracks lease deadlines.
 
-At most one request is in flight at a time. All keepalives that arrive meanwhile share the next request. They
-therefore also share the heartbeat round with which the leader confirms its leadership.
+At most one request is in flight at a time. All keepalives that arrive meanwhile share the next request. Before the
+leader answers a request, it confirms its leadership with a round of heartbeats. So one round serves many keepalives.
 
 A lease is *waiting* until a leader is known and no request is in flight. The lease is then *sent*. It goes back to
 waiting if the request times out, the leader changes, or the stream to the leader breaks.
@@ -18,8 +18,8 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft
 REQUEST_LEASES_MAX = 1_000
 """Maximum number of leases per request. The leader needs a few milliseconds to renew this many."""
 TIMED_OUT_REQUESTS_MAX = 16
-"""Late replies are accepted for this many timed-out requests. Keepalives then succeed even if an overloaded leader
-answers every request late."""
+"""This many timed-out requests are remembered, so that a late reply to one of them is still accepted. Keepalives then
+succeed even if an overloaded leader answers every request late."""
 CONTEXT_BITS = 63
 """The width of the request id, `LeaseRequest.context`. The id wraps around."""
 
@@ -41,8 +41,9 @@ class LeaseRequest:
 class LeaseReply:
     """The leader's reply about the leases of a request.
 
-    One request can get two replies. Some leases have a *checkpoint*: a record of their remaining TTL in the log. The
-    leader must clear the checkpoint before it acknowledges a renewal, so these leases are reported in a second reply.
+    Some leases have a *checkpoint*: a record of their remaining TTL in the log. The leader must clear the checkpoint
+    before it acknowledges a renewal, which takes time. So one request can get two replies: the second reply covers the
+    leases whose checkpoints had to be cleared.
     """
 
     term: int
@@ -167,7 +168,8 @@ class PendingLeaseRequests:
     def _take_answered_late(self, reply: LeaseReply) -> list[tuple[object, LeaseTimeLeft]]:
         """Like `take_answered`, but for the reply to a timed-out request.
 
-        Callers that arrived after that request was sent keep waiting, because the reply may be older than their call.
+        The reply answers only the callers that were part of that request. Later callers keep waiting, because the
+        leader may have produced the reply before they called.
         """
         waiters_by_lease = self._timed_out.get(reply.context, {})
         answers: list[tuple[object, LeaseTimeLeft]] = []
