@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict
 
 from raftkv._pb import raft_pb2 as pb
-from raftkv.raft import messages as m
+from raftkv.raft import messages as raft_messages
 from raftkv.raft.types import ConfState, Entry, EntryKind, SnapshotMeta, StoreRecord
 from raftkv.replica.effects import Forward
 from raftkv.replica.effects import PeerMessage as ReplicaMessage
@@ -44,7 +44,7 @@ _NORMAL = EntryKind.NORMAL  # nearly all entries have this kind, and a constant 
 # Encoders. Each function copies one type of message into the protobuf message `out`.
 
 
-def _encode_append(out: pb.PeerMessage, message: m.Append) -> None:
+def _encode_append(out: pb.PeerMessage, message: raft_messages.Append) -> None:
     append = out.append
     append.term = message.term
     append.prev_index = message.prev_index
@@ -58,7 +58,7 @@ def _encode_append(out: pb.PeerMessage, message: m.Append) -> None:
     )
 
 
-def _encode_append_reply(out: pb.PeerMessage, message: m.AppendReply) -> None:
+def _encode_append_reply(out: pb.PeerMessage, message: raft_messages.AppendReply) -> None:
     out.append_reply.CopyFrom(
         pb.RaftAppendReply(
             term=message.term,
@@ -70,14 +70,14 @@ def _encode_append_reply(out: pb.PeerMessage, message: m.AppendReply) -> None:
     )
 
 
-def _encode_heartbeat(out: pb.PeerMessage, message: m.Heartbeat) -> None:
+def _encode_heartbeat(out: pb.PeerMessage, message: raft_messages.Heartbeat) -> None:
     heartbeat = out.heartbeat
     heartbeat.term = message.term
     heartbeat.commit = message.commit
-    heartbeat.token = message.token  # the heartbeat round
+    heartbeat.token = message.token  # the sequence number of the heartbeat round, which the reply echoes
 
 
-def _encode_heartbeat_reply(out: pb.PeerMessage, message: m.HeartbeatReply) -> None:
+def _encode_heartbeat_reply(out: pb.PeerMessage, message: raft_messages.HeartbeatReply) -> None:
     out.heartbeat_reply.term = message.term
     out.heartbeat_reply.token = message.token
     if message.wants_commit_notice:
@@ -86,11 +86,11 @@ def _encode_heartbeat_reply(out: pb.PeerMessage, message: m.HeartbeatReply) -> N
         out.heartbeat_reply.disk_ticks = message.disk_ticks
 
 
-def _encode_pre_vote(out: pb.PeerMessage, message: m.PreVote) -> None:
+def _encode_pre_vote(out: pb.PeerMessage, message: raft_messages.PreVote) -> None:
     out.pre_vote.CopyFrom(pb.RaftPreVote(term=message.term, last_index=message.last_index, last_term=message.last_term))
 
 
-def _encode_pre_vote_reply(out: pb.PeerMessage, message: m.PreVoteReply) -> None:
+def _encode_pre_vote_reply(out: pb.PeerMessage, message: raft_messages.PreVoteReply) -> None:
     out.pre_vote_reply.CopyFrom(
         pb.RaftPreVoteReply(
             term=message.term,
@@ -102,7 +102,7 @@ def _encode_pre_vote_reply(out: pb.PeerMessage, message: m.PreVoteReply) -> None
     )
 
 
-def _encode_vote(out: pb.PeerMessage, message: m.Vote) -> None:
+def _encode_vote(out: pb.PeerMessage, message: raft_messages.Vote) -> None:
     out.vote.CopyFrom(
         pb.RaftVote(
             term=message.term,
@@ -113,7 +113,7 @@ def _encode_vote(out: pb.PeerMessage, message: m.Vote) -> None:
     )
 
 
-def _encode_vote_reply(out: pb.PeerMessage, message: m.VoteReply) -> None:
+def _encode_vote_reply(out: pb.PeerMessage, message: raft_messages.VoteReply) -> None:
     out.vote_reply.CopyFrom(
         pb.RaftVoteReply(
             term=message.term, granted=message.granted, commit=message.commit, commit_term=message.commit_term
@@ -121,15 +121,15 @@ def _encode_vote_reply(out: pb.PeerMessage, message: m.VoteReply) -> None:
     )
 
 
-def _encode_timeout_now(out: pb.PeerMessage, message: m.TimeoutNow) -> None:
+def _encode_timeout_now(out: pb.PeerMessage, message: raft_messages.TimeoutNow) -> None:
     out.timeout_now.CopyFrom(pb.RaftTimeoutNow(term=message.term, last_index=message.last_index))
 
 
-def _encode_read_index(out: pb.PeerMessage, message: m.ReadIndex) -> None:
+def _encode_read_index(out: pb.PeerMessage, message: raft_messages.ReadIndex) -> None:
     out.read_index.CopyFrom(pb.RaftReadIndex(term=message.term, context=message.context))
 
 
-def _encode_read_index_reply(out: pb.PeerMessage, message: m.ReadIndexReply) -> None:
+def _encode_read_index_reply(out: pb.PeerMessage, message: raft_messages.ReadIndexReply) -> None:
     out.read_index_reply.CopyFrom(
         pb.RaftReadIndexReply(term=message.term, context=message.context, index=message.index)
     )
@@ -169,7 +169,10 @@ def _encode_lease_reply(out: pb.PeerMessage, message: LeaseReply) -> None:
 
 
 def _encode_hash_request(out: pb.PeerMessage, message: StateHashRequest) -> None:
-    """Encode a request for a member's state hash. `round` identifies the corruption check."""
+    """Encode a request for the hash of a member's state. Members compare hashes to detect corruption.
+
+    `round` is the id of the comparison, and `format` is the version of the hash format.
+    """
     out.hash_ask.CopyFrom(
         pb.HashAsk(term=message.term, round=message.round, index=message.index, format=message.format)
     )
@@ -182,7 +185,7 @@ def _encode_hash_reply(out: pb.PeerMessage, message: StateHashReply) -> None:
 
 
 def _encode_hash_verdict(out: pb.PeerMessage, message: StateHashVerdict) -> None:
-    """Encode the majority's hash, for a member whose hash differs."""
+    """Encode the message that tells a member that its hash differs from the majority's. `hash` is the majority's."""
     out.hash_verdict.CopyFrom(
         pb.HashVerdict(term=message.term, index=message.index, hash=message.hash, format=message.format)
     )
@@ -198,17 +201,17 @@ def _encode_trace_reply(out: pb.PeerMessage, message: TraceReply) -> None:
 
 
 _TO_WIRE: dict[type, Callable[..., None]] = {
-    m.Append: _encode_append,
-    m.AppendReply: _encode_append_reply,
-    m.Heartbeat: _encode_heartbeat,
-    m.HeartbeatReply: _encode_heartbeat_reply,
-    m.PreVote: _encode_pre_vote,
-    m.PreVoteReply: _encode_pre_vote_reply,
-    m.Vote: _encode_vote,
-    m.VoteReply: _encode_vote_reply,
-    m.TimeoutNow: _encode_timeout_now,
-    m.ReadIndex: _encode_read_index,
-    m.ReadIndexReply: _encode_read_index_reply,
+    raft_messages.Append: _encode_append,
+    raft_messages.AppendReply: _encode_append_reply,
+    raft_messages.Heartbeat: _encode_heartbeat,
+    raft_messages.HeartbeatReply: _encode_heartbeat_reply,
+    raft_messages.PreVote: _encode_pre_vote,
+    raft_messages.PreVoteReply: _encode_pre_vote_reply,
+    raft_messages.Vote: _encode_vote,
+    raft_messages.VoteReply: _encode_vote_reply,
+    raft_messages.TimeoutNow: _encode_timeout_now,
+    raft_messages.ReadIndex: _encode_read_index,
+    raft_messages.ReadIndexReply: _encode_read_index_reply,
     Forward: _encode_forward,
     LeaseRequest: _encode_lease_request,
     LeaseReply: _encode_lease_reply,
@@ -229,14 +232,14 @@ def to_batch(messages: Sequence[PeerMessage]) -> pb.PeerBatch:
     return batch
 
 
-def _decode_append(proto: pb.RaftAppend) -> m.Append:
+def _decode_append(proto: pb.RaftAppend) -> raft_messages.Append:
     entries = tuple(
         [
             Entry(entry.index, entry.term, _NORMAL if entry.kind == 0 else EntryKind(entry.kind), entry.data)
             for entry in proto.entries
         ]
     )
-    return m.Append(proto.term, proto.prev_index, proto.prev_term, entries, proto.commit)
+    return raft_messages.Append(proto.term, proto.prev_index, proto.prev_term, entries, proto.commit)
 
 
 def _decode_forward(proto: pb.Forward) -> Forward:
@@ -257,35 +260,41 @@ def _decode_lease_reply(proto: pb.LeaseAnswer) -> LeaseReply:
 # Decoders, keyed by the name of the `oneof` field that is set in `pb.PeerMessage`.
 _FROM_WIRE: dict[str, Callable[[pb.PeerMessage], PeerMessage]] = {
     "append": lambda proto: _decode_append(proto.append),
-    "append_reply": lambda proto: m.AppendReply(
+    "append_reply": lambda proto: raft_messages.AppendReply(
         proto.append_reply.term,
         proto.append_reply.index,
         proto.append_reply.rejected,
         proto.append_reply.hint_index,
         proto.append_reply.hint_term,
     ),
-    "heartbeat": lambda proto: m.Heartbeat(proto.heartbeat.term, proto.heartbeat.commit, proto.heartbeat.token),
-    "heartbeat_reply": lambda proto: m.HeartbeatReply(
+    "heartbeat": lambda proto: raft_messages.Heartbeat(
+        proto.heartbeat.term, proto.heartbeat.commit, proto.heartbeat.token
+    ),
+    "heartbeat_reply": lambda proto: raft_messages.HeartbeatReply(
         proto.heartbeat_reply.term,
         proto.heartbeat_reply.token,
         proto.heartbeat_reply.eager,
         proto.heartbeat_reply.disk_ticks,
     ),
-    "pre_vote": lambda proto: m.PreVote(proto.pre_vote.term, proto.pre_vote.last_index, proto.pre_vote.last_term),
-    "pre_vote_reply": lambda proto: m.PreVoteReply(
+    "pre_vote": lambda proto: raft_messages.PreVote(
+        proto.pre_vote.term, proto.pre_vote.last_index, proto.pre_vote.last_term
+    ),
+    "pre_vote_reply": lambda proto: raft_messages.PreVoteReply(
         proto.pre_vote_reply.term,
         proto.pre_vote_reply.granted,
         proto.pre_vote_reply.commit,
         proto.pre_vote_reply.commit_term,
         proto.pre_vote_reply.disk_ticks,
     ),
-    "vote": lambda proto: m.Vote(proto.vote.term, proto.vote.last_index, proto.vote.last_term, proto.vote.transfer),
-    "vote_reply": lambda proto: m.VoteReply(
+    "vote": lambda proto: raft_messages.Vote(
+        proto.vote.term, proto.vote.last_index, proto.vote.last_term, proto.vote.transfer
+    ),
+    "vote_reply": lambda proto: raft_messages.VoteReply(
         proto.vote_reply.term, proto.vote_reply.granted, proto.vote_reply.commit, proto.vote_reply.commit_term
     ),
-    "timeout_now": lambda proto: m.TimeoutNow(proto.timeout_now.term, proto.timeout_now.last_index),
-    "read_index": lambda proto: m.ReadIndex(proto.read_index.term, proto.read_index.context),
-    "read_index_reply": lambda proto: m.ReadIndexReply(
+    "timeout_now": lambda proto: raft_messages.TimeoutNow(proto.timeout_now.term, proto.timeout_now.last_index),
+    "read_index": lambda proto: raft_messages.ReadIndex(proto.read_index.term, proto.read_index.context),
+    "read_index_reply": lambda proto: raft_messages.ReadIndexReply(
         proto.read_index_reply.term, proto.read_index_reply.context, proto.read_index_reply.index
     ),
     "forward": lambda proto: _decode_forward(proto.forward),
@@ -329,7 +338,7 @@ def from_batch(batch: pb.PeerBatch) -> list[PeerMessage]:
 
 def size_hint(message: PeerMessage) -> int:
     """Estimate a message's size in bytes. The numbers are rough overheads per message and per list item."""
-    if isinstance(message, m.Append):
+    if isinstance(message, raft_messages.Append):
         return 32 + sum([len(entry.data) + 16 for entry in message.entries])
     if isinstance(message, Forward):
         return 32 + sum([len(command.payload) + 16 for command in message.commands])
@@ -343,7 +352,7 @@ def size_hint(message: PeerMessage) -> int:
 def conf_to_wire(conf: ConfState) -> pb.ConfState:
     # raftkv adds to etcd's fields:
     # - `joining` lists the learners that will be promoted automatically.
-    # - `stores` identifies the voters' data directories.
+    # - `stores` has a record of each voter's data directory: its id (`store`) and its last log index (`last`).
     # - `founders` lists the members that must take part in forming a new cluster.
     return pb.ConfState(
         voters=conf.voters,

@@ -23,8 +23,8 @@ from collections.abc import Callable
 PAUSE_S = 0.002
 """The lower bound for the *pause threshold*, the shortest gap between writes that counts as a pause.
 
-A client that writes in a loop usually leaves gaps below `PAUSE_S`. On a busy machine, both writes and gaps take longer,
-so the threshold follows the duration of the last write.
+A client that writes in a loop usually leaves gaps below `PAUSE_S`. On a busy machine, both writes and gaps take longer.
+So the threshold is the duration of the last write, clamped between `PAUSE_S` and `PAUSE_S_MAX`.
 """
 PAUSE_S_MAX = 0.01
 """The upper bound for the pause threshold. During a longer gap, a tick notifies the followers anyway."""
@@ -43,8 +43,8 @@ class CommitNotices:
         """
         Args:
             loop: the node's event loop.
-            is_idle: returns whether all entries are committed. If some are not, no notice is needed, because append
-                messages carry the commit index.
+            is_idle: returns whether all entries are committed. A notice is sent only then. While entries are being
+                replicated, the append messages carry the commit index.
             notify: sends the commit index to all followers.
         """
         self._loop = loop
@@ -79,20 +79,19 @@ class CommitNotices:
         self._is_notice_scheduled = True
         if self._appended_after_pause:
             # The client responses go out in the next event-loop iteration. Wait two iterations, so that they go first.
-            self._loop.call_soon(self._loop.call_soon, self._notify_after, 0.0)
+            self._loop.call_soon(self._loop.call_soon, self._notify_now)
         else:
-            self._loop.call_later(self._pause_s, self._notify_after, self._pause_s)
+            self._loop.call_later(self._pause_s, self._notify_after_pause)
 
-    def _notify_after(self, pause_s: float) -> None:
-        """Notify the followers once writes have paused.
-
-        If `pause_s` is 0, do not wait. Otherwise wait for the current pause threshold, which may have changed since
-        this call was scheduled.
-        """
-        remaining_s = self._committed_at + (pause_s and self._pause_s) - self._loop.time()
+    def _notify_after_pause(self) -> None:
+        """Notify the followers once nothing has been committed for as long as the pause threshold."""
+        remaining_s = self._committed_at + self._pause_s - self._loop.time()
         if remaining_s > PAUSE_S / 4:  # a shorter wait is not worth another timer
-            self._loop.call_later(remaining_s, self._notify_after, pause_s)
-            return
+            self._loop.call_later(remaining_s, self._notify_after_pause)
+        else:
+            self._notify_now()
+
+    def _notify_now(self) -> None:
         self._is_notice_scheduled = False
         if self._is_idle():
             self._notify()

@@ -10,7 +10,7 @@ The greeting consists of the gRPC headers below. Older versions send only the fi
 
     raftkv-store      the id of the caller's store, followed by the store's previous ids, separated by dots
     raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
-    raftkv-yours      the store id and the last log index that the caller has recorded for the called node, if any
+    raftkv-yours      the called node's store id and last log index, as recorded in the caller's membership; optional
     raftkv-version    version of the caller's program
     raftkv-level      which log entries the caller understands; see LEVEL
     raftkv-address    where the caller listens for peers
@@ -29,8 +29,8 @@ BLANK = "blank"
 LEVEL = 3
 """The feature level of this raftkv version. The level says which kinds of log entries the version understands.
 
-If older versions would apply a new kind of entry differently, add a level. Nodes propose such entries only after all
-members support that level. The levels added these features:
+Raise the level when you add a kind of entry that older versions would apply differently. Nodes propose such entries
+only after all members support the new level. The levels added these features:
 
     1    the membership records which store each voter uses
     2    leases with negative ids
@@ -50,7 +50,7 @@ class Greeting:
     recorded: StoreId = 0
     """The store id that the membership records for the called node, or 0 if unknown."""
     recorded_last: Index = 0
-    """The called node's last log index when its store was recorded. A shorter log has lost entries."""
+    """The called node's last log index when its store was recorded. If its log is shorter now, it has lost entries."""
     version: str = ""
     """The caller's raftkv version; empty if the caller predates feature level 1."""
     address: str = ""
@@ -81,12 +81,12 @@ class Greeting:
         """
         if "raftkv-store" not in headers:
             return cls()
-        store, *origins = _parse_hex_numbers(headers["raftkv-store"])
+        store_id, *previous_ids = _parse_hex_numbers(headers["raftkv-store"])
         log = headers.get("raftkv-log", BLANK)
         term, last = (0, 0) if log == BLANK else _parse_hex_numbers(log)
         recorded, recorded_last = _parse_hex_numbers(headers.get("raftkv-yours", "0.0"))
         return cls(
-            store=Store(store, tuple(origins)),
+            store=Store(store_id, origins=tuple(previous_ids)),
             term=term,
             last=last,
             blank=log == BLANK,

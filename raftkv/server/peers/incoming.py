@@ -58,17 +58,18 @@ class IncomingStreams:
         return peer in self._streams
 
     def is_receiving_message(self, peer: NodeId) -> bool:
-        """Return whether `peer` has sent data, but no complete message, since this method was last called.
+        """Return whether a large message from `peer` is still arriving.
 
+        That is the case if data has arrived since the previous call of this method, but no message was completed.
         Return False if the previous call named a different peer.
         """
         stream = self._streams.get(peer)
         if stream is None:
             return False
-        last_peer, last_message_count, last_arrivals = self._last_check
-        message_count, arrivals = self._message_counts.get(peer, 0), stream.arrivals  # `arrivals` counts socket reads
-        self._last_check = (peer, message_count, arrivals)
-        return peer == last_peer and message_count == last_message_count and arrivals > last_arrivals
+        last_peer, last_message_count, last_socket_reads = self._last_check
+        message_count, socket_reads = self._message_counts.get(peer, 0), stream.arrivals
+        self._last_check = (peer, message_count, socket_reads)
+        return peer == last_peer and message_count == last_message_count and socket_reads > last_socket_reads
 
 
 class PeerService:
@@ -95,7 +96,7 @@ class PeerService:
         self._may_be_member = may_be_member
         self._handler = handler
         self._streams = streams
-        # Rate-limited, because a rejected peer keeps retrying.
+        # A rejected peer keeps retrying, so repeats of this log event (same peer and reason) are rate-limited.
         self._refusal_log = Repeated(structlog.get_logger(), "stream_refused", distinct_by=("peer", "reason"))
 
     async def stream(self, call: Call) -> None:
@@ -112,9 +113,9 @@ class PeerService:
         )
         try:
             greeting = Greeting.from_headers(call.headers)
-        except ValueError as fault:
+        except ValueError as error:
             raise CallStatus(
-                grpc.StatusCode.INVALID_ARGUMENT, f"raftkv-store, raftkv-log, raftkv-yours: {fault}"
+                grpc.StatusCode.INVALID_ARGUMENT, f"raftkv-store, raftkv-log, raftkv-yours: {error}"
             ) from None
         store = greeting.store  # the identity of the sender's data directory
 
@@ -122,10 +123,10 @@ class PeerService:
             count_message(sender, len(message))
             handle_messages(sender, codec.from_batch(parse(message)), store)
 
-        reason = self._handler.on_greeted(sender, greeting)
-        if reason:
-            self._refusal_log.add(peer=f"{sender:x}", reason=reason)
-            raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        refusal_reason = self._handler.on_greeted(sender, greeting)
+        if refusal_reason:
+            self._refusal_log.add(peer=f"{sender:x}", reason=refusal_reason)
+            raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, refusal_reason)
         call.accept()  # sends the response headers
         self._streams.opened(sender, call)
         try:

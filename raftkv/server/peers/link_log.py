@@ -25,23 +25,23 @@ from raftkv.server.logs.repeated import Repeated
 
 PATIENCE_S: Final = 1.0
 """How long a peer must be unreachable before a warning is logged. The peer may still be starting."""
-CLOSED: Final = "the connection was closed"
+CLOSED_REASON: Final = "the connection was closed"
 """The reason that the RPC layer reports when the peer has closed the connection."""
-HINT: Final = "is this a node's peer port, and is TLS disabled on it?"
+CLOSED_HINT: Final = "is this a node's peer port, and is TLS disabled on it?"
 """Appended to the reason when the peer accepts a connection but closes it without responding."""
 
 
-def reason_of(fault: OSError) -> str:
+def reason_of(error: OSError) -> str:
     """Return a short description of a connection error."""
-    if isinstance(fault, ssl.SSLError):
-        return failure_text(fault)
-    if isinstance(fault, socket.gaierror):
-        return f"name not found: {(fault.strerror or str(fault)).lower()}"
-    if isinstance(fault, TimeoutError) and not fault.errno:
-        return str(fault) or "timed out"
-    if fault.errno:
-        return os.strerror(fault.errno).lower()  # asyncio's own text repeats the address
-    return str(fault) or type(fault).__name__
+    if isinstance(error, ssl.SSLError):
+        return failure_text(error)
+    if isinstance(error, socket.gaierror):
+        return f"name not found: {(error.strerror or str(error)).lower()}"
+    if isinstance(error, TimeoutError) and not error.errno:
+        return str(error) or "timed out"
+    if error.errno:
+        return os.strerror(error.errno).lower()  # asyncio's own text repeats the address
+    return str(error) or type(error).__name__
 
 
 class LinkLog:
@@ -55,7 +55,8 @@ class LinkLog:
         """
         self._get_peer_name = name
         self._log = structlog.get_logger().bind(peer=f"{peer:x}")
-        # An event counts as a repeat if its `distinct_by` fields match an earlier event.
+        # A `Repeated` logs one kind of event and rate-limits its repeats. An event is a repeat if its
+        # `distinct_by` fields match an earlier event.
         self._connected_log = Repeated(self._log, "peer_connected", distinct_by=("address",), level=logging.INFO)
         self._disconnected_log = Repeated(self._log, "peer_disconnected")
         self._unreachable_log = Repeated(
@@ -65,6 +66,7 @@ class LinkLog:
 
     def connected(self, address: str) -> None:
         """Log that the peer has accepted the stream."""
+        # `end` marks a problem as resolved. If the problem was logged, it returns log fields that summarize it.
         refused_summary, unreachable_summary = self._refused_log.end(), self._unreachable_log.end()
         if refused_summary or unreachable_summary:
             self._log.info(
@@ -76,25 +78,27 @@ class LinkLog:
         else:
             self._connected_log.add(name=self._get_peer_name(), address=address)
 
-    def broken(self, address: str, ended: CallStatus) -> None:
-        """Log that an established stream has closed with the status `ended`."""
-        self._disconnected_log.add(name=self._get_peer_name(), address=address, reason=ended.reason)
+    def broken(self, address: str, status: CallStatus) -> None:
+        """Log that an established stream has closed with `status`."""
+        self._disconnected_log.add(name=self._get_peer_name(), address=address, reason=status.reason)
 
-    def unreachable(self, address: str, fault: OSError | CallStatus) -> None:
+    def unreachable(self, address: str, error: OSError | CallStatus) -> None:
         """Log that the peer could not be reached."""
-        reason = fault.reason if isinstance(fault, CallStatus) else reason_of(fault)
-        if reason == CLOSED:
-            reason = f"{reason}: {HINT}"
+        reason = error.reason if isinstance(error, CallStatus) else reason_of(error)
+        if reason == CLOSED_REASON:
+            reason = f"{reason}: {CLOSED_HINT}"
         self._unreachable_log.add(name=self._get_peer_name(), address=address, reason=reason)
 
-    def refused(self, address: str, ended: CallStatus) -> None:
-        """Log that the peer has rejected the stream with the status `ended`."""
-        self._refused_log.add(name=self._get_peer_name(), address=address, code=ended.code.name, reason=ended.reason)
+    def refused(self, address: str, status: CallStatus) -> None:
+        """Log that the peer has rejected the stream with `status`."""
+        self._refused_log.add(name=self._get_peer_name(), address=address, code=status.code.name, reason=status.reason)
 
-    def reset(self, outbox: int) -> None:
+    def reset(self, unsent_count: int) -> None:
         """Log that this node is resetting the stream because the peer is not reading from it.
 
         Args:
-            outbox: how many messages were waiting to be sent.
+            unsent_count: how many messages were waiting to be sent.
         """
-        self._log.warning("peer_reset", name=self._get_peer_name(), reason="the peer is not reading", outbox=outbox)
+        self._log.warning(
+            "peer_reset", name=self._get_peer_name(), reason="the peer is not reading", outbox=unsent_count
+        )

@@ -1,8 +1,8 @@
 """The sending side of the traffic between nodes: one long-lived gRPC stream (a `Call`) to each peer.
 
-Every node dials every other node and sends only on the streams that it opened. Replies arrive on the peer's
-stream. Each socket write has a fixed cost, so messages are collected in an outbox and sent as one batch by
-`flush`. Messages that accumulate while the socket's send buffer is full are batched as well.
+Every node dials every other node and sends only on the streams that it opened. So a peer's replies arrive on a second
+stream, which the peer has opened. Each socket write has a fixed cost, so messages are collected in an outbox and sent
+as one batch by `flush`. Messages that accumulate while the socket's send buffer is full are batched as well.
 
 An open stream never drops individual messages. If a peer stops reading and its outbox grows too large, the whole stream
 is reset. The Raft layer then resends whatever is still needed.
@@ -29,7 +29,7 @@ from raftkv.server.tasks import Spawn
 STREAM_PATH: Final = "/raftkv.v1.Peer/Stream"
 SNAPSHOT_PATH: Final = "/raftkv.v1.Peer/Snapshot"
 
-CONNECTION_LOST = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+CONNECTION_LOST_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 """The status codes that indicate a lost connection. Any other status means that the peer rejected the stream."""
 BATCH_BYTES_MAX = 4 << 20
 """No more messages are added to a batch once it exceeds this size."""
@@ -125,25 +125,25 @@ class Link:
         else:
             self.measures.dropped += 1
 
-    def flush(self, encoded: dict[tuple[int, ...], bytes]) -> None:
+    def flush(self, encoded_batches: dict[tuple[int, ...], bytes]) -> None:
         """Send the messages in the outbox. If the socket is full, they stay in the outbox until it drains.
 
         Args:
-            encoded: a cache of serialized batches, shared between links. Followers at the same log position get the
-                same message objects, so their batch is serialized only once.
+            encoded_batches: a cache of serialized batches, keyed by the `id` of each message, and shared between links.
+                Followers at the same log position get the same message objects, so their batch is serialized only once.
         """
         call = self._call
         while self._outbox and call is not None:
-            if call.blocked:
+            if call.blocked:  # the socket is full
                 self._reset_if_full(call)
                 return
             batch = self._next_batch()
             message_ids = tuple(map(id, batch))
-            message = encoded.get(message_ids)
-            if message is None:
-                message = encoded[message_ids] = codec.to_batch(batch).SerializeToString()
-            self.measures.sent_bytes += len(message)
-            call.send(message)
+            payload = encoded_batches.get(message_ids)
+            if payload is None:
+                payload = encoded_batches[message_ids] = codec.to_batch(batch).SerializeToString()
+            self.measures.sent_bytes += len(payload)
+            call.send(payload)
 
     def _reset_if_full(self, call: Call) -> None:
         if sum(map(codec.size_hint, self._outbox)) > OUTBOX_BYTES_MAX:
@@ -164,12 +164,12 @@ class Link:
             address = self.address
             try:
                 status = await self._run_stream(address)
-            except OSError as fault:  # includes TimeoutError
-                self._log.unreachable(address, fault)
+            except OSError as error:  # includes TimeoutError
+                self._log.unreachable(address, error)
                 delay_s = min(2 * delay_s, RECONNECT_MAX_S)
                 self._deprioritize(address)
             else:
-                if status.code in CONNECTION_LOST:
+                if status.code in CONNECTION_LOST_CODES:
                     delay_s = RECONNECT_MIN_S
                 else:
                     delay_s = min(2 * delay_s, RECONNECT_MAX_S)
@@ -189,13 +189,13 @@ class Link:
             call = connection.open(STREAM_PATH, self._metadata())
             await call.wait_accepted()
             if call.ended is not None:  # `ended` is the call's final status
-                if call.ended.code in CONNECTION_LOST:
+                if call.ended.code in CONNECTION_LOST_CODES:
                     self._log.unreachable(address, call.ended)
-                self._deprioritize(address)  # another program may listen there
+                self._deprioritize(address)  # the address may belong to a different program or node
                 return call.ended
             self.prefer([address])  # the list may have been reordered while we were connecting
             self._call = call
-            call.on_unblocked = lambda: self.flush({})
+            call.on_unblocked = lambda: self.flush(encoded_batches={})
             self._log.connected(address)
             self._handler.on_connected(self.peer)
             try:
@@ -239,7 +239,8 @@ class Peers:
         self._cluster_id = cluster_id
         self._incarnation = incarnation
         self._handler = handler
-        self._links: dict[NodeId, tuple[Link, asyncio.Task[None]]] = {}  # peer -> (link, the task that runs the link)
+        self._links: dict[NodeId, Link] = {}
+        self._link_tasks: dict[NodeId, asyncio.Task[None]] = {}  # the task that runs each link
         self._removal_timers: dict[NodeId, asyncio.TimerHandle] = {}  # these close the links to removed members
         self._links_to_flush: dict[Link, None] = {}  # links with new messages; the dict serves as an ordered set
 
@@ -254,9 +255,9 @@ class Peers:
         )
 
     def update(self, spawn: Spawn, addresses: Mapping[NodeId, Sequence[str]]) -> None:
-        """Maintain a link to each peer in `addresses`. Close the links to all other peers after `REMOVED_S`.
+        """Maintain a link to each peer in `addresses`.
 
-        `spawn` starts the background task of a new link.
+        The links to all other peers are closed after `REMOVED_S`. `spawn` starts the task of a new link.
         """
         for peer in self._links:
             if peer not in addresses and peer not in self._removal_timers:
@@ -267,24 +268,26 @@ class Peers:
             if peer == self._node_id or not peer_addresses:
                 continue
             if peer in self._links:
-                self._links[peer][0].prefer(peer_addresses)
+                self._links[peer].prefer(peer_addresses)
             else:
                 link = Link(peer, peer_addresses, lambda peer=peer: self.metadata(peer), self._handler, self.dial)  # type: ignore[misc]
-                self._links[peer] = (link, spawn(link.run(), f"peer-{peer:x}"))
+                self._link_tasks[peer] = spawn(link.run(), f"peer-{peer:x}")
+                self._links[peer] = link
 
     def _remove_link(self, peer: NodeId) -> None:
         del self._removal_timers[peer]
-        self._links.pop(peer)[1].cancel()
+        del self._links[peer]
+        self._link_tasks.pop(peer).cancel()
 
     def redial(self, peer: NodeId = 0) -> None:
         """Reopen the stream to `peer`, so that the handshake is sent again. A `peer` of 0 means all peers."""
-        for link, _ in self._links.values():
+        for link in self._links.values():
             if peer in (0, link.peer):
                 link.reset()
 
     def links(self) -> list[Link]:
         """Return the links to all peers."""
-        return [link for link, _ in self._links.values()]
+        return list(self._links.values())
 
     def knows(self, peer: NodeId) -> bool:
         """Return whether there is a link to `peer`, connected or not."""
@@ -293,28 +296,28 @@ class Peers:
     def is_connected(self, peer: NodeId) -> bool:
         """Return whether the stream to `peer` is open."""
         link = self._links.get(peer)
-        return link is not None and link[0].is_connected
+        return link is not None and link.is_connected
 
     def prefer(self, peer: NodeId, address: str) -> None:
         """Try `address` first, because `peer` has announced it. Do nothing while the stream to `peer` is open."""
-        self._links[peer][0].prefer([address])
+        self._links[peer].prefer([address])
 
     def address(self, peer: NodeId) -> str | None:
         """Return the address that is in use or will be tried next for `peer`, or None if the peer is unknown."""
         link = self._links.get(peer)
-        return link[0].address if link else None
+        return link.address if link else None
 
     def send(self, peer: NodeId, message: PeerMessage) -> None:
         """Queue a message for the next `flush`. A message to an unknown peer is dropped."""
         link = self._links.get(peer)
         if link is not None:
-            link[0].send(message)
-            self._links_to_flush[link[0]] = None
+            link.send(message)
+            self._links_to_flush[link] = None
 
     def flush(self) -> None:
         """Send all messages that were queued since the last flush."""
         if self._links_to_flush:
             links, self._links_to_flush = self._links_to_flush, {}
-            encoded: dict[tuple[int, ...], bytes] = {}
+            encoded_batches: dict[tuple[int, ...], bytes] = {}
             for link in links:
-                link.flush(encoded)
+                link.flush(encoded_batches)
