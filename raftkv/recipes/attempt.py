@@ -1,8 +1,10 @@
 """`Attempt`: one run of a user's function.
 
-The function is a step of a saga, or is decorated with `@once`, which deduplicates calls by request id.
+The function is either a step of a saga (a multi-step workflow), or is decorated with `@once`, which deduplicates calls
+by request id. The process that runs the function is the *worker*. It owns the saga or request, and loses that ownership
+if its lease expires.
 
-A `Guard` allows a write only while a particular lock is held.
+A `Guard` is a condition on a write. It allows the write only while a particular lock or ownership is held.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ class Attempt:
     def __init__(self, id: str, guard: Guard) -> None:
         self.id = id
         self._guard = guard
-        self._ops: list[Op] = []
+        self._queued_ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []
         self._locks: list[BaseLock[Any] | BlockingBaseLock] = []
         self._has_ended = False
@@ -38,7 +40,7 @@ class Attempt:
         for op in ops:
             if not isinstance(op, Op):
                 raise TypeError(f"write() takes Put, Delete or Branches, not {op!r}")
-        self._ops += ops
+        self._queued_ops += ops
 
     def require(self, *conditions: Comparison | Guard) -> None:
         """Commit only if all conditions are true. Use `lock.guard()` to get the guard of a lock."""
@@ -49,7 +51,7 @@ class Attempt:
         self._conditions += conditions
 
     def hold(self, lock: BaseLock[Any] | BlockingBaseLock) -> None:
-        """Take over an acquired lock. The attempt commits only under the lock, and then releases it.
+        """Take over an acquired lock. The attempt commits only if the lock is still held, and then releases the lock.
 
         Use this method instead of `with lock:`, which would release the lock before the writes are committed.
         """
@@ -68,7 +70,7 @@ class Attempt:
         if self._has_ended:
             raise ConfigError("attempt", "the attempt has finished and accepts no more writes or conditions")
 
-    def _end(self) -> None:
+    def _close_and_release_locks(self) -> None:
         """Reject further writes and release the locks in the background. Must run in the client's event loop."""
         self._has_ended = True
         while self._locks:

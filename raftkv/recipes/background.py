@@ -1,4 +1,4 @@
-"""Helpers for the background tasks of a recipe, such as a distributed queue."""
+"""Helpers for running background tasks, and for waiting on an event with a timeout."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 
-class Background:
+class BackgroundTasks:
     """A set of running tasks. The tasks do not inherit the caller's context variables, such as its deadline."""
 
     def __init__(self, name: str) -> None:
@@ -33,8 +33,8 @@ class Background:
             await asyncio.wait(self._tasks)
 
 
-async def wait_at_most(event: asyncio.Event, seconds: float) -> None:
-    """Return when `event` is set, or after `seconds`."""
+async def wait_until_set(event: asyncio.Event, timeout_s: float) -> None:
+    """Return when `event` is set, or after `timeout_s` seconds. A timeout raises no error."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
+        async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -16,8 +16,8 @@ from raftkv.client import DEFAULT, AsyncClient, ConditionFailed, DeadlineExceede
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
-from raftkv.recipes.names import prefix_of
-from raftkv.recipes.waiting import is_delete, time_limit, wait_for_event
+from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.waiting import is_delete, raise_on_timeout, wait_for_event
 
 
 class Barrier:
@@ -31,7 +31,7 @@ class Barrier:
     def __init__(self, client: AsyncClient, name: Text) -> None:
         self._client = client
         self._name = name
-        self._key = prefix_of(name, "barrier") + b"closed"
+        self._key = recipe_key_prefix(name, kind="barrier") + b"closed"
 
     async def close(self, *, owner: Text = b"", lease: int = 0, timeout: TimeoutArg = DEFAULT) -> bool:
         """Close the barrier. Return whether it was open before.
@@ -75,7 +75,9 @@ class Barrier:
         """
         if timeout is not None:
             check_seconds("timeout", timeout)
-        async with time_limit(timeout, DeadlineExceeded, f"barrier {self._name!r} was not opened", "BARRIER_CLOSED"):
+        async with raise_on_timeout(
+            timeout, DeadlineExceeded, f"barrier {self._name!r} was not opened", code="BARRIER_CLOSED"
+        ):
             read_result = await self._client.range(self._key, keys_only=True, serializable=False)
             while read_result.items:
                 closed_revision = read_result.items[0].create_revision

@@ -1,13 +1,14 @@
 """`BaseCache`: the read-through loading, expiry and watch-based invalidation shared by `Cache` and `KeyCache`.
 
-A cache holds data from a *source*. The source of a `KeyCache` is the cluster, while a `Cache` can use any system.
+A cache holds data from a *source*. The source of a `KeyCache` is the cluster. That of a `Cache` can be any system.
 Both learn of changes through a watch on the cluster. Concurrent misses for a key share one load, called a *flight*.
 
 Three rules prevent an outdated value from staying in the cache:
 
 1. If a key changes during a flight, the flight's result is not cached. Callers that are already waiting still get
    that result. Later callers start a new load.
-2. A write invalidates the entry instead of updating it, because concurrent writers cannot tell which write came last.
+2. A write invalidates the entry instead of updating it, because concurrent writers cannot tell which write the source
+   applied last.
 3. The whole cache is cleared whenever the watch starts, or restarts after a compaction.
 """
 
@@ -28,8 +29,8 @@ from raftkv.client import AsyncClient, Closed, Compacted, ConfigError, Event, In
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
-from raftkv.recipes.background import Background, wait_at_most
-from raftkv.recipes.cache_entries import ENTRY_BYTES, CacheEntry, Entries, V, estimate_size
+from raftkv.recipes.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.deadlines import deadline
 from raftkv.recipes.forks import register_for_fork
 from raftkv.recipes.names import check_count
@@ -38,7 +39,7 @@ from raftkv.recipes.write_behind import WriteBehind
 
 LOG: Final = logging.getLogger("raftkv")
 WATCH_WAIT_S: Final = 5.0  # how long loads wait for the watch to start before they proceed without it
-RELOAD_S: Final = 1.0  # interval between attempts to reload a stale entry
+RELOAD_INTERVAL_S: Final = 1.0  # interval between attempts to reload a stale entry
 
 
 class CacheOptions(TypedDict, total=False):
@@ -91,15 +92,16 @@ class BaseCache(abc.ABC, Generic[V]):
 
     Args:
         prefix: the keys to watch.
-        ttl: seconds to serve a value, counted from the start of its load. The TTL limits staleness while the watch is
-            disconnected.
+        ttl: seconds to serve a value, counted from the start of its load. While the watch is disconnected, the cache
+            learns of no changes, and only this TTL limits how outdated a value can be.
         miss_ttl: seconds to remember that a key does not exist, capped at `ttl`. 0 disables negative caching.
         stale_ttl: seconds to keep serving an expired entry if the source fails.
         jitter: shortens each TTL randomly. For example, 0.1 shortens it by 0 to 10%.
         max_items, max_bytes: the capacity of the cache. The same limits apply separately to the write-behind buffer.
         size_of: returns the size of a value in bytes.
         load_timeout: seconds allowed for each load.
-        write_behind: writes return immediately, and reach the source after this many seconds; None writes through.
+        write_behind: if set, writes are buffered and reach the source after this many seconds. If None, each write
+            waits for the source.
     """
 
     def __init__(
@@ -132,26 +134,29 @@ class BaseCache(abc.ABC, Generic[V]):
         self._jitter = jitter
         self._size_of = size_of
         self._load_timeout_s = load_timeout
-        self._entries: Entries[V] = Entries(*limits)
-        # The write-behind buffer. Its keys are in neither `_entries` nor `_flights`.
-        self._pending_writes: Entries[V] = Entries(*limits)
+        self._entries: EntryTable[V] = EntryTable(*limits)
+        # The write-behind buffer. While a key is buffered here, it has no entry in `_entries` and no flight.
+        self._pending_writes: EntryTable[V] = EntryTable(*limits)
         self._lookup: Callable[[Any], CacheEntry[V] | None] = self._entries.by_key.get
         self._flights: dict[str, _Flight[V]] = {}
-        self._tasks = Background(f"raftkv cache {prefix!r}")
+        self._tasks = BackgroundTasks(f"raftkv cache {prefix!r}")
         self._write_behind: WriteBehind[V] | None = None
         if write_behind is not None:
             check_seconds("write_behind", write_behind)
             self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks)
         self._watcher: asyncio.Task[RaftkvError] | None = None
-        self._watch_settled = asyncio.Event()  # set once the watch has started or failed
-        self._watch_wait_deadline = 0.0
+        self._watch_started_or_failed = asyncio.Event()
+        self._watch_wait_deadline = 0.0  # after this `monotonic()` time, loads proceed without the watch
         self._closed = False
         self._hits = self._loads = self._stale_answers = 0
         register_for_fork(self)  # a forked child process calls `_after_fork`
 
     @abc.abstractmethod
     async def _read(self, key: str) -> tuple[V | None, int]:
-        """Read a key from the source. Return its value, and a cluster revision up to which that value is current."""
+        """Read a key from the source. Return its value and a cluster revision.
+
+        The value reflects all changes that the watch reports up to that revision.
+        """
 
     @abc.abstractmethod
     async def _write(self, key: str, value: V | None) -> None:
@@ -178,7 +183,7 @@ class BaseCache(abc.ABC, Generic[V]):
         entry = self._lookup(key if type(key) is str else key_text(key))
         if entry is None or monotonic() >= entry.fresh_until:
             return None
-        entry.used = True  # the next eviction spares this entry
+        entry.recently_used = True  # eviction prefers entries without this flag
         self._hits += 1
         return entry
 
@@ -193,7 +198,7 @@ class BaseCache(abc.ABC, Generic[V]):
         stale_entry = self._stale_entry(key)
         if stale_entry is not None and stale_entry.failed_at is not None:
             # The last reload failed, so serve the stale entry and retry in the background.
-            if monotonic() - stale_entry.failed_at >= RELOAD_S:
+            if monotonic() - stale_entry.failed_at >= RELOAD_INTERVAL_S:
                 self._ensure_flight(key)
             await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the load
         else:
@@ -204,7 +209,7 @@ class BaseCache(abc.ABC, Generic[V]):
             stale_entry = self._stale_entry(key)
             if task.exception() is None or stale_entry is None:
                 return task.result()
-        stale_entry.used = True
+        stale_entry.recently_used = True
         self._stale_answers += 1
         return stale_entry.value
 
@@ -217,7 +222,7 @@ class BaseCache(abc.ABC, Generic[V]):
             task = self._tasks.start(self._load(key))
             # Retrieve the exception, or asyncio would log it if all callers have been cancelled.
             task.add_done_callback(lambda _: task.cancelled() or task.exception())
-            self._flights[key] = _Flight(task, self._client.revision)
+            self._flights[key] = _Flight(task, self._client.revision)  # the highest revision that the client has seen
         return self._flights[key].task
 
     async def _load(self, key: str) -> V | None:
@@ -228,7 +233,7 @@ class BaseCache(abc.ABC, Generic[V]):
         try:
             async with deadline(self._load_timeout_s):
                 value, revision = await self._read(key)
-        except InvalidRequest:  # access may have been revoked, so the stale entry must not be served either
+        except InvalidRequest:  # our permission may have been revoked, in which case no stale entry may be served
             self._entries.remove(key)
             raise
         except Exception as error:
@@ -254,7 +259,7 @@ class BaseCache(abc.ABC, Generic[V]):
             self._entries.add(key, self._make_entry(key, value, revision, fresh_until))
 
     def _make_entry(self, key: str, value: V | None, revision: int, fresh_until: float) -> CacheEntry[V]:
-        size = ENTRY_BYTES + sys.getsizeof(key) + (0 if value is None else self._size_of(value))
+        size = ENTRY_OVERHEAD_BYTES + sys.getsizeof(key) + (0 if value is None else self._size_of(value))
         return CacheEntry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s)
 
     def _validate_key(self, key: Text) -> str:
@@ -280,9 +285,10 @@ class BaseCache(abc.ABC, Generic[V]):
         if self._write_behind is None:
             await self._write(key, value)
         else:
-            await self._write_behind.add(key, self._make_entry(key, value, 0, math.inf))
-            self._discard(key)
-            self._validate_key(raw_key)  # if the cache was closed while `add` waited, the write may never be flushed
+            await self._write_behind.add(key, self._make_entry(key, value, revision=0, fresh_until=math.inf))
+            self._invalidate_locally(key)
+            # Raise Closed if the cache was closed while `add` waited, because the write may then never be flushed.
+            self._validate_key(raw_key)
 
     @bounded_by_enclosing_deadline
     async def flush(self) -> None:
@@ -294,12 +300,12 @@ class BaseCache(abc.ABC, Generic[V]):
 
     async def _ensure_watch(self) -> None:
         if self._watcher is None or self._watcher.done():
-            self._watch_settled.clear()
+            self._watch_started_or_failed.clear()
             self._watch_wait_deadline = monotonic() + WATCH_WAIT_S
             self._watcher = self._tasks.start(self._watch())
         watcher = self._watcher
-        if not self._watch_settled.is_set():
-            await wait_at_most(self._watch_settled, self._watch_wait_deadline - monotonic())
+        if not self._watch_started_or_failed.is_set():
+            await wait_until_set(self._watch_started_or_failed, timeout_s=self._watch_wait_deadline - monotonic())
         if watcher.done() and not watcher.cancelled():
             raise watcher.result()
 
@@ -309,25 +315,25 @@ class BaseCache(abc.ABC, Generic[V]):
             while True:
                 try:
                     async with self._client.watch(self._prefix, prefix=True, timeout=None) as watch:
-                        self._discard_all()
-                        self._watch_settled.set()
+                        self._invalidate_all_locally()
+                        self._watch_started_or_failed.set()
                         async for event in watch:
                             self._on_event(event)
                     return Closed("the client of this cache was closed")
                 except Compacted:
-                    self._discard_all()
+                    self._invalidate_all_locally()
         except RaftkvError as error:
             return error
         finally:
-            self._discard_all()
-            self._watch_settled.set()
+            self._invalidate_all_locally()
+            self._watch_started_or_failed.set()
 
-    def _discard(self, key: str, revision: float = math.inf) -> CacheEntry[V] | None:
-        """Discard the key's entry and flight if they predate `revision`. Return the discarded entry, if any."""
-        if key in self._flights and self._flights[key].revision < revision:
+    def _invalidate_locally(self, key: str, older_than_revision: float = math.inf) -> CacheEntry[V] | None:
+        """Discard the key's entry and flight if they predate the revision. Return the discarded entry, if any."""
+        if key in self._flights and self._flights[key].revision < older_than_revision:
             del self._flights[key]
         entry = self._lookup(key)
-        if entry is None or entry.revision >= revision:
+        if entry is None or entry.revision >= older_than_revision:
             return None
         self._entries.remove(key)
         return entry
@@ -338,7 +344,7 @@ class BaseCache(abc.ABC, Generic[V]):
             # Clearing the entries would also work, but would slow down every fork.
             self._lookup = lambda _: None
 
-    def _discard_all(self) -> None:
+    def _invalidate_all_locally(self) -> None:
         self._flights.clear()
         self._entries.clear()
 
@@ -346,9 +352,15 @@ class BaseCache(abc.ABC, Generic[V]):
 
     def stats(self) -> CacheStats:
         """Return the current statistics."""
-        entries = self._entries
-        counts = self._hits, self._loads, self._stale_answers, entries.evictions
-        return CacheStats(*counts, len(entries.by_key), entries.bytes, len(self._pending_writes.by_key))
+        return CacheStats(
+            hits=self._hits,
+            loads=self._loads,
+            stale_answers=self._stale_answers,
+            evictions=self._entries.evictions,
+            items=len(self._entries.by_key),
+            bytes=self._entries.bytes,
+            pending_writes=len(self._pending_writes.by_key),
+        )
 
     async def close(self) -> None:
         """Flush buffered writes and stop the watch.

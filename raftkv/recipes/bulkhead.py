@@ -3,15 +3,16 @@
     async with Bulkhead(client, "database", 20, service="reports", share=5).permit():
         ...
 
-A caller acquires two semaphores under one lease: first the service's, then the budget's. The service's semaphore lets
-only `share` callers through to the budget, so one service's backlog cannot delay the other services.
+A caller acquires two semaphores under one lease. The first belongs to its service and has `share` permits. The second
+is the budget, which all services use. At most `share` callers of a service can therefore queue for the budget, so one
+service's backlog cannot delay the other services.
 """
 
 from __future__ import annotations
 
 from raftkv.client import AsyncClient, ConfigError, KeyValue, Overloaded
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
-from raftkv.recipes.names import check_count, prefix_of, store_or_check_setting
+from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.semaphore import Semaphore
 from raftkv.recipes.sync_async_checks import check_client
@@ -64,17 +65,18 @@ class Bulkhead:
         """Return the keys of the holders from all services, oldest first. Each value is the holder's `owner`."""
         return await self._budget.holders()
 
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        """Acquire both semaphores. Both use the lease of `acquisition`."""
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        """Acquire both semaphores. `acquisition` holds the caller's lease, to which both keys are attached."""
         share = self._share
         if self._max_waiting is not None:
-            # Add our key to the service's holders and waiters (the prefix `places`), and count them.
-            caller_count = await acquisition.put_key(share.places, share.places)  # the loop below reuses this key
+            # Join the queue of the service's semaphore early, to count its callers. The loop below reuses our key.
+            queue_prefix = share.places  # the keys of the holders and waiters
+            caller_count = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
             if caller_count > share.permits + self._max_waiting:
                 text = f"{self._service!r} has used up its share of {self._name!r} (max_waiting is {self._max_waiting})"
                 raise Overloaded(text, code="BULKHEAD_FULL")
         for semaphore in (share, self._budget):
-            await semaphore.permit()._wait_for_turn(acquisition)
+            await semaphore.permit()._wait_until_acquired(acquisition)
 
 
 class _Share(Semaphore):
@@ -82,21 +84,21 @@ class _Share(Semaphore):
 
     def __init__(self, client: AsyncClient, name: Text, service: bytes, share: int) -> None:
         super().__init__(client, name, share)
-        self._root = prefix_of(name, "bulkhead") + service + b"/"
+        self._key_prefix = recipe_key_prefix(name, kind="bulkhead") + service + b"/"
 
     async def agree(self) -> None:
-        """Raise ConfigError if other processes of this service use a different share."""
+        """Raise ConfigError if other processes of this service use a different share. Runs before each acquisition."""
         if not self._is_count_verified:
-            await store_or_check_setting(self._client, self._root + b"share", self._permits, "share")
+            await store_or_check_setting(self._client, self._key_prefix + b"share", self._permits, parameter="share")
             self._is_count_verified = True
 
 
 class _Permit(RecipeLock):
-    _noun = "bulkhead"  # used in error messages
+    _noun_in_errors = "bulkhead"
 
     def __init__(self, bulkhead: Bulkhead, owner: Text, timeout: float | None) -> None:
         super().__init__(bulkhead._client, bulkhead._name, bulkhead._ttl_s, owner, timeout)
         self._bulkhead = bulkhead
 
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        await self._bulkhead._wait_for_turn(acquisition)
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        await self._bulkhead._wait_until_acquired(acquisition)

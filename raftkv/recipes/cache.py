@@ -3,8 +3,9 @@
     users = Cache(client, "users", load_user, store=store_user)
     user = await users.get("42")
 
-The *source* is the system that holds the real data. A writer *announces* a change by writing the changed key's name to
-`<name>/.cache/changed`, which all caches watch. A write to `<name>/.cache/cleared` invalidates all keys.
+The *source* is the system that holds the real data. A writer *announces* a change by putting the changed key's name
+into the cluster key `<name>/.cache/changed`, which all caches watch. A put of `<name>/.cache/cleared` invalidates all
+keys.
 
 A writer could die after changing the source but before announcing the change. It therefore first creates a *marker*,
 `<name>/.cache/changing/<lease id>/<key>`, attached to a lease. If the writer dies, its lease expires and the cluster
@@ -34,7 +35,7 @@ from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.cache_entries import V  # the type of the cached values
-from raftkv.recipes.names import prefix_of
+from raftkv.recipes.names import recipe_key_prefix
 
 
 class Cache(BaseCache[V]):
@@ -59,7 +60,7 @@ class Cache(BaseCache[V]):
         writer_ttl: float = 5.0,
         **options: Unpack[CacheOptions],
     ) -> None:
-        super().__init__(client, prefix_of(name, "cache"), **options)
+        super().__init__(client, recipe_key_prefix(name, kind="cache"), **options)
         check_ttl(writer_ttl, "writer_ttl")
         self._load_value = load
         self._store = store
@@ -70,13 +71,13 @@ class Cache(BaseCache[V]):
     async def invalidate(self, key: Text) -> None:
         """Notify all caches that a key has changed at the source. It is safe to retry after any error."""
         cache_key = self._validate_key(key)
-        self._discard(cache_key)
+        self._invalidate_locally(cache_key)
         with no_deadline():  # the source has already changed, so notify other caches even after the caller's deadline
             await self._client.put(self._changed_key, key_bytes(cache_key))
 
     async def invalidate_all(self) -> None:
         """Invalidate all keys in all caches."""
-        self._discard_all()
+        self._invalidate_all_locally()
         with no_deadline():
             await self._client.put(self._cleared_key, "")
 
@@ -98,7 +99,7 @@ class Cache(BaseCache[V]):
             try:
                 yield
             finally:
-                self._discard(key)
+                self._invalidate_locally(key)
                 with no_deadline():
                     await self._announce(key, marker)
         finally:
@@ -114,7 +115,8 @@ class Cache(BaseCache[V]):
         return marker
 
     async def _announce(self, key: str, marker: bytes) -> None:
-        try:  # the Delete alone is not enough: the marker may have expired during a process pause
+        # Deleting the marker is not enough. If it expired while this process was paused, the Delete causes no event.
+        try:
             await self._client.txn().then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
         except RaftkvError as error:  # raising would wrongly suggest that the source was not changed
             LOG.warning("raftkv cache: other caches will not drop %r until the writer's lease ends: %s", key, error)
@@ -136,17 +138,17 @@ class Cache(BaseCache[V]):
 
     def _on_event(self, event: Event) -> None:
         """Handle a watch event."""
-        # `_discard` drops a cached value only if it is older than the event's revision.
         if event.kind == "delete":
             if event.key.startswith(self._marker_prefix):
-                self._discard(key_text(event.key.removeprefix(self._marker_prefix).partition(b"/")[2]), event.revision)
+                _lease_id, _, changed_key = event.key.removeprefix(self._marker_prefix).partition(b"/")
+                self._invalidate_locally(key_text(changed_key), older_than_revision=event.revision)
         elif event.key == self._changed_key:
-            self._discard(key_text(event.value), event.revision)
+            self._invalidate_locally(key_text(event.value), older_than_revision=event.revision)
         elif event.key == self._cleared_key:
-            self._discard_all()
+            self._invalidate_all_locally()
 
 
 async def _await_if_needed(result: Awaitable[V]) -> V:
-    # The user's `load` or `store` may be synchronous, and awaiting its result would raise TypeError.
-    # A write-behind cache would then retry a successful write forever.
+    # The user's `load` or `store` may be synchronous. Awaiting its result would raise TypeError after the function had
+    # succeeded. A cache that buffers writes (`write_behind`) would then retry a successful write forever.
     return await result if hasattr(result, "__await__") else cast("V", result)

@@ -1,8 +1,8 @@
 """The entry table of a cache, bounded by item count and by size.
 
-Eviction uses the second-chance algorithm: a hit only sets the entry's `used` flag, and the oldest unflagged entry is
-evicted. A hit never reorders the table, so any thread can look up entries without a lock. (`cachetools` would need a
-lock, because it reorders on every hit.)
+Eviction uses the second-chance algorithm: a hit only sets the entry's `recently_used` flag, and the oldest unflagged
+entry is evicted. A hit never reorders the table, so any thread can look up entries without a lock. (The `cachetools`
+library would need a lock, because it reorders on every hit.)
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections import OrderedDict
 from typing import Final, Generic, TypeVar
 
 V = TypeVar("V")
-ENTRY_BYTES: Final = 300  # approximate overhead per entry, excluding key and value
+ENTRY_OVERHEAD_BYTES: Final = 300  # approximate overhead per entry, excluding key and value
 
 
 @dataclasses.dataclass(slots=True)
@@ -22,14 +22,14 @@ class CacheEntry(Generic[V]):
 
     value: V | None  # None if the source (the system being cached) has no such key
     size: int  # in bytes
-    revision: int  # the value reflects all invalidations up to this cluster revision
+    revision: int  # the value includes all changes that were reported up to this cluster revision
     fresh_until: float
     stale_until: float  # until this time, the expired value may be served if its source is down
-    used: bool = False
+    recently_used: bool = False  # set by a hit, and cleared when the entry gets its second chance
     failed_at: float | None = None  # the time of the last failed reload
 
 
-class Entries(Generic[V]):
+class EntryTable(Generic[V]):
     """Entries by key. Only one thread may change them."""
 
     def __init__(self, max_items: int, max_bytes: int) -> None:
@@ -48,13 +48,13 @@ class Entries(Generic[V]):
         self.remove(key)
         if entry.size > self._max_bytes:
             return
-        # Limit the number of second chances, because other threads may set `used` as fast as this loop clears it.
+        # Limit the number of second chances, because other threads may set the flags as fast as this loop clears them.
         chances = len(self.by_key)
         while not self.has_capacity(entry.size):
             oldest_key, oldest = next(iter(self.by_key.items()))
-            if oldest.used and chances:
+            if oldest.recently_used and chances:
                 chances -= 1
-                oldest.used = False
+                oldest.recently_used = False
                 self.by_key.move_to_end(oldest_key)
             else:
                 self.remove(oldest_key)

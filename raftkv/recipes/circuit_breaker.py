@@ -22,7 +22,15 @@ from raftkv.client import Unavailable
 from raftkv.client.client import DEFAULT_BREAKER
 from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
 from raftkv.recipes.deadlines import as_failure
-from raftkv.recipes.wrapping import LOG, Block, ExceptionFilter, F, Listeners, matcher, wrap_in_block
+from raftkv.recipes.wrapping import (
+    LOG,
+    DualContextManager,
+    ExceptionFilter,
+    FunctionT,
+    Listeners,
+    exception_predicate,
+    wrap_in_context,
+)
 
 
 class BreakerOpen(Unavailable):
@@ -32,12 +40,12 @@ class BreakerOpen(Unavailable):
 
 
 class _Breaker(Breaker):
-    """Extends the SDK's per-endpoint breaker."""
+    """Extends the breaker that the SDK keeps for each endpoint. That breaker stays open for `config.reset_s`."""
 
     def trip(self) -> None:
         self._open()
 
-    def open_for_s(self) -> float:
+    def remaining_open_s(self) -> float:
         is_open = self.state is BreakerState.OPEN
         return max(0.0, self._opened_at + self._config.reset_s - self._clock()) if is_open else 0.0
 
@@ -53,15 +61,15 @@ class CircuitBreaker:
 
     def __init__(self, name: str, config: BreakerConfig = DEFAULT_BREAKER, *, on: ExceptionFilter = Exception) -> None:
         self.name = name
-        self._is_failure = matcher(on)
+        self._is_failure = exception_predicate(on)
         self._lock = threading.RLock()  # held while listeners run, so they see state changes in order
         self._listeners: Listeners[BreakerState] = Listeners()
         self._breaker = _Breaker(config, time.monotonic, self._on_change)
 
-    def __call__(self, function: F) -> F:
-        return wrap_in_block(function, self.call)
+    def __call__(self, function: FunctionT) -> FunctionT:
+        return wrap_in_context(function, self.call)
 
-    def call(self) -> Block:
+    def call(self) -> DualContextManager:
         """Return the context manager around one call. Entering it raises BreakerOpen if the call is rejected."""
         return _Call(self)
 
@@ -72,7 +80,7 @@ class CircuitBreaker:
 
     def retry_after(self) -> float:
         """Return seconds until an open breaker lets trials through; otherwise 0."""
-        return self._breaker.open_for_s()
+        return self._breaker.remaining_open_s()
 
     def on_change(self, listener: Callable[[BreakerState], object]) -> Callable[[], object]:
         """Call `listener` with each new state; it must not block. Return a function that removes it."""
@@ -90,11 +98,12 @@ class CircuitBreaker:
                 self._breaker.connection_ready()  # the SDK's transition from open to half-open
 
     def _on_change(self, state: BreakerState) -> None:
-        self._breaker.connection_epoch += 1  # this counter serves as our epoch
+        # The SDK's breaker ignores outcomes from an earlier `connection_epoch`, so that counter serves as our epoch.
+        self._breaker.connection_epoch += 1
         LOG.info("raftkv breaker %r is %s", self.name, state.value)
         self._listeners.notify(state)
 
-    def _admit(self) -> int:
+    def _allow_or_raise(self) -> int:
         """Return the current epoch if a call is allowed. Otherwise raise BreakerOpen."""
         with self._lock:
             if self._breaker.admit():
@@ -116,14 +125,14 @@ class CircuitBreaker:
                 record_outcome(epoch)
 
 
-class _Call(Block):
-    """One protected call. `Block` calls `_begin` on entry and `_end` on exit."""
+class _Call(DualContextManager):
+    """One protected call. The base class calls `_begin` on entry and `_end` on exit."""
 
     def __init__(self, breaker: CircuitBreaker) -> None:
         self._breaker = breaker
 
     def _begin(self) -> None:
-        self._epoch = self._breaker._admit()
+        self._epoch = self._breaker._allow_or_raise()
 
     def _end(self, error: BaseException | None) -> None:
         self._breaker._record_outcome(self._epoch, error)

@@ -30,17 +30,17 @@ from raftkv.client import (
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
-from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
-from raftkv.recipes.names import prefix_of
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.waiting import Deadline
 
 # Bounds for the randomized exponential backoff after a conflict with another process.
-PAUSE_S: Final = 0.002
+PAUSE_MIN_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.25
 
 
 class Counter:
-    """A named counter. Use one instance per process: an instance makes one change at a time, to avoid conflicts.
+    """A named counter. Share one instance within a process: it runs its `add` calls one at a time, to avoid conflicts.
 
     Args:
         client: a client of a raftkv or etcd cluster.
@@ -50,7 +50,7 @@ class Counter:
     def __init__(self, client: AsyncClient, name: Text) -> None:
         self._client = client
         self._name = name
-        self._key = prefix_of(name, "counter") + b"value"
+        self._key = recipe_key_prefix(name, kind="counter") + b"value"
         self._mutex = asyncio.Lock()
 
     async def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
@@ -83,7 +83,7 @@ class Counter:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
                 (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.
             LockLost: a lock among `guards` is no longer held. Nothing was changed.
-            DeadlineExceeded: every attempt conflicted with another change. Nothing was changed.
+            DeadlineExceeded: until the timeout, every attempt conflicted with another change. Nothing was changed.
             OutcomeUnknown: the number may have been changed, as in `AsyncClient.put`.
             Unavailable: nothing was changed.
         """
@@ -98,7 +98,7 @@ class Counter:
                 self._check_bounds(number, current_item, at_least, at_most)
                 # This `==` builds a transaction condition, not a bool.
                 unchanged = Key(self._key).mod_revision == (0 if current_item is None else current_item.mod_revision)
-                branches = Branches((unchanged,), (Put(self._key, str(number)),), (Get(self._key),))
+                branches = Branches(when=(unchanged,), then=(Put(self._key, str(number)),), otherwise=(Get(self._key),))
                 result = await self._client.commit(branches, guards=guards, timeout=deadline.remaining())
                 if result.succeeded:
                     return number
@@ -106,7 +106,7 @@ class Counter:
                 assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
                 current_item = read_result.items[0] if read_result.items else None
                 conflicts += 1
-                pause_s = random.uniform(0, min(PAUSE_MAX_S, PAUSE_S * 2 ** min(conflicts, 10)))
+                pause_s = random.uniform(0, min(PAUSE_MAX_S, PAUSE_MIN_S * 2 ** min(conflicts, 10)))
                 if deadline.passed:
                     raise self._contention_error()
                 await asyncio.sleep(pause_s)

@@ -20,8 +20,8 @@ from typing import Final
 from raftkv.client.deadline_scope import DeadlineScope, TimeIsUp, current_scope, deadline_error
 from raftkv.client.options import check_seconds
 
-# A `Block` is a context manager for both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
-from raftkv.recipes.wrapping import Block, F, wrap_in_block
+# A `DualContextManager` supports both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
+from raftkv.recipes.wrapping import DualContextManager, FunctionT, wrap_in_context
 
 __all__ = ["DeadlineBlock", "TimeIsUp", "as_failure", "deadline", "raise_if_expired", "remaining_s", "time_left"]
 
@@ -78,16 +78,18 @@ def raise_if_expired() -> None:
         raise deadline_error()
 
 
-class DeadlineBlock(Block, DeadlineScope):
+class DeadlineBlock(DualContextManager, DeadlineScope):
     """The decorator and context manager returned by `deadline`. An instance can be entered only once."""
 
     def __init__(self, seconds: float, *, interrupt: bool = False) -> None:
+        # `interrupts`, `end` (a `time.monotonic` value), `outer` (the enclosing block) and `cancelling_loop` belong to
+        # `DeadlineScope`. The SDK's calls read them through the context variable `current_scope`.
         self.interrupts = interrupt
         self._seconds = seconds
         self._was_entered = False
 
-    def __call__(self, function: F) -> F:
-        return wrap_in_block(function, lambda: DeadlineBlock(self._seconds, interrupt=self.interrupts))
+    def __call__(self, function: FunctionT) -> FunctionT:
+        return wrap_in_context(function, lambda: DeadlineBlock(self._seconds, interrupt=self.interrupts))
 
     def _begin(self) -> None:
         if self._was_entered:

@@ -6,10 +6,12 @@
 To enter, each party puts a key `<name>/.double-barrier/party/<lease id in hex>`. The last party to arrive also puts
 `<name>/.double-barrier/ready`, which the other parties wait for.
 
-The party with the oldest key leaves last. It watches the newest remaining key until only its own key is left. Every
-other party deletes its own key and watches the oldest key. The number of wake-ups is therefore linear, not quadratic.
+To leave, each party deletes its own key and waits until the oldest key is deleted. The party with the oldest key is the
+exception. It keeps watching the newest remaining key, and deletes its own key only when no other key is left. The
+number of wake-ups is therefore linear in the number of parties, not quadratic.
 
-The first party of the next round deletes the `ready` key, in the same transaction that puts its own key.
+The barrier can be reused, and each use is a *round*. The first party of the next round deletes the `ready` key, in the
+same transaction that puts its own key.
 
 If a party dies, its key is deleted with its lease. Then another process can take the dead party's place.
 """
@@ -21,7 +23,7 @@ from typing import Final, Literal
 from raftkv.client import AsyncClient, ConditionFailed, Delete, Get, Key, Put, RangeResult
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Branches
-from raftkv.recipes.names import check_count, prefix_of, store_or_check_setting
+from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.waiting import is_delete, is_put, wait_for_event
 
@@ -31,7 +33,7 @@ PARTIES_MAX: Final = 10_000
 class DoubleBarrier(RecipeLock):
     """One party of a double barrier. Use `async with`, or `acquire` and `leave`.
 
-    The base class treats a place in the barrier as a lock. It provides `acquire` and manages the party's lease.
+    Entering the barrier works like acquiring a lock. The base class provides `acquire` and manages the party's lease.
 
     Args:
         client: a raftkv or etcd client.
@@ -47,7 +49,7 @@ class DoubleBarrier(RecipeLock):
     LockLost. If the body raises an error, the party leaves immediately, without waiting for the others.
     """
 
-    _noun = "double barrier"  # used in error messages
+    _noun_in_errors = "double barrier"
 
     def __init__(
         self,
@@ -60,16 +62,16 @@ class DoubleBarrier(RecipeLock):
         timeout: float | None = None,
     ) -> None:
         super().__init__(client, name, ttl, owner, timeout)
-        root = prefix_of(name, "double-barrier")
+        key_prefix = recipe_key_prefix(name, kind="double-barrier")
         self._parties = check_count("parties", parties, PARTIES_MAX)
-        self._parties_key = root + b"parties"  # stores the party count, on which all parties must agree
-        self._ready_key = root + b"ready"
-        self._prefix = root + b"party/"
+        self._parties_key = key_prefix + b"parties"  # stores the party count, on which all parties must agree
+        self._ready_key = key_prefix + b"ready"
+        self._prefix = key_prefix + b"party/"
         self._ready_revision = 0  # the create revision of the `ready` key of our round
 
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Put our key, and wait until all parties have arrived. `acquisition` holds this party's lease and key."""
-        await store_or_check_setting(self._client, self._parties_key, self._parties, "parties")
+        await store_or_check_setting(self._client, self._parties_key, self._parties, parameter="parties")
         count = await self._put_own_key(acquisition)
         if count > self._parties:
             error = ConditionFailed(
@@ -84,24 +86,24 @@ class DoubleBarrier(RecipeLock):
             await acquisition.commit(Branches(when=(is_ours,), then=(Put(self._ready_key, acquisition.key),)))
         ready_result = await self._client.range(self._ready_key, keys_only=True, serializable=False)
         while not ready_result.items:
-            await acquisition.wait(self._ready_key, ready_result.revision, wanted=is_put)
+            await acquisition.wait_for_key_event(self._ready_key, is_put, after_revision=ready_result.revision)
             ready_result = await self._client.range(self._ready_key, keys_only=True, serializable=False)
         self._ready_revision = ready_result.items[0].create_revision
-        await acquisition.check_key()  # raises LockLost if our key is gone
+        await acquisition.verify_key_exists()  # raises LockLost if our key is gone
 
     async def _put_own_key(self, acquisition: RecipeAcquisition) -> int:
         """Put our key, and return the number of parties including us. The first party deletes the old `ready` key."""
         acquisition.key = self._prefix + b"%x" % acquisition.lease.id
         put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
         reads = (Get(acquisition.key, keys_only=True), Get(self._prefix, prefix=True, count_only=True))
-        is_first = Key(self._prefix, prefix=True).create_revision == 0
+        is_first = Key(self._prefix, prefix=True).create_revision == 0  # no party key exists
         result = await acquisition.commit(
             Branches(when=(is_first,), then=(Delete(self._ready_key), put, *reads), otherwise=(put, *reads))
         )
         own_key_result, count_result = result.results[-2:]
         assert isinstance(own_key_result, RangeResult), "a Get must return a RangeResult"
         assert isinstance(count_result, RangeResult), "a Get must return a RangeResult"
-        acquisition.set_fence(own_key_result)  # records our key's create revision
+        acquisition.record_fencing_token(own_key_result)  # records our key's create revision
         return count_result.count
 
     async def leave(self) -> None:
@@ -127,9 +129,9 @@ class DoubleBarrier(RecipeLock):
                 break  # our own key is gone
             if oldest.items[0].key != acquisition.key or newest.items[0].key == acquisition.key:
                 break  # our key is not the oldest, or it is the only key left
-            await acquisition.wait(newest.items[0].key, newest.revision)  # waits for the key's deletion
+            await acquisition.wait_for_key_event(newest.items[0].key, is_delete, after_revision=newest.revision)
         acquisition.check()
-        await acquisition.leave()  # revokes our lease, which deletes our key
+        await acquisition.release()  # revokes our lease, which deletes our key
         while (oldest := await self._read_party("create")).items:
             # `oldest` might belong to the next round, which we must not wait for. If our `ready` key still exists,
             # the next round has not begun.

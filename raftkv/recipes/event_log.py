@@ -1,12 +1,13 @@
 """`EventLog`: an append-only sequence of numbered events, from which state can be rebuilt.
 
     account = EventLog(client, "accounts/17")
-    now = await account.rebuild(apply, 0)  # starts with 0, and calls `state = apply(state, event)` for each event
-    await account.append({"withdrawn": 30}, expected_version=now.version)
+    balance = await account.rebuild(apply, initial=0)  # calls `state = apply(state, event)` for each event
+    await account.append({"withdrawn": 30}, expected_version=balance.version)
 
-All keys are under `<name>/.log/`. The key `head` holds the version and time of the last event. The events of one append
-form a *batch*. A batch is one key under `events/`, named after its last version. Batches are never overwritten, so
-compaction does not remove them. Every read uses a bounded key range, so its cost does not grow with the log.
+An event's number is its *version*. All keys are under `<name>/.log/`. The key `head` holds the version and time of the
+last event. The events of one append form a *batch*. A batch is one key under `events/`, named after the version of its
+last event. Batches are never overwritten, so compaction does not remove them. Every read uses a bounded key range, so
+its cost does not grow with the log.
 """
 
 from __future__ import annotations
@@ -39,16 +40,16 @@ from raftkv.client import (
 )
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.txn import Branches, Comparison  # `Branches(when, then, otherwise)` is a transaction
+from raftkv.client.txn import Branches, Comparison  # `Branches` is an etcd transaction
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
 from raftkv.recipes.event_snapshots import LogState, SnapshotStore
 from raftkv.recipes.following import PAUSE_S
-from raftkv.recipes.names import prefix_of
+from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client, check_synchronous
-from raftkv.recipes.transactions import commit_with_retries, items_read, pause_after_conflict
+from raftkv.recipes.transactions import commit_with_retries, items_from_gets, pause_after_conflict
 
-S = TypeVar("S")
+StateT = TypeVar("StateT")
 # The maximum number of events per batch. The batch that holds event n therefore ends before version n + BATCH_MAX.
 BATCH_MAX: Final = 1000
 PAGE_BYTES: Final = 1 << 20  # target size of one read
@@ -76,11 +77,13 @@ class VersionConflict(ConditionFailed):
 
 
 class _Head(NamedTuple):
+    """The content of the key `head`: the version and time of the last event."""
+
     version: int
     time_us: int
 
     @classmethod
-    def of(cls, item: KeyValue | None) -> _Head:
+    def from_item(cls, item: KeyValue | None) -> _Head:
         return cls(0, 0) if item is None else cls(*map(int, item.value.split()))
 
     def value(self) -> bytes:
@@ -95,7 +98,7 @@ class EventLog:
     """
 
     def __init__(self, client: AsyncClient, name: Text, *, codec: Codec = json) -> None:
-        prefix = prefix_of(name, "log")
+        prefix = recipe_key_prefix(name, kind="log")
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
@@ -123,7 +126,7 @@ class EventLog:
         """
         body = self._encode(events, expected_version)
         async with self._append_mutex if expected_version is None else contextlib.nullcontext():
-            head = _Head(self._last_seen_version if expected_version is None else expected_version, 0)
+            head = _Head(self._last_seen_version if expected_version is None else expected_version, time_us=0)
             conflicts = 0
             while (actual_head := await self._try_append(head, len(events), body, guards)) is not None:
                 self._check_expected(actual_head, expected_version)
@@ -137,15 +140,16 @@ class EventLog:
             return self._last_seen_version
 
     async def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
-        """Append events exactly once, from a saga step or a `once` function.
+        """Append events exactly once, from a step of a `Saga` or from a function decorated with `@once`.
 
-        Pass the `attempt` that the function received. The events commit with its result. The commit fails if
-        the log changes in the meantime. Call this method at most once per log and attempt.
+        `attempt` represents the current run of that step or function, and buffers its writes. The events are committed
+        in the same transaction as the run's result. The commit fails if the log changes in the meantime. Call this
+        method at most once per log and attempt.
         """
         body = self._encode(events, expected_version)
         head = await self._read_head()
         self._check_expected(head, expected_version)
-        conditions, puts = self._transaction(head, len(events), body)
+        conditions, puts = self._append_conditions_and_puts(head, len(events), body)
         attempt.require(*conditions)
         attempt.write(*puts)
         return head.version + len(events)
@@ -155,7 +159,7 @@ class EventLog:
             _check_version("expected_version", expected_version)
         if not 1 <= len(events) <= BATCH_MAX:
             raise ConfigError("events", f"an append takes 1 to {BATCH_MAX} events, not {len(events)}")
-        return encode(self._codec, list(events), "events")
+        return encode(self._codec, list(events), label="events")
 
     def _check_expected(self, head: _Head, expected: int | None) -> None:
         if expected not in (None, head.version):
@@ -164,12 +168,14 @@ class EventLog:
             error.version = head.version
             raise error
 
-    def _transaction(self, head: _Head, count: int, body: bytes) -> tuple[tuple[Comparison, ...], tuple[Put, Put]]:
+    def _append_conditions_and_puts(
+        self, head: _Head, count: int, body: bytes
+    ) -> tuple[tuple[Comparison, ...], tuple[Put, Put]]:
         """Return the conditions and the writes that append a batch after `head`."""
         new_head = _Head(head.version + count, max(time_ns() // 1000, head.time_us))
         key = Key(self._head_key)
-        # The head value is "<version> <time>", compared as bytes. The stored version must equal `head.version`, and the
-        # stored time must not exceed the new batch's time.
+        # The stored head is "<version> <time>", and is compared as bytes. It lies between the two bounds below only if
+        # its version equals `head.version` and its time is at most the new batch's time.
         same_version = (
             key.value > b"%019d" % head.version,
             key.value < _Head(head.version, new_head.time_us + 1).value(),
@@ -178,24 +184,26 @@ class EventLog:
         # response is lost.
         batch = b"%d %s\n%s" % (new_head.time_us, secrets.token_hex(8).encode(), body)
         puts = Put(self._batch_key(new_head.version), batch), Put(self._head_key, new_head.value())
-        return same_version if head.version else (key.version == 0,), puts
+        log_is_empty = (key.version == 0,)  # this is etcd's key version, which is 0 for a missing key
+        return same_version if head.version else log_is_empty, puts
 
     async def _try_append(self, head: _Head, count: int, body: bytes, guards: Sequence[Guard]) -> _Head | None:
         """Try to append a batch after `head`. Return None on success, or the log's actual head on a conflict."""
-        conditions, puts = self._transaction(head, count, body)
-        batch = puts[0]
-        branches = Branches(conditions, puts, (Get(self._head_key), Get(batch.key)))
+        conditions, puts = self._append_conditions_and_puts(head, count, body)
+        batch_put, _ = puts
+        branches = Branches(when=conditions, then=puts, otherwise=(Get(self._head_key), Get(batch_put.key)))
         try:
             result = await commit_with_retries(self._client, branches, guards)  # retries after a lost response
-        except LockLost:  # a retry was rejected, but the first attempt may have committed before the lock was lost
-            stored_batch = await self._client.get(batch.key, serializable=False)
-            if stored_batch is None or stored_batch.value != batch.value:
+        except LockLost:  # one of `guards` failed, but an earlier attempt may have committed while its lock was held
+            stored_batch = await self._client.get(batch_put.key, serializable=False)
+            if stored_batch is None or stored_batch.value != batch_put.value:
                 raise
             return None
         if result.succeeded:
             return None
-        head_item, stored_batch = items_read(result)
-        return None if stored_batch is not None and stored_batch.value == batch.value else _Head.of(head_item)
+        head_item, stored_batch = items_from_gets(result)
+        already_committed = stored_batch is not None and stored_batch.value == batch_put.value
+        return None if already_committed else _Head.from_item(head_item)
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
@@ -208,7 +216,7 @@ class EventLog:
         low, high = head.version if head.time_us / 1e6 <= timestamp else 0, head.version
         while low < high:  # binary search by time
             middle = (low + high) // 2
-            (batch,) = await self._read_batches(middle, middle + 1, 1)
+            (batch,) = await self._read_batches(after=middle, until=middle + 1, limit=1)
             if _time_of(batch) <= timestamp:
                 low = self._version_of(batch)
             else:
@@ -217,7 +225,7 @@ class EventLog:
 
     async def read(self, *, after: int = 0, until: int | None = None) -> AsyncGenerator[LogEvent, None]:
         """Yield the events after version `after`, up to and including `until` or the current end of the log."""
-        async with contextlib.aclosing(self._pages(after, until)) as pages:
+        async with contextlib.aclosing(self._read_pages(after, until)) as pages:
             async for page in pages:
                 for event in page:
                     yield event
@@ -227,7 +235,7 @@ class EventLog:
 
         The subscription survives failures and compactions. It raises Unavailable only if its first request fails.
         """
-        async with contextlib.aclosing(self._subscription(after)) as pages:
+        async with contextlib.aclosing(self._subscribe_to_pages(after)) as pages:
             async for page in pages:
                 for event in page:
                     yield event
@@ -239,7 +247,7 @@ class EventLog:
         return int(batch.key[len(self._events_prefix) :])
 
     async def _read_head(self) -> _Head:
-        return _Head.of(await self._client.get(self._head_key, serializable=False))
+        return _Head.from_item(await self._client.get(self._head_key, serializable=False))
 
     async def _read_batches(self, after: int, until: int, limit: int) -> tuple[KeyValue, ...]:
         """Return up to `limit` batches, starting with the batch of event `after + 1`. Some may lie beyond `until`."""
@@ -254,7 +262,8 @@ class EventLog:
 
     def _decode(self, batch: KeyValue, after: int) -> list[LogEvent]:
         """Return the events of `batch` that come after version `after`."""
-        events = self._codec.loads(batch.value.partition(b"\n")[2])
+        _, _, encoded_events = batch.value.partition(b"\n")
+        events = self._codec.loads(encoded_events)
         preceding_version, time = self._version_of(batch) - len(events), _time_of(batch)
         if preceding_version > after:
             raise self._missing_event_error(after + 1)
@@ -262,7 +271,8 @@ class EventLog:
             LogEvent(version, time, data) for version, data in enumerate(events[after - preceding_version :], after + 1)
         ]
 
-    async def _pages(self, after: int, until: int | None) -> AsyncGenerator[list[LogEvent], None]:
+    async def _read_pages(self, after: int, until: int | None) -> AsyncGenerator[list[LogEvent], None]:
+        """Yield the events of `read` in lists, one list (*page*) per range request."""
         _check_version("after", after)
         until = min(VERSION_MAX if until is None else _check_version("until", until), await self.version())
         # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
@@ -286,12 +296,12 @@ class EventLog:
             after += len(page)
             yield page
 
-    async def _subscription(self, after: int) -> AsyncGenerator[list[LogEvent], None]:
+    async def _subscribe_to_pages(self, after: int) -> AsyncGenerator[list[LogEvent], None]:
         revision = 0
         while True:
             try:
                 revision = (await self._client.range(self._head_key, serializable=False)).revision
-                async with contextlib.aclosing(self._pages(after, None)) as pages:
+                async with contextlib.aclosing(self._read_pages(after, until=None)) as pages:
                     async for page in pages:
                         after += len(page)
                         yield page
@@ -317,33 +327,33 @@ class EventLog:
 
     async def rebuild(
         self,
-        apply: Callable[[S, LogEvent], S],
-        initial: S,
+        apply: Callable[[StateT, LogEvent], StateT],
+        initial: StateT,
         *,
         until: int | None = None,
         at: float | datetime | None = None,
         snapshots: str | None = None,
-    ) -> LogState[S]:
+    ) -> LogState[StateT]:
         """Apply all events, or only those up to version `until` or time `at`. Return the state with its version.
 
         Args:
             apply: takes a state and an event, and returns the next state. It may mutate the state.
             initial: the state before the first event. It is copied.
-            snapshots: a name used with `save_snapshot`. The rebuild starts from the latest such snapshot at or before
-                the requested version.
+            snapshots: a name that was passed to `save_snapshot`. The rebuild starts from the latest snapshot of that
+                name whose version does not exceed the requested version.
         """
         check_synchronous("apply", apply)
         start, end = await self._plan_rebuild(initial, until, at, snapshots)
         state = start.state
-        async with contextlib.aclosing(self._pages(start.version, end)) as pages:
+        async with contextlib.aclosing(self._read_pages(start.version, end)) as pages:
             async for page in pages:
                 for event in page:
                     state = apply(state, event)
         return LogState(end, state)
 
     async def _plan_rebuild(
-        self, initial: S, until: int | None, at: float | datetime | None, snapshots: str | None
-    ) -> tuple[LogState[S], int]:
+        self, initial: StateT, until: int | None, at: float | datetime | None, snapshots: str | None
+    ) -> tuple[LogState[StateT], int]:
         """Return the state with which `rebuild` begins, and the version at which it ends."""
         end = min(VERSION_MAX if until is None else _check_version("until", until), await self.version(at=at))
         start = None if snapshots is None else await self._snapshots.load(snapshots, end)

@@ -18,21 +18,21 @@ from urllib.parse import quote
 
 from raftkv.client import AsyncClient, Compacted, ConfigError, Delete, Key, Put
 from raftkv.client.keys import to_bytes
-from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.codec import Codec  # anything with `dumps` and `loads`, such as the `json` module
-from raftkv.recipes.names import id_text
+from raftkv.recipes.names import id_as_text
 from raftkv.recipes.transactions import commit_with_retries
 
-S = TypeVar("S")
+StateT = TypeVar("StateT")
 PART_BYTES: Final = 512 << 10
 
 
 @dataclass(frozen=True)
-class LogState(Generic[S]):
+class LogState(Generic[StateT]):
     """The state built from the events of a log up to and including `version`."""
 
     version: int
-    state: S
+    state: StateT
 
 
 class SnapshotStore:
@@ -45,7 +45,12 @@ class SnapshotStore:
 
     def _key(self, kind: bytes, name: str, version: int) -> bytes:
         """Return the key `<prefix><kind>/<name>/<version>`, where `kind` is b"snapshots" or b"parts"."""
-        return b"%s%s/%s/%019d" % (self._prefix, kind, quote(id_text(name, "name"), safe="").encode(), version)
+        return b"%s%s/%s/%019d" % (
+            self._prefix,
+            kind,
+            quote(id_as_text(name, parameter="name"), safe="").encode(),
+            version,
+        )
 
     def _parts_prefix(self, name: str, version: int, token: bytes) -> bytes:
         return b"%s/%s/" % (self._key(b"parts", name, version), token)
@@ -63,26 +68,29 @@ class SnapshotStore:
         key, parts_prefix = self._key(b"snapshots", name, version), self._parts_prefix(name, version, token)
         for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):
             put = Put(parts_prefix + b"%06d" % number, data[start : start + PART_BYTES])
-            await commit_with_retries(self._client, Branches((), (put,)))
+            await commit_with_retries(self._client, Branches(then=(put,)))
         # Publish only if `key` does not exist yet and our first part still exists. (`Key(...).version` is etcd's key
-        # version, which is 0 for a missing key.) Checking the first part is enough, because a concurrent `delete` would
-        # have removed it along with the others.
+        # version, which is 0 for a missing key.) Checking the first part is enough. It was written first, so a
+        # concurrent `delete` that removed any part has removed the first part too.
         #
-        # `clean_up` runs if the conditions fail. If `key` holds our token, an earlier attempt succeeded but its
-        # response was lost. Otherwise `clean_up` deletes our parts.
+        # If the conditions fail, `clean_up` deletes our parts. It keeps them only if `key` holds our token, which means
+        # that an earlier attempt published them but its response was lost.
         conditions = Key(key).version == 0, Key(parts_prefix + b"%06d" % 0).version > 0
-        clean_up = Branches((Key(key).value == token,), (), (Delete(parts_prefix, prefix=True),))
-        await commit_with_retries(self._client, Branches(conditions, (Put(key, token),), (clean_up,)))
+        clean_up = Branches(when=(Key(key).value == token,), then=(), otherwise=(Delete(parts_prefix, prefix=True),))
+        await commit_with_retries(
+            self._client, Branches(when=conditions, then=(Put(key, token),), otherwise=(clean_up,))
+        )
 
     async def load(self, name: str, until: int) -> LogState[Any] | None:
         """Return the latest snapshot up to and including version `until`; None if there is none."""
-        start_key, end_key = self._key(b"snapshots", name, 0), self._key(b"snapshots", name, until + 1)
+        start_key, end_key = self._key(b"snapshots", name, version=0), self._key(b"snapshots", name, until + 1)
         while True:
             latest_snapshot = await self._client.range(start_key, end_key, sort="-key", limit=1, serializable=False)
             if not latest_snapshot.items:
                 return None
-            version = int(latest_snapshot.items[0].key.rpartition(b"/")[2])
-            prefix = self._parts_prefix(name, version, latest_snapshot.items[0].value)
+            _, _, version_digits = latest_snapshot.items[0].key.rpartition(b"/")
+            version = int(version_digits)
+            prefix = self._parts_prefix(name, version, token=latest_snapshot.items[0].value)
             parts = self._client.scan(prefix, page_size=4, revision=latest_snapshot.revision, serializable=False)
             try:
                 return LogState(version, self._codec.loads(b"".join([part.value async for part in parts])))
@@ -92,5 +100,7 @@ class SnapshotStore:
     async def delete(self, name: str, before: int) -> None:
         """Delete the snapshots with a version below `before`."""
         kinds = b"snapshots", b"parts"
-        deletes = tuple(Delete(self._key(kind, name, 0), self._key(kind, name, before)) for kind in kinds)
-        await commit_with_retries(self._client, Branches((), deletes))
+        deletes = tuple(
+            Delete(self._key(kind, name, version=0), self._key(kind, name, version=before)) for kind in kinds
+        )
+        await commit_with_retries(self._client, Branches(then=deletes))

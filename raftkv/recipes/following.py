@@ -43,9 +43,9 @@ class FollowedKeys:
 async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:
     """Yield the current state of some keys, and the new state after every change, until the client is closed.
 
-    Each revision that changes the keys yields one state, so a transaction's writes arrive together. Revisions are
-    skipped only if they were compacted before the caller read them. The next state then has all differences in
-    `changed` and `deleted`.
+    There is one state for each revision that changes the keys, so a transaction's writes arrive together. Revisions are
+    skipped only if they were compacted before the caller read them. The next state then reports the net effect of the
+    skipped revisions in `changed` and `deleted`.
 
     Args:
         client: a raftkv or etcd client.

@@ -54,13 +54,13 @@ class HybridClock:
         if max_offset is not None:
             check_seconds("max_offset", max_offset)
         self._max_offset_s = max_offset
-        self._name = secrets.token_hex(6)
+        self._random_id = secrets.token_hex(6)
         self._last_issued = (0, 0)  # (milliseconds, counter)
         self._lock = threading.Lock()
 
     def now(self) -> Timestamp:
         """Return a timestamp later than any issued or received so far, even if the system clock has stepped back."""
-        return self._issue_after((0, 0))
+        return self._issue_after(lower_bound=(0, 0))
 
     def update(self, received: Timestamp | str) -> Timestamp:
         """Merge a timestamp from another clock, and return a later timestamp.
@@ -70,7 +70,8 @@ class HybridClock:
         """
         ms, counter, _ = Timestamp.parse(received) if isinstance(received, str) else received
         ahead_s = ms / 1000 - time_ns() / 1e9
-        if self._max_offset_s is not None and ahead_s > self._max_offset_s and ms > self._last_issued[0]:
+        last_issued_ms, _ = self._last_issued
+        if self._max_offset_s is not None and ahead_s > self._max_offset_s and ms > last_issued_ms:
             text = f"the timestamp is {ahead_s:.1f} s ahead of this machine; max_offset is {self._max_offset_s:g} s"
             raise ConditionFailed(text, code="CLOCK_OFFSET")
         return self._issue_after((ms, counter))
@@ -80,5 +81,5 @@ class HybridClock:
             ms, counter = max(self._last_issued, lower_bound)
             successor = (ms, counter + 1) if counter < COUNTER_MAX else (ms + 1, 0)
             self._last_issued = max(successor, (time_ns() // 1_000_000, 0))
-            # The pid distinguishes forked processes, which share `_name`.
-            return Timestamp(*self._last_issued, f"{self._name}{os.getpid():x}")
+            # The pid distinguishes forked processes, which share `_random_id`.
+            return Timestamp(*self._last_issued, f"{self._random_id}{os.getpid():x}")

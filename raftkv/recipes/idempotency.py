@@ -4,7 +4,8 @@
     async def charge(request_id: str, cents: int) -> dict[str, int]: ...
 
 A *worker* is a process that calls the function, and an *attempt* is one run of the function. The function can buffer
-writes with `current_attempt().write`. It can make the commit depend on conditions (`require`) or on a lock (`hold`).
+writes with `current_attempt().write`. It can also make the commit of those writes depend on conditions
+(`Attempt.require`) or on a lock (`Attempt.hold`).
 
 A first transaction either finds the answer at `<name>/.once/answers/<id>`, or claims the id for this worker. After the
 function has run, a second transaction stores the answer and the function's buffered writes. That transaction fails if
@@ -33,11 +34,11 @@ from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
-from raftkv.recipes.names import id_text, prefix_of
+from raftkv.recipes.names import id_as_text, recipe_key_prefix
 from raftkv.recipes.ownership import Ownership, try_to_own
-from raftkv.recipes.shared_leases import Expiry, in_background
+from raftkv.recipes.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.sync_async_checks import check_client
-from raftkv.recipes.waiting import time_limit
+from raftkv.recipes.waiting import raise_on_timeout
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -77,8 +78,8 @@ def once(
         codec: encodes the answer. Every caller gets the decoded answer, including the first caller.
         wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
-            The call always waits if the function used `Attempt.write`, `require` or `hold`, or if the renewal of this
-            worker's lease is overdue.
+            The call still waits for the write in two cases: the function used `Attempt.write`, `require` or `hold`, or
+            the renewal of this worker's lease is overdue.
 
     The decorated function raises:
         ConfigError: the function called itself with the same id, which would deadlock.
@@ -141,10 +142,10 @@ class OnceConfig:
         if timeout_s is not None:
             check_seconds("timeout", timeout_s)
         self.client = client
-        self.prefix = prefix_of(_default_name(function) if name is None else name, "once")
+        self.prefix = recipe_key_prefix(_default_name(function) if name is None else name, kind="once")
         self.id_of = _as_function(key, function, "key")
         self.fingerprint_of = None if fingerprint is None else _as_function(fingerprint, function, "fingerprint")
-        self.expiry = Expiry(client, keep_s)  # `Expiry` provides the leases for stored answers
+        self.retention_leases = RetentionLeases(client, keep_s)  # these leases make stored answers expire
         self.ttl_s = ttl_s
         self.timeout_s = timeout_s
         self.codec = codec
@@ -160,7 +161,7 @@ class Request:
 
     def __init__(self, config: OnceConfig, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._config = config
-        self._id = id_text(config.id_of(*args, **kwargs), "key")
+        self._id = id_as_text(config.id_of(*args, **kwargs), parameter="key")
         self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
         if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
             raise ConfigError("key", f"request {self._id!r} called itself with the same id, which would deadlock")
@@ -175,10 +176,12 @@ class Request:
         """Return the stored record, or claim the id and return None. Wait while another call owns the id."""
         config, id = self._config, self._id.encode()
         owner_key, record_key = config.prefix + b"owners/" + id, config.prefix + b"answers/" + id
-        async with time_limit(config.timeout_s, LockTimeout, f"request {self._id!r} did not finish", "LOCK_TIMEOUT"):
+        async with raise_on_timeout(
+            config.timeout_s, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
+        ):
             while True:
-                # With `only_new`, the claim succeeds only if the id has neither an owner nor a record.
-                claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_new=True)
+                # The claim succeeds only if the id has neither an owner nor a record.
+                claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_if_new=True)
                 if isinstance(claim, Ownership):  # the claim succeeded
                     # A write with `claim.guard` takes effect only while this worker owns the id.
                     self._ownership, self._attempt = claim, Attempt(self._id, claim.guard)
@@ -186,7 +189,7 @@ class Request:
                     return None
                 if claim.record is not None:
                     return claim.record.value
-                await claim.wait(config.client)  # until the other call releases the id
+                await claim.wait_for_release(config.client)
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -205,7 +208,7 @@ class Request:
         # The random token lets this worker recognize its own record if the response to the write is lost.
         header, body = {"token": self._ownership.token, "fingerprint": self._fingerprint}, b""
         try:
-            body = encode(self._config.codec, answer, "answer")
+            body = encode(self._config.codec, answer, label="answer")
         except Exception as error:  # noqa: BLE001 - store the error, or every retry would run the function again
             header["error"] = str(error)[:500]
         return json.dumps(header).encode() + b"\n" + body
@@ -228,8 +231,7 @@ class Request:
         """
         self._must_release = False
         store_task = in_background(self._store(record))
-        # `_ops` holds the attempt's buffered writes.
-        if wait or self._attempt._ops or self._attempt._conditions or not self._ownership.recently_renewed:
+        if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
             try:
                 async with enforce_deadline():
                     await asyncio.shield(store_task)
@@ -251,9 +253,11 @@ class Request:
         self._config.client.delay_close(store_task, self._config.ttl_s)
 
     async def _store(self, record: bytes) -> None:
-        attempt, expiry = self._attempt, self._config.expiry
+        attempt, retention_leases = self._attempt, self._config.retention_leases
         try:
-            if not await self._ownership.write(record, attempt._ops, attempt._conditions, release=True, expiry=expiry):
+            if not await self._ownership.write(
+                record, attempt._queued_ops, attempt._conditions, release=True, retention_leases=retention_leases
+            ):
                 text = f"request {self._id!r} requires a condition that is not met, so nothing was written"
                 raise ConditionFailed(text, code="CONDITION_FAILED")
         finally:
@@ -265,8 +269,8 @@ class Request:
             self._release()
 
     def _release(self) -> None:
-        self._attempt._end()  # this also releases the attempt's locks
-        self._ownership.abandon()
+        self._attempt._close_and_release_locks()
+        self._ownership.release_in_background()
 
 
 def _default_name(function: Callable[..., object]) -> str:

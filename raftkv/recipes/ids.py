@@ -4,10 +4,10 @@
 
 Each process claims a distinct worker number, and holds it under a lease.
 
-The lease alone does not prevent duplicates. If the number's next owner has a lagging clock, it could reuse the same
-milliseconds. The key `<name>/.ids/reserved/<number>` therefore stores the last millisecond that any owner may have
-used. An owner extends this *reservation* before it uses a later millisecond, and the next owner starts after the
-reservation. Ids thus stay unique even if clocks are wrong.
+The lease alone does not prevent duplicates. If the next owner of a worker number has a lagging clock, it could reuse
+the previous owner's milliseconds. The key `<name>/.ids/reserved/<number>` therefore stores a *reservation*: the last
+millisecond that any owner may have used. An owner extends the reservation before it uses a later millisecond. The next
+owner uses only milliseconds after the reservation. Ids thus stay unique even if clocks are wrong.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.forks import register_for_fork
-from raftkv.recipes.names import prefix_of, store_or_check_setting
+from raftkv.recipes.names import recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.ownership import Ownership, try_to_own
 from raftkv.recipes.shared_leases import in_background
 from raftkv.recipes.sync_async_checks import check_client
@@ -55,7 +55,7 @@ class Ids:
     instance or the client is closed.
 
     Args:
-        ttl: seconds until a dead process's worker number is released. Also the length of each timestamp reservation.
+        ttl: seconds until a dead process's worker number is released. Each reservation also covers this long.
         epoch: the zero point of the ids' timestamps, which overflow after 69 years. Must match in all processes.
     """
 
@@ -65,24 +65,24 @@ class Ids:
             raise ConfigError("epoch", f"{epoch!r} is not a datetime with a time zone")
         check_client(client, AsyncClient)
         self._client = client
-        self._prefix = prefix_of(name, "ids")
+        self._prefix = recipe_key_prefix(name, kind="ids")
         self._ttl_s = ttl
         self._epoch_ms = round(epoch.timestamp() * 1000)
-        self._ownership: Ownership | None = None  # our claim on the worker number
-        self._worker = 0
+        self._ownership: Ownership | None = None  # our exclusive right to write the worker number's reservation
+        self._worker_number = 0
         self._reserve_task: asyncio.Task[None] | None = None
         self._reserved_ms = -1  # the last millisecond that this process may use
         self._last_ms = -1  # the millisecond of `_unused_ids`
         self._unused_ids: Iterator[int] = iter(())  # the unused ids of one millisecond
         self._next_check_at = 0.0  # when to recheck the wall clock and the lease, in `perf_counter` time
-        self._lock = threading.Lock()  # the blocking wrapper accesses this object from other threads
+        self._lock = threading.Lock()  # `blocking.Ids` accesses this object from other threads
         register_for_fork(self)  # a forked child process calls `_after_fork`
 
     @property
     def worker(self) -> int | None:
         """The worker number that this process is known to hold now, or None."""
         ownership = self._ownership
-        return self._worker if ownership is not None and ownership.held else None
+        return self._worker_number if ownership is not None and ownership.held else None
 
     async def next(self) -> int:
         """Return a new id. This contacts the cluster only once per `ttl`, and after the worker number was lost.
@@ -96,7 +96,7 @@ class Ids:
                 for id in self._unused_ids:  # take the next unused id, if any
                     return id
             await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the lease keepalive
-            if self._advance():
+            if self._refill_unused_ids():
                 for id in self._unused_ids:
                     return id
             else:
@@ -122,7 +122,7 @@ class Ids:
                     async with asyncio.timeout(REVOKE_TIMEOUT_S):
                         await ownership.write(_encode_reservation(self._last_ms, ownership), release=True)
             finally:
-                ownership.abandon()
+                ownership.release_in_background()
 
     async def __aenter__(self) -> Self:
         await self._reserve()
@@ -134,7 +134,7 @@ class Ids:
     def _now_ms(self) -> int:
         return time_ns() // 1_000_000 - self._epoch_ms
 
-    def _advance(self) -> bool:
+    def _refill_unused_ids(self) -> bool:
         """Refill `_unused_ids` if a new millisecond should start. Return False if `_reserve` must be called first."""
         if self.worker is None:
             return False
@@ -147,7 +147,7 @@ class Ids:
             ms = max(now_ms, self._last_ms + 1)
             if ms > self._reserved_ms:
                 return False
-            first_id = (ms << WORKER_BITS | self._worker) << SEQUENCE_BITS
+            first_id = (ms << WORKER_BITS | self._worker_number) << SEQUENCE_BITS
             self._last_ms, self._unused_ids = ms, iter(range(first_id, first_id + (1 << SEQUENCE_BITS)))
         self._next_check_at = perf_counter() + 0.001
         return True
@@ -165,7 +165,7 @@ class Ids:
             if ownership is None or not ownership.held:
                 self._forget_worker_number()
                 if ownership is not None:
-                    ownership.abandon()
+                    ownership.release_in_background()
                 ownership = self._ownership = await self._claim_worker_number()
             until_ms = max(self._now_ms(), self._last_ms + 1) + round(self._ttl_s * 1000)
             until_ms = max(until_ms, self._reserved_ms)
@@ -174,14 +174,14 @@ class Ids:
             try:
                 await ownership.write(_encode_reservation(until_ms, ownership))
             except (LockLost, OutcomeUnknown):
-                ownership.abandon()
+                ownership.release_in_background()
             else:
                 self._reserved_ms = until_ms
                 return
 
     async def _claim_worker_number(self) -> Ownership:
         # The first process stores its epoch in the cluster, and all others must match it.
-        await store_or_check_setting(self._client, self._prefix + b"epoch", self._epoch_ms, "epoch")
+        await store_or_check_setting(self._client, self._prefix + b"epoch", self._epoch_ms, parameter="epoch")
         owners_prefix = self._prefix + b"owners/"
         while True:
             owner_keys = await self._client.range(owners_prefix, prefix=True, keys_only=True, serializable=False)
@@ -191,13 +191,14 @@ class Ids:
                     f"all {WORKERS} worker numbers under {owners_prefix!r} are taken", code="NO_WORKER_NUMBER"
                 )
             worker = random.choice(list(free_numbers))  # random, so that processes starting together rarely collide
-            owner_key, record_key = owners_prefix + b"%04d" % worker, self._prefix + b"reserved/%04d" % worker
-            # `shared=False` gives the claim its own lease. `claim.record` is the previous owner's reservation.
-            claim = await try_to_own(self._client, owner_key, record_key, self._ttl_s, shared=False)
+            owner_key = owners_prefix + b"%04d" % worker
+            reservation_key = self._prefix + b"reserved/%04d" % worker
+            claim = await try_to_own(self._client, owner_key, reservation_key, self._ttl_s, share_lease=False)
             if isinstance(claim, Ownership):  # no other process claimed the number first
-                self._worker = worker
-                if claim.record is not None:
-                    self._last_ms = max(self._last_ms, int(claim.record.split()[0]))
+                self._worker_number = worker
+                if claim.record is not None:  # the previous owner's reservation
+                    previously_reserved_ms = int(claim.record.split()[0])
+                    self._last_ms = max(self._last_ms, previously_reserved_ms)
                 return claim
 
     def _after_fork(self) -> None:
@@ -206,9 +207,12 @@ class Ids:
 
     def _forget_worker_number(self) -> None:
         with self._lock:
-            self._ownership, self._reserved_ms, self._unused_ids, self._next_check_at = None, -1, iter(()), 0.0
+            self._ownership = None
+            self._reserved_ms = -1
+            self._unused_ids = iter(())
+            self._next_check_at = 0.0
 
 
 def _encode_reservation(ms: int, ownership: Ownership) -> bytes:
-    # The random token lets the owner recognize its own write if the response is lost.
+    # `token` is random and unique to this ownership. It lets the owner recognize its own write if the response is lost.
     return f"{ms} {ownership.token}".encode()

@@ -31,6 +31,7 @@ class KeyCache(BaseCache[bytes]):
         return super()._validate_key(key)
 
     async def _read(self, key: str) -> tuple[bytes | None, int]:
+        """Return the key's value (None if the key does not exist), and the revision of the read."""
         read_result = await self._client.range(key_bytes(key), serializable=False)
         return read_result.items[0].value if read_result else None, read_result.revision
 
@@ -41,10 +42,11 @@ class KeyCache(BaseCache[bytes]):
             else:
                 await self._client.put(key_bytes(key), value)
         finally:
-            self._discard(key)
+            self._invalidate_locally(key)
 
     def _on_event(self, event: Event) -> None:
         key = key_text(event.key)  # the cache indexes its entries by str
-        old_entry = self._discard(key, event.revision)  # only entries older than the event are removed
-        if old_entry is not None:  # keep the expiry time, because a lagging watch may deliver an old value
+        old_entry = self._invalidate_locally(key, older_than_revision=event.revision)
+        if old_entry is not None:
+            # A lagging watch may deliver an outdated value, so the new entry keeps the old entry's expiry time.
             self._cache_value(key, event.value if event.kind == "put" else None, event.revision, old_entry.fresh_until)

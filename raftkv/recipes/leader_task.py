@@ -84,7 +84,7 @@ class LeaderTask(Generic[T]):
         failures = 0
         while True:
             leading_since: float | None = None  # a `clock()` time; None while this process is a candidate
-            results: list[T] = []
+            results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
             try:
                 async with self._election.campaign(self._value) as leadership:
                     leading_since = clock()
@@ -96,7 +96,8 @@ class LeaderTask(Generic[T]):
                     failures = 0
             except RaftkvError as error:
                 # Ignore retryable campaign errors, and any error after `work` has returned.
-                if not results and not (leading_since is None and isinstance(error, RETRYABLE_CAMPAIGN_ERRORS)):
+                can_retry_campaign = leading_since is None and isinstance(error, RETRYABLE_CAMPAIGN_ERRORS)
+                if not (results or can_retry_campaign):
                     raise
             finally:
                 self._leadership = None

@@ -2,7 +2,7 @@
 
 Recipe keys have the form `<name>/.<kind>/...`, where the user chooses `name`, and `kind` is a word such as `queue`.
 `raftkv get --prefix NAME/` therefore lists the keys of all recipes called NAME. No path segment of a name may begin
-with a dot. So even recipes named `a` and `a/b` never share keys.
+with a dot. A name can therefore never imitate the `.<kind>` segment, and even the names `a` and `a/b` share no keys.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from uuid import UUID
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, OutcomeUnknown
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 
-TRIES_MAX = 20  # maximum attempts for an idempotent call whose outcome is unknown
+WRITE_ATTEMPTS_MAX = 20  # maximum attempts for an idempotent call whose outcome is unknown
 ID_BYTES_MAX = 1024
 
 
-def prefix_of(name: Text, kind: str) -> bytes:
+def recipe_key_prefix(name: Text, kind: str) -> bytes:
     """Return the prefix `<name>/.<kind>/` of a recipe's keys.
 
     Raises:
@@ -30,7 +30,7 @@ def prefix_of(name: Text, kind: str) -> bytes:
     return name_bytes + b"/." + kind.encode() + b"/"
 
 
-def id_text(id: object, parameter: str) -> str:
+def id_as_text(id: object, parameter: str) -> str:
     """Return the id of a request or of a saga (a multi-step workflow) as text, for use in a key.
 
     Raises:
@@ -46,7 +46,7 @@ def id_text(id: object, parameter: str) -> str:
 
 
 async def store_or_check_setting(client: AsyncClient, key: bytes, number: int, parameter: str) -> None:
-    """Check that all processes use the same number. The first process writes its number to `key`.
+    """Check that all processes use the same value for a numeric setting. The first process stores it in `key`.
 
     Args:
         number: what the processes must agree on, for example how many permits a semaphore has.
@@ -54,16 +54,16 @@ async def store_or_check_setting(client: AsyncClient, key: bytes, number: int, p
     Raises:
         ConfigError: the key holds a different number. The error names `parameter`.
     """
-    for attempt in range(TRIES_MAX):
+    for attempt in range(WRITE_ATTEMPTS_MAX):
         try:
             await client.put(key, str(number), if_absent=True)
         except ConditionFailed as error:
-            stored_item = error.current
+            stored_item = error.current  # the existing key and its value
             if stored_item is not None and stored_item.value != b"%d" % number:
                 text = f"{number} was given, but others use {stored_item.value!r}; delete {key!r} to change it"
                 raise ConfigError(parameter, text) from None
         except OutcomeUnknown:
-            if attempt == TRIES_MAX - 1:
+            if attempt == WRITE_ATTEMPTS_MAX - 1:
                 raise
             continue  # retrying is safe: if this put succeeded, the retry finds our own number
         return

@@ -1,8 +1,10 @@
-"""`Ownership`: one worker's exclusive right to write a *record*, such as a request's result or a saga's state.
+"""`Ownership`: a worker process's exclusive right to write a *record*, such as the result of a request.
 
 The record is a key that outlives the worker. A separate *owner key* is attached to the worker's lease and holds a
 random token. Every write of the record checks that token, so the cluster rejects a worker that has lost ownership.
-A claim takes one round trip: unlike a lock, it has no wait queue and can reuse an existing lease.
+
+A worker *claims* a record by creating the owner key. Unlike a lock, an ownership has no wait queue and can reuse an
+existing lease, so a claim takes only one round trip.
 """
 
 from __future__ import annotations
@@ -29,44 +31,50 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
-from raftkv.client.txn import Branches, Comparison, Op  # `Branches(when, then, otherwise)` is a transaction
-from raftkv.recipes.shared_leases import Expiry, WorkerLease, in_background, worker_lease
-from raftkv.recipes.transactions import commit_with_retries, items_read
+from raftkv.client.txn import Branches, Comparison, Op  # `Branches` is an etcd transaction
+from raftkv.recipes.shared_leases import RetentionLeases, WorkerLease, in_background, worker_lease
+from raftkv.recipes.transactions import commit_with_retries, items_from_gets
 from raftkv.recipes.waiting import is_delete, wait_for_event
 
-PAUSE_S: Final = 0.25  # delay before retrying a call that did not reach the cluster
+RETRY_DELAY_S: Final = 0.25  # delay before retrying a call that did not reach the cluster
 
 
 @dataclass(frozen=True, slots=True)
 class NotOwned:
     """The result of a failed `try_to_own`."""
 
-    key: bytes  # the owner key
+    owner_key: bytes
     record: KeyValue | None  # None if the record does not exist
     revision: int  # the revision at which both keys were read
 
-    async def wait(self, client: AsyncClient) -> None:
+    async def wait_for_release(self, client: AsyncClient) -> None:
         """Wait until the owner key is deleted. May return early if the watch is interrupted."""
-        await wait_for_event(client.watch(self.key, start_revision=self.revision + 1), is_delete)
+        await wait_for_event(client.watch(self.owner_key, start_revision=self.revision + 1), is_delete)
 
 
 async def try_to_own(
-    client: AsyncClient, key: bytes, record_key: bytes, ttl_s: float, *, only_new: bool = False, shared: bool = True
+    client: AsyncClient,
+    owner_key: bytes,
+    record_key: bytes,
+    ttl_s: float,
+    *,
+    only_if_new: bool = False,
+    share_lease: bool = True,
 ) -> Ownership | NotOwned:
     """Read a record, and claim it unless another worker owns it.
 
     Args:
-        key: the owner key.
         ttl_s: the TTL of the worker's lease.
-        only_new: do not become the owner of a record that exists.
-        shared: whether to share that lease within `client`. Pass False to give a long-lived ownership its own lease.
+        only_if_new: claim the record only if it does not exist yet.
+        share_lease: use the same lease as the other ownerships of `client`. Pass False for a long-lived ownership.
     """
     while True:
-        worker = worker_lease(client, ttl_s) if shared else WorkerLease(client, ttl_s)
-        worker.retired = not shared  # a retired lease is revoked as soon as its reference count drops to 0
-        await worker.join()  # adds a reference to the lease, and waits until the lease is granted
+        # A `WorkerLease` is reference-counted. Once it is `retired`, it is revoked as soon as the count drops to 0.
+        lease = worker_lease(client, ttl_s) if share_lease else WorkerLease(client, ttl_s)
+        lease.retired = not share_lease
+        await lease.add_reference()  # also waits until the lease is granted
         try:
-            return await Ownership(client, worker, key, record_key).try_claim(only_new)
+            return await Ownership(client, lease, owner_key, record_key).try_claim(only_if_new)
         except LeaseNotFound:
             continue  # the lease was revoked without the client noticing; the next iteration gets a new lease
 
@@ -78,10 +86,10 @@ class Ownership:
         record: the value of the record; None if it does not exist.
     """
 
-    def __init__(self, client: AsyncClient, worker: WorkerLease, key: bytes, record_key: bytes) -> None:
+    def __init__(self, client: AsyncClient, lease: WorkerLease, owner_key: bytes, record_key: bytes) -> None:
         self._client = client
-        self._worker_lease = worker
-        self._owner_key = key
+        self._worker_lease = lease
+        self._owner_key = owner_key
         self._record_key = record_key
         self._record_revision = 0
         self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
@@ -89,21 +97,23 @@ class Ownership:
         self.token: Final = secrets.token_hex(12)
         self.record: bytes | None = None
 
-    async def try_claim(self, only_new: bool) -> Ownership | NotOwned:
-        """Read the record, and claim it unless another worker owns it. With `only_new`, the record must not exist."""
-        must_be_absent = (self._owner_key, self._record_key) if only_new else (self._owner_key,)
+    async def try_claim(self, only_if_new: bool) -> Ownership | NotOwned:
+        """Read the record, and claim it unless another worker owns it. See `try_to_own` for `only_if_new`."""
+        must_be_absent = (self._owner_key, self._record_key) if only_if_new else (self._owner_key,)
         reads = Get(self._owner_key), Get(self._record_key)
         put = Put(self._owner_key, self.token, lease=self._worker_lease.lease.id)
-        branches = Branches(tuple(Key(key).version == 0 for key in must_be_absent), (put, *reads), reads)
+        branches = Branches(
+            when=tuple(Key(key).version == 0 for key in must_be_absent), then=(put, *reads), otherwise=reads
+        )
         try:
             result = await commit_with_retries(self._client, branches)  # retries after a lost response
         except BaseException:
-            # A delayed put could create the owner key after `abandon` has tried to delete it. Only revoking the lease
-            # removes that risk, so retire the lease.
+            # Our put may be delayed, and create the owner key after `release_in_background` has tried to delete it.
+            # Only revoking the lease removes that risk, so retire the lease.
             self._worker_lease.retired = True
-            self.abandon()
+            self.release_in_background()
             raise
-        owner, record = items_read(result)  # one item per `Get`, or None for a missing key
+        owner, record = items_from_gets(result)  # one item per `Get`, or None for a missing key
         if owner is None or owner.text != self.token:
             self._mark_released()
             return NotOwned(self._owner_key, record, result.revision)
@@ -138,16 +148,16 @@ class Ownership:
         conditions: Sequence[Comparison | Guard] = (),
         *,
         release: bool = False,
-        expiry: Expiry | None = None,
+        retention_leases: RetentionLeases | None = None,
     ) -> bool:
         """Write the record and execute `ops` in one transaction, at most once. Retry while the lease is valid.
 
         Args:
-            value: the new record. Each write of the record must use a different value. After a lost response, finding
-                `value` in the record proves that the write committed.
+            value: the new record. Each write of the record must use a different value. If a response is lost, this
+                method compares the stored record with `value` to learn whether the write committed.
             conditions: further conditions that must hold for the transaction to take effect.
             release: end the ownership in the same transaction.
-            expiry: supplies a lease for the record, so that the record expires. None keeps the record forever.
+            retention_leases: supplies a lease for the record, so that it expires. None keeps the record forever.
         Returns:
             False if one of `conditions` does not hold. In that case, nothing was written.
         Raises:
@@ -164,13 +174,13 @@ class Ownership:
         lease_replaced = False
         while True:
             try:
-                put = Put(self._record_key, value, lease=await expiry.lease() if expiry else 0)
-                revision = await self._commit(Branches(comparisons, (put, *extra_ops)), guards, value)
+                put = Put(self._record_key, value, lease=await retention_leases.lease_id() if retention_leases else 0)
+                revision = await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value)
                 break
             except LeaseNotFound:
-                if expiry is None or lease_replaced:
-                    raise  # the missing lease belongs to one of `ops`
-                expiry.reset()
+                if retention_leases is None or lease_replaced:
+                    raise  # it is not the record's lease that is missing, but a lease named in `ops`
+                retention_leases.discard_current_lease()
                 lease_replaced = True
             except (Unavailable, OutcomeUnknown) as error:
                 if error.code == "NO_SPACE":
@@ -178,7 +188,7 @@ class Ownership:
                 if not self.held:
                     text = f"the cluster did not confirm the write of {self._record_key!r}: {error}"
                     raise OutcomeUnknown(text, code=error.code) from error
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
         if revision:
             self.record, self._record_revision = value, revision
             if release:
@@ -187,12 +197,12 @@ class Ownership:
 
     async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes) -> int:
         """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed."""
-        with contextlib.suppress(LockLost):
+        with contextlib.suppress(LockLost):  # raised if one of `guards` fails
             result = await self._client.commit(branches, guards=guards)
             if result.succeeded:
                 return result.revision
-        owner, record = items_read(
-            await self._client.commit(Branches((), (Get(self._owner_key), Get(self._record_key))))
+        owner, record = items_from_gets(
+            await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))))
         )
         revision = record.mod_revision if record is not None else 0
         if record is not None and record.value == value:
@@ -201,7 +211,7 @@ class Ownership:
             raise self.lost_error()
         return 0
 
-    def abandon(self) -> None:
+    def release_in_background(self) -> None:
         """Release the ownership in the background. Do nothing if it is already released."""
         if not self._is_released:
             self._mark_released()
@@ -211,16 +221,16 @@ class Ownership:
     def _mark_released(self) -> None:
         if not self._is_released:
             self._is_released = True
-            self._worker_lease.leave()  # drops our reference to the lease
+            self._worker_lease.drop_reference()
 
     async def _delete_key(self) -> None:
-        # Keep retrying, because a shared lease would keep the owner key alive.
+        # Keep retrying. The owner key would not expire by itself while other ownerships keep the same lease alive.
         while self._worker_lease.lease.remaining():
             with contextlib.suppress(RaftkvError):
                 delete_result = await self._client.commit(
-                    Branches((Key(self._owner_key).value == self.token,), (Delete(self._owner_key),))
+                    Branches(when=(Key(self._owner_key).value == self.token,), then=(Delete(self._owner_key),))
                 )
                 if delete_result.succeeded or self._claim_revision:
                     return
             # Either the delete request failed, or our put was never confirmed and may still create the key.
-            await asyncio.sleep(PAUSE_S if self._claim_revision else self._worker_lease.lease.ttl_s)
+            await asyncio.sleep(RETRY_DELAY_S if self._claim_revision else self._worker_lease.lease.ttl_s)

@@ -1,4 +1,4 @@
-"""`PriorityQueue`: a queue that delivers the lowest priority number first. Among equals, the oldest item is first.
+"""`PriorityQueue`: a queue that delivers items by priority, lowest number first, and then by age, oldest first.
 
     queue = PriorityQueue(client, "jobs")
     await queue.put("urgent", priority=0)
@@ -23,7 +23,7 @@ PRIORITY_DEFAULT: Final = 0x8000  # the middle of the range
 class PriorityQueue(Queue):
     """A `Queue` with priorities. It shares no items with a plain `Queue` of the same name."""
 
-    _kind = "priority-queue"  # part of the key prefix
+    _key_kind = "priority-queue"  # part of the key prefix
 
     async def put(self, value: Text, *, priority: int = PRIORITY_DEFAULT, timeout: TimeoutArg = DEFAULT) -> bytes:
         """Add an item. Return its id.
@@ -36,4 +36,4 @@ class PriorityQueue(Queue):
         """
         if type(priority) is not int or not 0 <= priority <= PRIORITY_MAX:
             raise ConfigError("priority", f"{priority!r} is not a whole number from 0 to {PRIORITY_MAX}")
-        return await self._put(b"%04x" % priority, value, timeout)
+        return await self._put(priority=b"%04x" % priority, value=value, timeout=timeout)

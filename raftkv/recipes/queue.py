@@ -7,11 +7,12 @@
 
 The queue offers three guarantees:
 - At most once: `get` removes an item immediately.
-- At least once: `take` claims an item, and removes it only if the block succeeds. A write with `job.guard()` is
-  rejected if the claim was lost.
+- At least once: `take` claims an item, and removes it only if the `async with` body succeeds. A write with
+  `job.guard()` is rejected if the claim was lost.
 - Exactly once: `job.done(...)` writes the results and removes the item in one transaction.
 
-The queue uses these keys, where an item id is `<priority>/<revision before the put><random>`:
+An item id is `<priority>/<revision before the put><random suffix>`. The priority is always 0, except in the subclass
+`PriorityQueue`. The queue uses these keys:
 
     <name>/.queue/all/item/<item id>        an item
     <name>/.queue/all/claim/<item id>       its claim, bound to a lease; an item without a claim is *free*
@@ -54,8 +55,8 @@ from raftkv.client import (
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
-from raftkv.client.txn import Branches, Op  # `Branches(when, then, otherwise)` is a transaction
-from raftkv.recipes.names import TRIES_MAX, prefix_of
+from raftkv.client.txn import Branches, Op  # `Branches` is an etcd transaction
+from raftkv.recipes.names import WRITE_ATTEMPTS_MAX, recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.shared_leases import in_background
 from raftkv.recipes.waiting import Deadline, wait_for_event
@@ -63,7 +64,7 @@ from raftkv.recipes.waiting import Deadline, wait_for_event
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 PUT_BACK_WAIT_S: Final = 5.0  # an interrupted `get` may delay `client.close` this long to put its item back
-LINE_TTL_S: Final = 10.0  # TTL of the line lock
+LINE_LOCK_TTL_S: Final = 10.0
 INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
 RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock
 
@@ -90,16 +91,16 @@ class Queue:
         name: processes that use the same name share the queue.
     """
 
-    _kind = "queue"  # part of the key prefix
+    _key_kind = "queue"  # part of the key prefix
 
     def __init__(self, client: AsyncClient, name: Text) -> None:
         self._client = client
         self._name = name
-        root = prefix_of(name, self._kind)
-        self._watch_prefix = root + b"all/"  # items and claims, so that one watch sees both
-        self._items_prefix = root + b"all/item/"
-        self._claims_prefix = root + b"all/claim/"
-        self._line_name = root + b"line"
+        key_prefix = recipe_key_prefix(name, kind=self._key_kind)
+        self._watch_prefix = key_prefix + b"all/"  # items and claims, so that one watch sees both
+        self._items_prefix = key_prefix + b"all/item/"
+        self._claims_prefix = key_prefix + b"all/claim/"
+        self._line_lock_name = key_prefix + b"line"
         # Strong references to the tasks that release the line lock.
         self._release_tasks: set[asyncio.Task[None]] = set()
 
@@ -110,7 +111,7 @@ class Queue:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.
         """
-        return await self._put(b"0", value, timeout)
+        return await self._put(priority=b"0", value=value, timeout=timeout)
 
     async def _put(self, priority: bytes, value: Text, timeout: TimeoutArg) -> bytes:
         read_result = await self._client.range(self._items_prefix, count_only=True, serializable=False, timeout=timeout)
@@ -145,8 +146,8 @@ class Queue:
         removal: asyncio.Task[Item | None] | None = None
 
         async def remove(item: KeyValue) -> Item | None:
-            # After the delete, the response holds the only copy of the item. Shield the request from cancellation, so
-            # that the item can still be put back.
+            # After the delete, the response holds the only copy of the item. Shield the request, so that the response
+            # arrives and the item can be put back even if `get` is cancelled.
             nonlocal removal
             removal = asyncio.create_task(self._remove_if_free(item), name="raftkv queue get")
             return await asyncio.shield(removal)
@@ -162,7 +163,7 @@ class Queue:
         """Remove and return an item. Return None if another consumer has claimed or removed it."""
         exists = Key(item.key).create_revision == item.create_revision
         is_free = Key(self.claim_of(item.key)).create_revision == 0
-        result = await self._client.commit(Branches((exists, is_free), (Get(item.key), Delete(item.key))))
+        result = await self._client.commit(Branches(when=(exists, is_free), then=(Get(item.key), Delete(item.key))))
         if not result.succeeded:
             return None
         read_result = result.results[0]
@@ -214,19 +215,19 @@ class Queue:
         Args:
             attempt: tries to take the item. If it returns None, another consumer was faster, and the wait continues.
             deadline: the timeout of the wait.
-            place: the lease and key of the waiting `Claim`, or None for `get`. If that lease is lost, `obtain` raises
-                LockLost.
+            place: for `take`, the lease and key of the `Claim` that is waiting for an item. If that lease is lost,
+                `obtain` raises LockLost. `get` passes None.
         """
-        item, _ = await self._first_free()
+        item, _ = await self._first_free_item()
         attempt_result = await attempt(item) if item is not None else None
         while attempt_result is None:
-            # The line lock only orders the consumers. Losing it does not affect claims.
-            line_lock = self._client.lock(self._line_name, ttl=LINE_TTL_S)
+            # The line lock only orders the waiting consumers. Claims on items stay valid if it is lost.
+            line_lock = self._client.lock(self._line_lock_name, ttl=LINE_LOCK_TTL_S)
             try:
                 await line_lock.acquire(timeout=deadline.remaining())
             except LockLost:
                 if place is not None:
-                    place.check_lease()
+                    place.raise_if_lost()
                 continue  # queue up again, at the end
             except LockTimeout:
                 raise self._no_item_error() from None
@@ -250,11 +251,11 @@ class Queue:
         """Do the work of `obtain` while we hold the line lock. Return None if that lock was lost.
 
         Args:
-            acquisition: the `place` argument of `obtain`.
+            acquisition: the lease and key of the waiting `Claim`, or None for `get`.
             line_lost: set when the line lock is lost.
         """
         while not line_lost.is_set():
-            item, revision = await self._first_free()
+            item, revision = await self._first_free_item()
             if item is not None:
                 attempt_result = await attempt(item)
                 if attempt_result is not None:
@@ -264,32 +265,32 @@ class Queue:
                 async with asyncio.timeout(deadline.remaining()):
                     if acquisition is not None:
                         # This wait raises LockLost if the claim's lease is lost.
-                        await acquisition.wait(self._watch_prefix, revision, prefix=True, wanted=self._frees_item)
+                        await acquisition.wait_for_key_event(
+                            self._watch_prefix, self._may_free_item, after_revision=revision, prefix=True
+                        )
                     else:
                         watch = self._client.watch(self._watch_prefix, prefix=True, start_revision=revision + 1)
-                        await wait_for_event(watch, self._frees_item)
+                        await wait_for_event(watch, self._may_free_item)
             except TimeoutError as error:
                 if isinstance(error, RaftkvError):
                     raise
                 raise self._no_item_error() from None
         return None
 
-    def _frees_item(self, event: Event) -> bool:
+    def _may_free_item(self, event: Event) -> bool:
         """Return whether there may be a free item after this event: an item was put, or a claim deleted."""
         return event.key.startswith(self._items_prefix if event.kind == "put" else self._claims_prefix)
 
     def _no_item_error(self) -> DeadlineExceeded:
         return DeadlineExceeded(f"timed out waiting for an item from queue {self._name!r}", code="QUEUE_EMPTY")
 
-    async def _first_free(self) -> tuple[KeyValue | None, int]:
+    async def _first_free_item(self) -> tuple[KeyValue | None, int]:
         """Return the first item without a claim, and the revision of the read. The item comes without its value."""
         limit = INITIAL_PAGE_SIZE
         while True:
-            claims, items = (
-                Get(self._claims_prefix, prefix=True, keys_only=True),
-                Get(self._items_prefix, prefix=True, keys_only=True, limit=limit),
-            )
-            result = await self._client.commit(Branches((), (claims, items)))
+            get_claims = Get(self._claims_prefix, prefix=True, keys_only=True)
+            get_items = Get(self._items_prefix, prefix=True, keys_only=True, limit=limit)
+            result = await self._client.commit(Branches(then=(get_claims, get_items)))
             claims_result, read_result = result.results
             assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
             assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
@@ -316,7 +317,7 @@ class Claim(RecipeLock):
     A claim works like a lock. The base class provides `acquire`, `guard` and `async with`.
     """
 
-    _noun = "queue"  # used in error messages
+    _noun_in_errors = "queue"
 
     def __init__(
         self, client: AsyncClient, queue: Queue, name: Text, ttl_s: float, owner: Text, timeout: float | None
@@ -338,22 +339,22 @@ class Claim(RecipeLock):
         """The item's value."""
         return self.item.value
 
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Wait for a free item and claim it. `acquisition` holds the claim's lease and key."""
 
         async def claim(item: KeyValue) -> RecipeAcquisition | None:
             return acquisition if await self._claim(acquisition, item) else None
 
-        await self._queue.obtain(claim, Deadline(None), acquisition)
+        await self._queue.obtain(claim, Deadline(timeout_s=None), acquisition)
 
     async def _claim(self, acquisition: RecipeAcquisition, item: KeyValue) -> bool:
-        acquisition.check_lease()
+        acquisition.raise_if_lost()
         acquisition.key = self._queue.claim_of(item.key)
         exists = Key(item.key).create_revision == item.create_revision
         is_free = Key(acquisition.key).create_revision == 0
         reads = (Get(acquisition.key), Get(item.key))
         put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
-        result = await acquisition.commit(Branches((exists, is_free), (put, *reads), reads))
+        result = await acquisition.commit(Branches(when=(exists, is_free), then=(put, *reads), otherwise=reads))
         claim, read_result = result.results[-2:]
         assert isinstance(claim, RangeResult), "a Get must return a RangeResult"
         assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
@@ -361,7 +362,7 @@ class Claim(RecipeLock):
         # commit is retried. The retry then finds our own claim, and reports failure.
         if not claim.items or claim.items[0].lease != acquisition.lease.id or not read_result.items:
             return False
-        acquisition.set_fence(claim)
+        acquisition.record_fencing_token(claim)  # stores the claim key's create revision in `acquisition.fence`
         self._item = self._queue.item(read_result.items[0])
         self._item_key = item.key
         return True
@@ -381,21 +382,21 @@ class Claim(RecipeLock):
         acquisition.abandon()  # revokes the claim's lease in the background
 
     async def _leave(self, acquisition: RecipeAcquisition) -> None:
-        """Remove the item, after a block that raised no error."""
-        await self._finish(acquisition, ())
+        """Remove the item. The base class calls this after an `async with` body that raised no error."""
+        await self._finish(acquisition, ops=())
         acquisition.abandon()
 
     async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
-        acquisition.check()
+        acquisition.check()  # raises LockLost unless the claim is certainly held
         # Ignore the caller's deadline. The work is done, and would be repeated if the item stayed in the queue.
-        with no_deadline(), acquisition.deleting_key():
+        with no_deadline(), acquisition.key_watch_suspended():
             await self._remove(acquisition, ops)
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
-        branches = Branches((claim_is_ours,), (Delete(self._item_key), Delete(acquisition.key), *ops))
+        branches = Branches(when=(claim_is_ours,), then=(Delete(self._item_key), Delete(acquisition.key), *ops))
         unknown_outcome: OutcomeUnknown | None = None
-        for _ in range(TRIES_MAX):
+        for _ in range(WRITE_ATTEMPTS_MAX):
             try:
                 result = await self._client.commit(branches)
             except OutcomeUnknown as error:
@@ -405,7 +406,7 @@ class Claim(RecipeLock):
                 return
             if unknown_outcome is None:
                 acquisition.lose("its claim is gone")
-                raise acquisition.error()
+                raise acquisition.not_held_error()
             break
         # An earlier attempt with an unknown outcome may have committed. While our lease is valid, no other consumer can
         # remove the item. So if the item is gone, that attempt succeeded.

@@ -5,12 +5,12 @@
 
 Most decisions are local. A process borrows a *batch* of tokens from the bucket, and allows calls while the batch lasts.
 The process denies calls while it knows that the bucket is empty. In all other cases, callers wait for the next
-*exchange*. An exchange is one compare-and-swap on the bucket. It puts unused tokens back, allows or denies each waiting
-call, and borrows a new batch sized to recent demand.
+*exchange*, which is one compare-and-swap on the bucket. An exchange puts unused tokens back, and allows or denies each
+waiting call. It then borrows a new batch, whose size depends on the recent demand.
 
-A process reads its wall clock only once, and then counts time with a monotonic clock. If the bucket's timestamp is
-ahead, the process jumps forward to that timestamp. Clock skew and clock steps therefore cannot refill the bucket
-repeatedly, or stall the refill.
+The bucket stores the time of its last refill. A process reads its wall clock only once, and then counts time with a
+monotonic clock. If the bucket's time is ahead of the process's time, the process adopts the bucket's time. Clock skew
+and clock steps can therefore neither refill the bucket repeatedly nor stall the refill.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import random
 import secrets
 import threading
 import time
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.client import (
     AsyncClient,
@@ -38,22 +38,32 @@ from raftkv.client.calls.retry import backoff_s
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
-from raftkv.recipes.background import Background, wait_at_most
+from raftkv.recipes.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.forks import register_for_fork
-from raftkv.recipes.names import check_count, prefix_of
+from raftkv.recipes.names import check_count, recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.token_bucket import TokenBucket
-from raftkv.recipes.waiting import time_limit
+from raftkv.recipes.waiting import raise_on_timeout
 
 LOG: Final = logging.getLogger("raftkv")
 TOKENS_MAX: Final = 10**15  # floats represent integers of this size exactly
-# The *batch interval*: a batch holds at most this many seconds' worth of tokens. An empty bucket is polled at about the
+# A batch holds at most as many tokens as the bucket gains in this many seconds. An empty bucket is polled at about the
 # same interval.
-BATCH_S: Final = 0.1
+BATCH_INTERVAL_S: Final = 0.1
 RETURN_UNUSED_AFTER_S: Final = 0.25  # unused tokens are returned after this time
-EXPIRY_S: Final = 1.0  # a batch expires after this long, and so does the cached token count of the bucket
+BATCH_TTL_S: Final = 1.0  # a batch expires after this long, and so does the cached token count of the bucket
 BATCH_GROWTH_MAX: Final = 16  # a batch is at most this many times the demand since the last exchange
 CONFLICT_BACKOFF: Final = Retry(backoff_initial_s=0.002, backoff_max_s=0.02)
+
+
+class _StoredBucket(NamedTuple):
+    """The content of the bucket's key."""
+
+    value: bytes
+    revision: int
+
+
+_NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)  # stands for a key that does not exist
 
 
 class RateLimit:
@@ -85,28 +95,28 @@ class RateLimit:
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
-        self._key = prefix_of(name, "rate-limit") + b"bucket"
+        self._key = recipe_key_prefix(name, kind="rate-limit") + b"bucket"
         self._rate = check_count("rate", rate, TOKENS_MAX) / per  # tokens per second
         self._burst = rate if burst is None else check_count("burst", burst, TOKENS_MAX)
         # Exchange more often if the bucket is small, so that it does not fill up and discard tokens between exchanges.
-        self._batch_s = min(BATCH_S, self._burst / self._rate / 4)
+        self._batch_interval_s = min(BATCH_INTERVAL_S, self._burst / self._rate / 4)
         self._timeout_s = timeout
         self._fail_open = fail_open
-        self._offset_s = time.time() - clock.now()  # the bucket's time is `clock.now() + _offset_s`
-        self._cached_bucket = (b"", 0)  # the key's value and revision, as last seen
+        self._clock_offset_s = time.time() - clock.now()  # the bucket's time is `clock.now() + _clock_offset_s`
+        self._cached_bucket = _NO_BUCKET  # as last seen
         self._waiters: list[tuple[int, asyncio.Future[bool]]] = []  # (cost, decision) of each waiting caller
-        self._wake = asyncio.Event()  # wakes `_exchange_loop` when a caller starts waiting
+        self._waiter_arrived = asyncio.Event()  # wakes `_exchange_loop` when a caller starts waiting
         self._acquire_mutex = asyncio.Lock()  # callers of `acquire` wait in order
-        self._tasks = Background(f"raftkv rate limit {name!r}")
+        self._tasks = BackgroundTasks(f"raftkv rate limit {name!r}")
         self._is_exchanging = False  # whether the `_exchange_loop` task is running
         self._is_unreachable = False
         self._lock = threading.Lock()  # protects the fields below, which `blocking.RateLimit` uses from other threads
         self._batch_tokens = 0  # unspent tokens in the current batch
         self._demand = 0  # tokens asked for since the last exchange
-        self._seen_tokens = 0.0  # the tokens in the bucket after the last exchange
-        self._seen_at = -math.inf  # when the last exchange was sent
-        # When the last exchange completed. Measuring demand from `_seen_at` instead would make demand look too low
-        # after a slow exchange. Batches would then shrink, causing even more exchanges.
+        self._bucket_tokens = 0.0  # the tokens in the bucket after the last exchange
+        self._last_exchange_sent_at = -math.inf
+        # When the last exchange completed. The demand per second is measured from this time. Measuring from the send
+        # time would underestimate the demand after a slow exchange. Batches would then shrink, causing more exchanges.
         self._last_response_at = -math.inf
         self._next_poll_at = -math.inf  # before this time, do not poll a bucket that had too few tokens
         register_for_fork(self)  # a forked child process calls `_after_fork`
@@ -132,24 +142,27 @@ class RateLimit:
         if timeout is not None:
             check_seconds("timeout", timeout)
         text = f"the rate limit {self._name!r} did not allow the call"
-        async with time_limit(timeout, DeadlineExceeded, text, "RATE_LIMITED"), self._acquire_mutex:
+        async with raise_on_timeout(timeout, DeadlineExceeded, text, code="RATE_LIMITED"), self._acquire_mutex:
             while not await self.allow(cost):  # noqa: ASYNC110 - tokens come with time, not with an event
-                await asyncio.sleep(min(max(self.retry_after(cost), 0.001), EXPIRY_S))
+                await asyncio.sleep(min(max(self.retry_after(cost), 0.001), BATCH_TTL_S))
 
     def retry_after(self, cost: int = 1) -> float:
         """Return the estimated seconds until `cost` tokens are available, assuming that no other caller takes them."""
         if self._is_unreachable:
-            return EXPIRY_S
+            return BATCH_TTL_S
         return max(0.0, self._available_at(cost) - clock.now())
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
-        self._batch_tokens, self._seen_at = 0, -math.inf  # otherwise, parent and child would both spend the batch
+        # Drop the batch. Otherwise, parent and child would both spend it.
+        self._batch_tokens, self._last_exchange_sent_at = 0, -math.inf
 
     def _available_at(self, cost: int) -> float:
-        missing_tokens = cost - self._batch_tokens - self._seen_tokens
+        missing_tokens = cost - self._batch_tokens - self._bucket_tokens
         return (
-            -math.inf if missing_tokens <= 0 else max(self._next_poll_at, self._seen_at + missing_tokens / self._rate)
+            -math.inf
+            if missing_tokens <= 0
+            else max(self._next_poll_at, self._last_exchange_sent_at + missing_tokens / self._rate)
         )
 
     def _decide_locally(self, cost: int) -> bool | None:
@@ -159,8 +172,8 @@ class RateLimit:
         with self._lock:
             self._demand += cost
             now = clock.now()
-            # Expire the batch slightly early, in case this machine's clock runs slow by the fraction `RATE_ERROR`.
-            if now - self._seen_at >= EXPIRY_S * (1 - clock.RATE_ERROR):
+            # Expire the batch slightly early, because this machine's clock may run slow by the fraction `RATE_ERROR`.
+            if now - self._last_exchange_sent_at >= BATCH_TTL_S * (1 - clock.RATE_ERROR):
                 return None
             if cost <= self._batch_tokens:
                 self._batch_tokens -= cost
@@ -177,7 +190,7 @@ class RateLimit:
             return self._fail_open
         waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._waiters.append((cost, waiter))
-        self._wake.set()
+        self._waiter_arrived.set()
         return await waiter
 
     async def _exchange_loop(self) -> None:
@@ -191,8 +204,8 @@ class RateLimit:
                 if not self._waiters:
                     if not has_batch and not self._is_unreachable:
                         return
-                    self._wake.clear()
-                    await wait_at_most(self._wake, RETURN_UNUSED_AFTER_S)
+                    self._waiter_arrived.clear()
+                    await wait_until_set(self._waiter_arrived, timeout_s=RETURN_UNUSED_AFTER_S)
         except Exception as error:  # noqa: BLE001 - propagated to the waiting callers
             for _, waiter in self._waiters:
                 if not waiter.done():
@@ -200,7 +213,8 @@ class RateLimit:
         finally:
             self._is_exchanging = self._is_unreachable = False
             while self._waiters:
-                self._waiters.pop()[1].cancel()
+                _, waiter = self._waiters.pop()
+                waiter.cancel()
 
     def _resolve_new_waiters(self) -> None:
         """Resolve the callers that arrived during the last exchange, if they can be decided locally."""
@@ -218,10 +232,10 @@ class RateLimit:
         """
         with self._lock:
             unused_tokens, demand, elapsed_s = self._batch_tokens, self._demand, clock.now() - self._last_response_at
-            self._batch_tokens, self._demand, self._seen_at = 0, 0, -math.inf
+            self._batch_tokens, self._demand, self._last_exchange_sent_at = 0, 0, -math.inf
         # Extrapolate the recent demand to the next two batch intervals.
-        expected_demand = demand * min(BATCH_GROWTH_MAX, 2 * self._batch_s / max(elapsed_s, 1e-6))
-        requested_tokens = int(min(expected_demand, self._rate * self._batch_s)) if self._waiters else 0
+        expected_demand = demand * min(BATCH_GROWTH_MAX, 2 * self._batch_interval_s / max(elapsed_s, 1e-6))
+        requested_tokens = int(min(expected_demand, self._rate * self._batch_interval_s)) if self._waiters else 0
         retry_deadline = clock.now() + self._timeout_s
         conflicts = 0
         while True:
@@ -231,15 +245,16 @@ class RateLimit:
                 self._is_unreachable = False
                 current_item = conflict.current
                 self._cached_bucket = (
-                    (b"", 0) if current_item is None else (current_item.value, current_item.mod_revision)
+                    _NO_BUCKET if current_item is None else _StoredBucket(current_item.value, current_item.mod_revision)
                 )
                 if clock.now() > retry_deadline:
                     # Heavy contention means overload, not an outage: deny even with `fail_open`.
                     self._resolve_waiters([(waiter, False) for _, waiter in self._waiters])
                     return False
                 if conflicts % 2:
-                    # Pause only after every second conflict. The cached bucket usually goes stale during a pause, so
-                    # the next attempt fails. That failure refreshes the cache, so an immediate retry can succeed.
+                    # Pause only after every second conflict. The attempt after a pause usually fails, because
+                    # `_cached_bucket` has gone stale. That failure refreshes `_cached_bucket`, so the attempt that
+                    # follows it without a pause can succeed.
                     await asyncio.sleep(backoff_s(CONFLICT_BACKOFF, conflicts // 2, random.random()))
                 conflicts += 1
             except (Unavailable, OutcomeUnknown) as error:
@@ -255,22 +270,22 @@ class RateLimit:
         """Perform one compare-and-swap on the bucket, and return the size of the new batch."""
         now = clock.now()
         bucket = self._decode_bucket(now)
-        self._offset_s = max(self._offset_s, bucket.time - now)
-        bucket.advance(now + self._offset_s)  # refills the bucket
+        self._clock_offset_s = max(self._clock_offset_s, bucket.time - now)
+        bucket.advance(now + self._clock_offset_s)  # refills the bucket
         bucket.settle(holder_id, unused_tokens)  # returns the rest of our previous batch
         decisions = [(waiter, bucket.take(cost)) for cost, waiter in self._waiters if not waiter.done()]
         # Borrow nothing if a caller was denied, so that the bucket can fill up enough for that caller's cost.
-        size = bucket.lend(holder_id, requested_tokens, EXPIRY_S) if all(allowed for _, allowed in decisions) else 0
+        size = bucket.lend(holder_id, requested_tokens, BATCH_TTL_S) if all(allowed for _, allowed in decisions) else 0
         value = bucket.encode().encode()  # to text, then to bytes
         put_result = await self._client.put(
-            self._key, value, if_revision=self._cached_bucket[1], timeout=self._timeout_s
+            self._key, value, if_revision=self._cached_bucket.revision, timeout=self._timeout_s
         )
-        self._cached_bucket = (value, put_result.revision)
+        self._cached_bucket = _StoredBucket(value, put_result.revision)
         with self._lock:
-            self._batch_tokens, self._seen_tokens, self._seen_at = size, bucket.tokens, now
+            self._batch_tokens, self._bucket_tokens, self._last_exchange_sent_at = size, bucket.tokens, now
             self._last_response_at = clock.now()
             # The jitter keeps any one process from always polling first.
-            self._next_poll_at = self._last_response_at + self._batch_s * random.uniform(0.5, 1.0)
+            self._next_poll_at = self._last_response_at + self._batch_interval_s * random.uniform(0.5, 1.0)
         self._resolve_waiters(decisions)
         return size
 
@@ -283,7 +298,7 @@ class RateLimit:
     def _decode_bucket(self, now: float) -> TokenBucket:
         value, revision = self._cached_bucket
         if not revision:
-            return TokenBucket(self._rate, self._burst, self._burst, now + self._offset_s)
+            return TokenBucket(self._rate, self._burst, tokens=self._burst, time=now + self._clock_offset_s)
         try:
             bucket = TokenBucket.decode(value)
             if math.isclose(bucket.rate, self._rate) and bucket.burst == self._burst:
@@ -291,5 +306,5 @@ class RateLimit:
             problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
         except ValueError:
             problem = "the stored value is not a token bucket"
-        self._cached_bucket = (b"", 0)  # makes the next exchange fetch the key again
+        self._cached_bucket = _NO_BUCKET  # makes the next exchange fetch the key again
         raise ConfigError("rate", f"{problem}; use another name, or delete {self._key!r}")

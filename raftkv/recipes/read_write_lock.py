@@ -17,8 +17,9 @@ from __future__ import annotations
 
 from raftkv.client import AsyncClient
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.recipes.names import prefix_of
+from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.waiting import is_delete
 
 
 class ReadWriteLock:
@@ -33,12 +34,12 @@ class ReadWriteLock:
     def __init__(self, client: AsyncClient, name: Text, ttl: float = 10.0) -> None:
         self._client = client
         self._name = name
-        self._root = prefix_of(name, "rwlock")
+        self._key_prefix = recipe_key_prefix(name, kind="rwlock")
         self._ttl_s = ttl
 
     def read(self, *, owner: Text = b"", timeout: float | None = None) -> ReadLock:
         """Return the lock for a reader. Takes the arguments of `write`."""
-        return ReadLock(self._client, self._root, self._name, self._ttl_s, owner, timeout)
+        return ReadLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout)
 
     def write(self, *, owner: Text = b"", timeout: float | None = None) -> WriteLock:
         """Return the lock for a writer: `async with lock.write() as held:`, or `await lock.write().acquire()`.
@@ -47,36 +48,39 @@ class ReadWriteLock:
             owner: stored as the key's value, to show who holds the lock.
             timeout: seconds to wait for the lock. None waits forever.
         """
-        return WriteLock(self._client, self._root, self._name, self._ttl_s, owner, timeout)
+        return WriteLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout)
 
 
 class _ReadOrWriteLock(RecipeLock):
     """The base of both locks.
 
-    Each attempt to acquire the lock gets a new `RecipeAcquisition`, which holds our lease and our key. Its
-    `read_queue` method skips keys that are newer than ours, and returns the rest newest first.
+    `RecipeLock.acquire` creates a new `RecipeAcquisition`, which holds our lease and our key, and passes it to
+    `_wait_until_acquired`. The acquisition's method `read_keys_up_to_ours` returns the keys newest first.
     """
 
-    _noun = "read-write lock"  # used in error messages
+    _noun_in_errors = "read-write lock"
 
     def __init__(
-        self, client: AsyncClient, root: bytes, name: Text, ttl_s: float, owner: Text, timeout: float | None
+        self, client: AsyncClient, key_prefix: bytes, name: Text, ttl_s: float, owner: Text, timeout: float | None
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
-        self._root = root  # the prefix of the keys of all readers and writers
+        self._key_prefix = key_prefix  # the prefix of the keys of all readers and writers
 
 
 class ReadLock(_ReadOrWriteLock):
     """The lock for a reader, created by `ReadWriteLock.read`. Several readers can hold it together."""
 
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        writers_prefix = self._root + b"write/"
-        if await acquisition.put_key(self._root + b"read/", writers_prefix) == 0:  # there are no writer keys
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        writers_prefix = self._key_prefix + b"write/"
+        writer_count = await acquisition.put_key_and_count(self._key_prefix + b"read/", count_prefix=writers_prefix)
+        if writer_count == 0:
             return
-        while (queue_keys := await acquisition.read_queue(writers_prefix, 1)).items:
-            await acquisition.wait(queue_keys.items[0].key, queue_keys.revision)
+        while (writer_keys := await acquisition.read_keys_up_to_ours(writers_prefix, limit=1)).items:
+            await acquisition.wait_for_key_event(
+                writer_keys.items[0].key, is_delete, after_revision=writer_keys.revision
+            )
         # No writer can get ahead of us now, but our key may have been deleted.
-        await acquisition.check_key()
+        await acquisition.verify_key_exists()
 
 
 class WriteLock(_ReadOrWriteLock):
@@ -85,12 +89,15 @@ class WriteLock(_ReadOrWriteLock):
     Its fencing token (`fence`) is larger than that of every earlier holder.
     """
 
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
-        if await acquisition.put_key(self._root + b"write/", self._root) == 1:  # our key is the only key
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        key_count = await acquisition.put_key_and_count(self._key_prefix + b"write/", count_prefix=self._key_prefix)
+        if key_count == 1:  # our key is the only key
             return
         while True:
-            queue_keys = await acquisition.read_queue(self._root, 2)  # our key and its predecessor
+            # Read our key and its predecessor.
+            queue_keys = await acquisition.read_keys_up_to_ours(self._key_prefix, limit=2)
             acquisition.check_own_key_in(queue_keys)  # raises LockLost if our key is gone
             if len(queue_keys) == 1:
                 return
-            await acquisition.wait(queue_keys.items[1].key, queue_keys.revision)
+            predecessor = queue_keys.items[1]
+            await acquisition.wait_for_key_event(predecessor.key, is_delete, after_revision=queue_keys.revision)

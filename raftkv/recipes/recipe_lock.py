@@ -1,6 +1,6 @@
-"""Base classes for the recipes' locks: semaphore permits, read and write locks, claims on queue items and others.
+"""Base classes for the lock-like objects in `raftkv.recipes`, such as semaphore permits and claims on queue items.
 
-The recipes' locks behave as `raftkv.Lock` does, but use only public calls of the client.
+These objects behave as `raftkv.Lock` does, but use only public calls of the client.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from raftkv.client import (
     TxnResult,
     Watch,
 )
-from raftkv.client.coordination.base_lock import KEY_GONE, Acquisition, BaseLock
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Default, check_seconds
-from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
-from raftkv.recipes.names import TRIES_MAX
-from raftkv.recipes.waiting import is_delete, time_limit, wait_for_event
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.names import WRITE_ATTEMPTS_MAX
+from raftkv.recipes.waiting import is_delete, raise_on_timeout, wait_for_event
 
 
 class RecipeAcquisition(Acquisition):
-    """One acquisition of a recipe's lock: a lease and a key. `RecipeLock._wait_for_turn` chooses the key.
+    """One acquisition of a recipe's lock: a lease and a key. `RecipeLock._wait_until_acquired` chooses the key.
 
     The service registry also uses this class, to hold the key of a registered instance.
     """
@@ -44,11 +44,11 @@ class RecipeAcquisition(Acquisition):
     def __init__(self, client: AsyncClient, ttl_s: float, value: bytes) -> None:
         super().__init__(client.lease(ttl_s), value, namespace=client.namespace)
         self._client = client
-        self._watches: set[Watch] = set()  # the open watches of `wait`
+        self._watches: set[Watch] = set()  # the open watches of `wait_for_key_event`
 
-    # --- entering ---------------------------------------------------------------------------------------------------
+    # --- acquiring --------------------------------------------------------------------------------------------------
 
-    async def grant(self) -> None:
+    async def grant_lease(self) -> None:
         """Get the lease from the cluster. All other methods need the lease, so call this one first."""
         await self.lease.grant()
         self.lease.on_lost(self._stop_watches)
@@ -57,49 +57,53 @@ class RecipeAcquisition(Acquisition):
         for watch in tuple(self._watches):
             watch.stop()
 
-    async def put_key(self, prefix: bytes, count_prefix: bytes) -> int:
+    async def put_key_and_count(self, prefix: bytes, count_prefix: bytes) -> int:
         """Put our key, which is `prefix` plus the lease id. Return the new number of keys under `count_prefix`."""
         self.key = prefix + b"%x" % self.lease.id
         get_own_key, count_keys = Get(self.key, keys_only=True), Get(count_prefix, prefix=True, count_only=True)
         put = Put(self.key, self.value, lease=self.lease.id)
         result = await self.commit(
-            Branches((Key(self.key).create_revision == 0,), (put, get_own_key, count_keys), (get_own_key, count_keys))
+            Branches(
+                when=(Key(self.key).create_revision == 0,),
+                then=(put, get_own_key, count_keys),
+                otherwise=(get_own_key, count_keys),
+            )
         )
         own_key_result, count_result = result.results[-2:]
         assert isinstance(own_key_result, RangeResult), "a Get must return a RangeResult"
         assert isinstance(count_result, RangeResult), "a Get must return a RangeResult"
-        self.set_fence(own_key_result)
+        self.record_fencing_token(own_key_result)
         return count_result.count
 
-    def set_fence(self, found: RangeResult) -> None:
+    def record_fencing_token(self, own_key_result: RangeResult) -> None:
         """Set our fencing token (`fence`) to the create revision of our key.
 
-        `found` must come from the transaction that put the key.
+        `own_key_result` must be a read of our key, made in the same transaction as the put.
         """
-        if not found.items:
-            self._lost_reason = KEY_GONE
-            raise self.error()
-        self.fence = found.items[0].create_revision
+        if not own_key_result.items:
+            self._lost_reason = KEY_GONE_REASON
+            raise self.not_held_error()
+        self.fence = own_key_result.items[0].create_revision
 
     async def commit(self, branches: Branches) -> TxnResult:
         """Commit an idempotent transaction, retrying while its outcome is unknown.
 
-        Raises OutcomeUnknown after `TRIES_MAX` attempts, and LockLost if our lease is lost.
+        Raises OutcomeUnknown after `WRITE_ATTEMPTS_MAX` attempts, and LockLost if our lease is lost.
         """
         attempt = 0
         while True:
             try:
                 return await self._client.commit(branches)
             except OutcomeUnknown:
-                self.check_lease()
+                self.raise_if_lost()
                 attempt += 1
-                if attempt == TRIES_MAX:
+                if attempt == WRITE_ATTEMPTS_MAX:
                     raise
             except LeaseNotFound:
                 self._lost_reason = "its lease is gone"
-                raise self.error() from None
+                raise self.not_held_error() from None
 
-    async def read_queue(self, prefix: bytes, limit: int) -> RangeResult:
+    async def read_keys_up_to_ours(self, prefix: bytes, limit: int) -> RangeResult:
         """Read up to `limit` keys of the holders and waiters under `prefix`, newest first.
 
         Skip keys that were created after our key.
@@ -120,41 +124,41 @@ class RecipeAcquisition(Acquisition):
         Passing this check proves that our key and its lease still existed at the time of the read.
         """
         if not found.items or found.items[0].key != self.key or found.items[0].create_revision != self.fence:
-            self._lost_reason = self._lost_reason or KEY_GONE
-            raise self.error()
+            self._lost_reason = self._lost_reason or KEY_GONE_REASON
+            raise self.not_held_error()
 
-    async def check_key(self) -> int:
+    async def verify_key_exists(self) -> int:
         """Raise LockLost unless our key still exists. Return the revision that was read."""
         own_key_result = await self._client.range(self.key, keys_only=True, serializable=False)
         self.check_own_key_in(own_key_result)
         return own_key_result.revision
 
-    async def wait(
-        self, key: bytes, revision: int, *, prefix: bool = False, wanted: Callable[[Event], bool] = is_delete
+    async def wait_for_key_event(
+        self, key: bytes, wanted: Callable[[Event], bool], *, after_revision: int, prefix: bool = False
     ) -> None:
-        """Wait for an event after `revision` that satisfies `wanted`. Return early if the history was compacted.
+        """Wait for an event on `key` that satisfies `wanted`. Return early if the history was compacted.
 
         Raises LockLost if our lease is lost.
         """
-        self.check_lease()
-        watch = self._client.watch(key, prefix=prefix, start_revision=revision + 1)
+        self.raise_if_lost()
+        watch = self._client.watch(key, prefix=prefix, start_revision=after_revision + 1)
         self._watches.add(watch)
         try:
             await wait_for_event(watch, wanted)
         finally:
             self._watches.discard(watch)
-        self.check_lease()
+        self.raise_if_lost()
 
     # --- holding ----------------------------------------------------------------------------------------------------
 
     def _start_key_watch(self) -> None:
-        """Start a task that marks the lock as lost when our key is deleted."""
+        """Run the inherited `_watch_key` in a task. It marks the lock as lost when our key is deleted."""
         with no_deadline():  # the task must not inherit the caller's deadline
             task = asyncio.create_task(self._watch_key(), name=f"raftkv recipe {self.lease.id:x}")
         self._stop_key_watch = task.cancel
 
     @contextlib.contextmanager
-    def deleting_key(self) -> Iterator[None]:
+    def key_watch_suspended(self) -> Iterator[None]:
         """Stop watching our key while the block deletes it, so that the deletion is not reported as a lost lock."""
         self._stop_key_watch()
         try:
@@ -180,7 +184,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         self._timeout_s = timeout
 
     @abc.abstractmethod
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Put our key, and wait until it is our turn to hold the lock.
 
         The lease is granted before this call. Raises LockLost if the lease is lost.
@@ -199,22 +203,22 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         timeout_s = self._timeout_s if isinstance(timeout, Default) else timeout
         if timeout_s is not None:
             check_seconds("timeout", timeout_s)
-        await self._acquire(timeout_s)
+        await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
         return self
 
     def _new_acquisition(self) -> RecipeAcquisition:
         return RecipeAcquisition(self._client, self._ttl_s, self._owner)
 
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
-        description = f"{self._noun} {self._name!r}"  # for example "semaphore 'database'"
+        description = f"{self._noun_in_errors} {self._name!r}"  # for example "semaphore 'database'"
         try:
-            async with time_limit(timeout_s, LockTimeout, f"{description} was not free", "LOCK_TIMEOUT"):
-                await acquisition.grant()
-                await self._wait_for_turn(acquisition)
+            async with raise_on_timeout(timeout_s, LockTimeout, f"{description} was not free", code="LOCK_TIMEOUT"):
+                await acquisition.grant_lease()
+                await self._wait_until_acquired(acquisition)
         except LockTimeout:
-            if acquisition.lease.id:
+            if acquisition.lease.id:  # 0 until the lease is granted
                 raise
             # The lease grant itself timed out, so it is unknown whether the lock is free.
             text = f"{description} was not acquired within {timeout_s:g} s: the cluster did not answer"
             raise DeadlineExceeded(text, code="NO_ANSWER") from None
-        acquisition.hold()  # marks the lock as held, and starts monitoring the lease and the key
+        acquisition.mark_held()  # also starts monitoring the lease and the key

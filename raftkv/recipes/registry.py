@@ -40,14 +40,14 @@ from raftkv.client import (
     RaftkvError,
     RangeResult,
 )
-from raftkv.client.coordination.base_lock import KEY_GONE
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg  # the value `DEFAULT` selects the client's own timeout
-from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.following import follow
-from raftkv.recipes.names import prefix_of
+from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition
 
 LOG: Final = logging.getLogger("raftkv")
@@ -81,7 +81,7 @@ class Registry:
 
     def __init__(self, client: AsyncClient, name: Text = "services") -> None:
         self._client = client
-        self._root = prefix_of(name, "registry")
+        self._key_prefix = recipe_key_prefix(name, kind="registry")
 
     def register(
         self,
@@ -110,16 +110,16 @@ class Registry:
 
     async def instances(self, service: str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Instance, ...]:
         """Return the current instances of a service, sorted by id."""
-        prefix = self._root + _check_key_part("service", service).encode() + b"/"
+        prefix = self._key_prefix + _check_key_part("service", service).encode() + b"/"
         read_result = await self._client.range(prefix, prefix=True, serializable=False, timeout=timeout)
         return _sort_instances({item.key: self._instance(item) for item in read_result})
 
     async def services(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
         """Return the services that have an instance now."""
         read_result = await self._client.range(
-            self._root, prefix=True, keys_only=True, serializable=False, timeout=timeout
+            self._key_prefix, prefix=True, keys_only=True, serializable=False, timeout=timeout
         )
-        return tuple(sorted({item.key.removeprefix(self._root).split(b"/")[0].decode() for item in read_result}))
+        return tuple(sorted({item.key.removeprefix(self._key_prefix).split(b"/")[0].decode() for item in read_result}))
 
     async def follow(self, service: str) -> AsyncIterator[tuple[Instance, ...]]:
         """Yield the current instances, and the new list after every change, until the client is closed.
@@ -127,7 +127,7 @@ class Registry:
         Raises:
             Unavailable: the initial read timed out. During later outages, `follow` waits for the cluster.
         """
-        prefix = self._root + _check_key_part("service", service).encode() + b"/"
+        prefix = self._key_prefix + _check_key_part("service", service).encode() + b"/"
         previous_instances: tuple[Instance, ...] | None = None
         async with aclosing(follow(self._client, prefix)) as states:
             async for state in states:
@@ -137,11 +137,11 @@ class Registry:
                     yield instances
 
     def _key(self, instance: Instance) -> bytes:
-        return self._root + instance.service.encode() + b"/" + instance.id.encode()
+        return self._key_prefix + instance.service.encode() + b"/" + instance.id.encode()
 
     def _instance(self, item: KeyValue) -> Instance | None:
         """Parse the instance stored in `item`. Return None if the value is malformed."""
-        service, _, id = item.key.removeprefix(self._root).decode(errors="replace").partition("/")
+        service, _, id = item.key.removeprefix(self._key_prefix).decode(errors="replace").partition("/")
         try:
             value = item.json()
             metadata = {str(name): str(text) for name, text in value["metadata"].items()}
@@ -168,7 +168,8 @@ class Registration:
         self._instance = instance
         self._ttl_s = ttl_s
         self._lease_ids: set[int] = set()  # ids of all leases that this object ever had
-        self._acquisition: RecipeAcquisition | None = None  # our lease and key; None while not registered
+        # Our lease and key, which are held and can be lost like a lock. None while the instance is not registered.
+        self._acquisition: RecipeAcquisition | None = None
         self._task: asyncio.Task[None] | None = None  # runs `_stay_registered` while the block runs
         self._write_mutex = asyncio.Lock()  # held while the key is written
         self.registered: Final = asyncio.Event()
@@ -208,13 +209,13 @@ class Registration:
             is_ours = Key(self._key).create_revision == acquisition.fence  # `fence` is our key's create revision
             put = Put(self._key, value, lease=acquisition.lease.id)
             try:
-                result = await acquisition.commit(Branches((is_ours,), (put,)))
+                result = await acquisition.commit(Branches(when=(is_ours,), then=(put,)))
             except InvalidRequest:
                 self._instance = old_instance  # keeping the rejected value would make every re-registration fail
                 raise
             if not result.succeeded:
-                acquisition.lose(KEY_GONE)  # `_stay_registered` will register again
-                raise acquisition.error()
+                acquisition.lose(KEY_GONE_REASON)  # `_stay_registered` will register again
+                raise acquisition.not_held_error()
 
     @bounded_by_enclosing_deadline
     async def __aenter__(self) -> Self:
@@ -235,28 +236,28 @@ class Registration:
         self.registered.clear()
         if acquisition is None:
             return
-        await acquisition.leave_after(error)  # revoke the lease
+        await acquisition.release_after_body(error)  # revoke the lease
 
     def _abandon(self) -> None:
-        """Unregister the instance in the background. The blocking wrapper calls this when it is interrupted."""
+        """Unregister the instance in the background. `blocking.Registration` calls this after an interruption."""
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
         acquisition, self._acquisition = self._acquisition, None
         self.registered.clear()
         if acquisition is not None:
-            acquisition.abandon()
+            acquisition.abandon()  # revokes the lease in the background
 
     async def _register(self) -> None:
         """Register the instance under a new lease."""
         async with self._write_mutex:
-            acquisition = RecipeAcquisition(self._client, self._ttl_s, b"")  # `_put` supplies the value
+            acquisition = RecipeAcquisition(self._client, self._ttl_s, value=b"")  # `_put` supplies the value
             acquisition.key = self._key
             try:
-                await acquisition.grant()
+                await acquisition.grant_lease()
                 self._lease_ids.add(acquisition.lease.id)
                 await self._put(acquisition)
-                acquisition.hold()  # start monitoring the lease and the key
+                acquisition.mark_held()  # start monitoring the lease and the key
             except BaseException:
                 acquisition.abandon()
                 raise
@@ -270,12 +271,14 @@ class Registration:
         expected_revision = 0  # the key's mod revision; 0 if there is no key
         while True:
             unchanged = key.mod_revision == expected_revision
-            result = await acquisition.commit(Branches((unchanged,), (put, Get(self._key)), (Get(self._key),)))
+            result = await acquisition.commit(
+                Branches(when=(unchanged,), then=(put, Get(self._key)), otherwise=(Get(self._key),))
+            )
             read_result = result.results[-1]
             assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
             item = read_result.items[0] if read_result.items else None
             if result.succeeded or (item is not None and item.lease == acquisition.lease.id):
-                acquisition.set_fence(read_result)  # remember our key's create revision
+                acquisition.record_fencing_token(read_result)  # remember our key's create revision
                 return
             if item is not None and item.lease not in self._lease_ids:
                 text = f"instance {self._instance.id!r} of {self._instance.service!r} is already registered elsewhere"
@@ -302,7 +305,8 @@ class Registration:
             except Closed:
                 return
             except RaftkvError as error:
-                # Retry after every error, even a refusal: `update` or a new permission may remove its cause.
+                # Retry even if the cluster rejected the write. It may succeed after `update` has changed the value, or
+                # after the user has been granted a permission.
                 self._report_failure(error)
                 pause_s = min(PAUSE_MAX_S, PAUSE_MIN_S * 2 ** min(failures, 10))
                 failures += 1
@@ -326,6 +330,4 @@ def _check_key_part(parameter: str, value: str) -> str:
 
 
 def _sort_instances(instances_by_key: Mapping[bytes, Instance | None]) -> tuple[Instance, ...]:
-    return tuple(
-        instance for _, instance in sorted(instances_by_key.items(), key=lambda entry: entry[0]) if instance is not None
-    )
+    return tuple(instance for key in sorted(instances_by_key) if (instance := instances_by_key[key]) is not None)

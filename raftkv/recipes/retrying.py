@@ -29,9 +29,15 @@ from raftkv.client.calls.retry import Action, decide
 from raftkv.client.options import check_seconds
 from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.deadlines import DeadlineBlock, TimeIsUp, remaining_s
-
-# A `Block` is a context manager for both `with` and `async with`. `F` is the type of a decorated function.
-from raftkv.recipes.wrapping import LOG, Block, ExceptionFilter, F, T, decorate, matcher
+from raftkv.recipes.wrapping import (
+    LOG,
+    DualContextManager,
+    ExceptionFilter,
+    FunctionT,
+    T,
+    decorate,
+    exception_predicate,
+)
 
 DEFAULT_POLICY: Final = Retry(backoff_initial_s=0.1, backoff_max_s=60.0, attempts_max=5)
 NOT_EXECUTED_ERRORS: Final = (Unavailable, ConnectionRefusedError)
@@ -72,7 +78,13 @@ def retry(
         if seconds is not None:
             check_seconds(field, seconds)
     return Retrying(
-        policy, matcher(on), idempotent, timeout or math.inf, attempt_timeout or math.inf, breaker, interrupt
+        policy,
+        exception_predicate(on),
+        idempotent,
+        timeout or math.inf,
+        attempt_timeout or math.inf,
+        breaker,
+        interrupt,
     )
 
 
@@ -88,8 +100,8 @@ class Retrying:
     breaker: CircuitBreaker | None
     interrupt: bool = False
 
-    def __call__(self, function: F) -> F:
-        return decorate(function, self._run, self._run_async)
+    def __call__(self, function: FunctionT) -> FunctionT:
+        return decorate(function, run=self._run, run_async=self._run_async)
 
     def __iter__(self) -> Iterator[RetryAttempt]:
         attempt = RetryAttempt(self)
@@ -117,21 +129,21 @@ class Retrying:
                 result = await call()
         return result
 
-    def fault_of(self, error: Exception) -> Fault:
+    def to_fault(self, error: Exception) -> Fault:
         """Describe `error` as a `Fault`, the input of the SDK's retry logic (`decide`).
 
-        Every retryable error gets the kind TIMEOUT. All other errors get INVALID.
+        The fault's kind only tells `decide` whether to retry: TIMEOUT stands for every retryable error, and INVALID
+        for all other errors.
         """
-        is_retryable = isinstance(
-            error, NOT_EXECUTED_ERRORS + AMBIGUOUS_ERRORS if self.idempotent else NOT_EXECUTED_ERRORS
-        ) or self.matches_on(error)
+        retryable_classes = NOT_EXECUTED_ERRORS + AMBIGUOUS_ERRORS if self.idempotent else NOT_EXECUTED_ERRORS
+        is_retryable = isinstance(error, retryable_classes) or self.matches_on(error)
         # `retry_after()` is nonzero while the breaker is open.
         if isinstance(error, BreakerOpen) or (self.breaker is not None and self.breaker.retry_after()):
             is_retryable = False
         return Fault(
-            FaultKind.TIMEOUT if is_retryable else FaultKind.INVALID,
-            type(error).__name__,
-            "",
+            kind=FaultKind.TIMEOUT if is_retryable else FaultKind.INVALID,
+            code=type(error).__name__,
+            text="",
             not_executed=not isinstance(error, (OutcomeUnknown, TimeIsUp)),
             retry_after_s=getattr(error, "retry_after_s", None) or 0.0,
         )
@@ -140,12 +152,12 @@ class Retrying:
 class RetryAttempt:
     """A context manager that wraps each attempt. It swallows the error if another attempt follows."""
 
-    def __init__(self, rules: Retrying) -> None:
+    def __init__(self, config: Retrying) -> None:
         self.number = 1
         """1 for the first attempt."""
-        self._rules = rules
+        self._config = config
         # `remaining_s()` is the time until the earliest enclosing `deadline`.
-        self._deadline = time.monotonic() + min(rules.timeout_s, remaining_s())
+        self._deadline = time.monotonic() + min(config.timeout_s, remaining_s())
         self._wait_s: float | None = None
 
     def advance(self) -> float | None:
@@ -154,28 +166,28 @@ class RetryAttempt:
         self.number += wait_s is not None
         return wait_s
 
-    def _context_managers(self) -> Iterator[Block]:
-        # Enter the deadline first. The breaker must not count an already expired deadline as a failure.
+    def _context_managers(self) -> Iterator[DualContextManager]:
+        # Enter the deadline first. If it has already expired, it then raises before the breaker can count a failure.
         yield DeadlineBlock(
-            min(self._rules.attempt_timeout_s, self._deadline - time.monotonic()), interrupt=self._rules.interrupt
+            min(self._config.attempt_timeout_s, self._deadline - time.monotonic()), interrupt=self._config.interrupt
         )
-        if self._rules.breaker is not None:
-            yield self._rules.breaker.call()
+        if self._config.breaker is not None:
+            yield self._config.breaker.call()
 
     def _plan_retry(self, error: BaseException | None) -> bool:
         """Return whether to retry after `error`. If so, record the backoff for `advance`."""
         if not isinstance(error, Exception):
             return False
         decision = decide(
-            self._rules.fault_of(error),
-            mutation=not self._rules.idempotent,  # treat the call like a write, which must not run twice
+            self._config.to_fault(error),
+            mutation=not self._config.idempotent,  # treat the call like a write, which must not run twice
             attempts=self.number,
             waits=self.number - 1,  # backoffs so far
             # There is no other endpoint to fail over to.
             other_ready=False,
             remaining_s=self._deadline - time.monotonic(),
-            policy=self._rules.policy,
-            uniform=random.random,
+            policy=self._config.policy,
+            uniform=random.random,  # for the backoff's jitter
         )
         if decision.action is not Action.AGAIN:
             return False

@@ -1,7 +1,7 @@
 """`SafeMode`: switches a service to degraded operation while a dependency is unhealthy. Thread-safe.
 
-A call is *bad* if it is slow or fails. Safe mode begins when the number of bad calls reaches `bad_calls`. It ends when
-all calls have been good for `healthy` seconds.
+A call is *bad* if it is slow or fails. Safe mode begins when the number of bad calls reaches `bad_calls`. Safe mode
+ends when all calls have been good for `healthy` seconds.
 
 A running call counts as slow after `slow` seconds, because a hung call might never return.
 
@@ -24,9 +24,16 @@ from raftkv.client.options import check_seconds
 from raftkv.recipes.deadlines import as_failure
 from raftkv.recipes.names import check_count
 from raftkv.recipes.sync_async_checks import is_async
-
-# A `Block` is a context manager for both `with` and `async with`. `F` is the type of a decorated function.
-from raftkv.recipes.wrapping import LOG, Block, ExceptionFilter, F, Listeners, decorate, matcher, wrap_in_block
+from raftkv.recipes.wrapping import (
+    LOG,
+    DualContextManager,
+    ExceptionFilter,
+    FunctionT,
+    Listeners,
+    decorate,
+    exception_predicate,
+    wrap_in_context,
+)
 
 BAD_CALLS_MAX: Final = 1_000_000
 
@@ -63,20 +70,20 @@ class SafeMode:
             check_seconds("within", within)
         self.name = name
         self._slow_s, self._within_s, self._healthy_s, self._probe_every_s = slow, within, healthy, probe_every
-        self._is_failure = matcher(on)  # turns exception classes into a predicate
+        self._is_failure = exception_predicate(on)
         self._lock = threading.RLock()  # held while listeners run, so they see changes in order
         self._listeners: Listeners[bool] = Listeners()
         # Call in flight -> the time at which it becomes slow.
-        self._calls_in_flight: OrderedDict[Block, float] = OrderedDict()
+        self._calls_in_flight: OrderedDict[DualContextManager, float] = OrderedDict()
         self._bad_call_times: deque[float] = deque(maxlen=check_count("bad_calls", bad_calls, BAD_CALLS_MAX))
         self._good_since = math.inf  # when the current run of good calls began; infinite if there is none
         self._next_probe_at = 0.0
         self._active = False
 
-    def __call__(self, function: F) -> F:
-        return wrap_in_block(function, self.call)
+    def __call__(self, function: FunctionT) -> FunctionT:
+        return wrap_in_context(function, self.call)
 
-    def call(self) -> Block:
+    def call(self) -> DualContextManager:
         """Return the context manager that measures one call."""
         return _Call(self)
 
@@ -104,7 +111,7 @@ class SafeMode:
         """
         return self._listeners.add(listener)
 
-    def fallback(self, instead: Callable[..., Any]) -> Callable[[F], F]:
+    def fallback(self, instead: Callable[..., Any]) -> Callable[[FunctionT], FunctionT]:
         """Return a decorator that monitors a function. If the function fails or is bypassed, `instead` runs.
 
         `instead` receives the same arguments as the function.
@@ -129,7 +136,7 @@ class SafeMode:
             result = instead(*call.args, **call.keywords)
             return await result if inspect.isawaitable(result) else result
 
-        def decorator(function: F) -> F:
+        def decorator(function: FunctionT) -> FunctionT:
             if is_async(instead) and not is_async(function):
                 raise TypeError(f"the fallback {instead!r} is asynchronous, but {function!r} is not")
             return decorate(function, run, run_async)
@@ -141,12 +148,12 @@ class SafeMode:
             raise error
         LOG.warning("raftkv safe mode %r: using the fallback after %r", self.name, error)
 
-    def _begin(self, call: Block) -> None:
+    def _begin(self, call: DualContextManager) -> None:
         with self._lock:
             self._count_slow()
             self._calls_in_flight[call] = time.monotonic() + self._slow_s
 
-    def _end(self, call: Block, error: BaseException | None) -> None:
+    def _end(self, call: DualContextManager, error: BaseException | None) -> None:
         with self._lock:
             self._count_slow()
             if self._calls_in_flight.pop(call, None) is None:
@@ -160,14 +167,14 @@ class SafeMode:
 
     def _count_slow(self) -> None:
         while self._calls_in_flight and next(iter(self._calls_in_flight.values())) < time.monotonic():
-            self._count_bad(self._calls_in_flight.popitem(last=False)[1])
+            _, became_slow_at = self._calls_in_flight.popitem(last=False)
+            self._count_bad(became_slow_at)
 
     def _count_bad(self, timestamp: float) -> None:
         self._good_since = math.inf
         self._bad_call_times.append(timestamp)
-        if len(self._bad_call_times) == self._bad_call_times.maxlen and timestamp - self._bad_call_times[0] <= (
-            self._within_s or math.inf
-        ):
+        has_enough_bad_calls = len(self._bad_call_times) == self._bad_call_times.maxlen
+        if has_enough_bad_calls and timestamp - self._bad_call_times[0] <= (self._within_s or math.inf):
             self._set_active(True)
 
     def _count_good(self, timestamp: float) -> None:
@@ -186,8 +193,8 @@ class SafeMode:
             self._listeners.notify(active)
 
 
-class _Call(Block):
-    """Measures one call. `Block` calls `_begin` on entry and `_end` on exit."""
+class _Call(DualContextManager):
+    """Measures one call. The base class calls `_begin` on entry and `_end` on exit."""
 
     def __init__(self, mode: SafeMode) -> None:
         self._mode = mode

@@ -7,7 +7,8 @@
 
 The processes elect a leader, which runs the job. If the leader dies, another process takes over after `ttl` seconds.
 `run.guard` makes the put above fail after such a takeover. The key `<name>/.schedule/done` holds the scheduled time of
-the last completed run, so a new leader neither repeats nor forgets a run, even if its clock differs.
+the last completed run. A new leader therefore neither repeats nor forgets a run, even if its clock differs from the old
+leader's.
 
 If the leader dies during a run, the next leader cannot know how far the run got. `at_least_once` decides what happens:
 
@@ -37,12 +38,12 @@ from raftkv.client import (
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.leader_task import LeaderTask
-from raftkv.recipes.names import prefix_of
+from raftkv.recipes.names import recipe_key_prefix
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
-START: Final = datetime(1970, 1, 1, tzinfo=UTC)  # scheduled times are counted from here
-WORK_FAILED: Final = "raftkv schedule: the work for %s failed"
+UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # scheduled times are counted from here
+WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule: the work for %s failed"
 EVERY_MIN_S: Final = 0.01
 PAUSE_S: Final = 0.5  # delay before retrying a call that got no response
 SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
@@ -64,7 +65,7 @@ class Schedule:
     The thread-based version of `ScheduledTask` uses this class too.
 
     Attributes:
-        leader: the name of the election whose leader does the work.
+        election_name: the name of the election whose leader does the work.
     """
 
     def __init__(self, client: AsyncClient, name: Text, every_s: float, offset_s: float) -> None:
@@ -73,30 +74,27 @@ class Schedule:
             raise ConfigError("every", f"{every_s!r} is less than {EVERY_MIN_S:g} s")
         if not 0 <= offset_s < every_s:
             raise ConfigError("offset", f"{offset_s!r} must be at least 0 and less than `every`")
-        prefix = prefix_of(name, "schedule")
-        self.leader: Final = prefix + b"leader"
+        prefix = recipe_key_prefix(name, kind="schedule")
+        self.election_name: Final = prefix + b"leader"
         self._client = client
         self._name = name
         self._key = prefix + b"done"
         self._interval = timedelta(seconds=every_s)
-        self._first_time = START + timedelta(seconds=offset_s)
+        self._first_time = UNIX_EPOCH + timedelta(seconds=offset_s)
 
-    def due(self, done: datetime) -> datetime | None:
-        """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped.
-
-        `done` is the latest scheduled time that is marked as done.
-        """
+    def time_to_run(self, last_done_time: datetime) -> datetime | None:
+        """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped."""
         scheduled_time = self._latest_scheduled_time()
-        return scheduled_time if scheduled_time > done else None
+        return scheduled_time if scheduled_time > last_done_time else None
 
-    def pause_s(self) -> float:
-        """Return how long to sleep before the next call of `due`."""
+    def seconds_until_next_check(self) -> float:
+        """Return how long to sleep before the next call of `time_to_run`."""
         return min(SLEEP_MAX_S, (self._latest_scheduled_time() + self._interval - now()).total_seconds())
 
     def _latest_scheduled_time(self) -> datetime:
         return self._first_time + (now() - self._first_time) // self._interval * self._interval
 
-    async def read(self, guard: Guard) -> datetime:
+    async def read_last_done_time(self, guard: Guard) -> datetime:
         """Return the last time marked as done. For a new schedule, all past times count as done.
 
         Raises:
@@ -106,7 +104,7 @@ class Schedule:
         item = await _retry_until_response(lambda: self._client.get(self._key, serializable=False))
         if item is None:
             last_done_time = self._latest_scheduled_time()
-            await self.mark(last_done_time, guard)
+            await self.mark_done(last_done_time, guard)
             return last_done_time
         try:
             last_done_time = datetime.fromisoformat(item.text).astimezone(UTC)
@@ -123,7 +121,7 @@ class Schedule:
             )  # fmt: skip
         return last_done_time
 
-    async def mark(self, time: datetime, guard: Guard) -> None:
+    async def mark_done(self, time: datetime, guard: Guard) -> None:
         """Mark a time as done. Raise LockLost if another process has become leader."""
         # Only the leader writes this key, so it is safe to retry the put after an unknown outcome.
         await _retry_until_response(lambda: self._client.put(self._key, time.isoformat(), guards=[guard]))
@@ -161,16 +159,17 @@ class ScheduledTask:
         self._work = work
         self._at_least_once = at_least_once
         self._leader_task: LeaderTask[NoReturn] = LeaderTask(
-            client, self._schedule.leader, self._run_as_leader, value=owner, ttl=ttl
+            client, self._schedule.election_name, self._run_as_leader, value=owner, ttl=ttl
         )
 
     async def run(self) -> NoReturn:
         """Run `work` at each scheduled time while this process is the leader, until cancelled.
 
-        Runs never overlap. If a run takes longer than `every`, or no process is available for a while, scheduled times
-        are missed. `work` then runs only once, for the latest of them. If `work` raises an exception, it is logged and
-        the run counts as completed. If `work` raises LockLost, this process campaigns again before it does any more
-        work.
+        Runs never overlap. Scheduled times are missed if a run takes longer than `every`, or if no process is available
+        for a while. `work` then runs only once, for the latest missed time.
+
+        If `work` raises LockLost, this process campaigns again before it does any more work. Any other exception is
+        logged, and the run counts as completed.
 
         Raises:
             Closed: the client was closed.
@@ -180,22 +179,22 @@ class ScheduledTask:
 
     async def _run_as_leader(self, leadership: Leadership) -> NoReturn:
         schedule, guard = self._schedule, leadership.guard()
-        last_done_time = await schedule.read(guard)
+        last_done_time = await schedule.read_last_done_time(guard)
         while True:
-            scheduled_time = schedule.due(last_done_time)
+            scheduled_time = schedule.time_to_run(last_done_time)
             if scheduled_time is None:
-                await asyncio.sleep(schedule.pause_s())
+                await asyncio.sleep(schedule.seconds_until_next_check())
                 continue
             if not self._at_least_once:
-                await schedule.mark(scheduled_time, guard)
+                await schedule.mark_done(scheduled_time, guard)
             try:
                 await self._work(ScheduledRun(scheduled_time, guard))
             except LockLost:
                 raise
             except Exception:
-                LOG.exception(WORK_FAILED, scheduled_time)
+                LOG.exception(WORK_FAILED_LOG_FORMAT, scheduled_time)
             if self._at_least_once:
-                await schedule.mark(scheduled_time, guard)
+                await schedule.mark_done(scheduled_time, guard)
             last_done_time = scheduled_time
 
 

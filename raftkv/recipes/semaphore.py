@@ -18,10 +18,10 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Key, KeyValue, Put
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
-from raftkv.recipes.names import check_count, prefix_of, store_or_check_setting
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
-from raftkv.recipes.waiting import is_any  # an event filter that accepts every event
+from raftkv.recipes.waiting import is_any_event, is_delete
 
 PERMITS_MAX: Final = 10_000  # limited because a waiter reads the keys of all holders in one request
 
@@ -40,7 +40,7 @@ class Semaphore:
     def __init__(self, client: AsyncClient, name: Text, permits: int, ttl: float = 10.0) -> None:
         self._client = client
         self._name = name
-        self._root = prefix_of(name, "semaphore")  # `<name>/.semaphore/`
+        self._key_prefix = recipe_key_prefix(name, kind="semaphore")  # `<name>/.semaphore/`
         self._permits = check_count("permits", permits, PERMITS_MAX)
         self._ttl_s = ttl
         self._is_count_verified = False
@@ -62,12 +62,14 @@ class Semaphore:
     @property
     def places(self) -> bytes:
         """The prefix of the keys of holders and waiters."""
-        return self._root + b"place/"
+        return self._key_prefix + b"place/"
 
     async def agree(self) -> None:
         """Raise ConfigError if other processes use a different number of permits."""
         if not self._is_count_verified:
-            await store_or_check_setting(self._client, self._root + b"permits", self._permits, "permits")
+            await store_or_check_setting(
+                self._client, self._key_prefix + b"permits", self._permits, parameter="permits"
+            )
             self._is_count_verified = True
 
     async def holders(self) -> tuple[KeyValue, ...]:
@@ -85,7 +87,7 @@ class Permit(RecipeLock):
     earlier.
     """
 
-    _noun = "semaphore"  # used in error messages
+    _noun_in_errors = "semaphore"
 
     def __init__(
         self,
@@ -99,27 +101,31 @@ class Permit(RecipeLock):
         super().__init__(client, name, ttl_s, owner, timeout)
         self._semaphore = semaphore
 
-    async def _wait_for_turn(self, acquisition: RecipeAcquisition) -> None:
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        """Join the queue, and wait for a permit. `acquisition` holds our lease and our key."""
         semaphore = self._semaphore
         await semaphore.agree()
         queue_prefix, permits = semaphore.places, semaphore.permits
-        # Join the queue. `put_key` returns the queue's new length.
-        if await acquisition.put_key(queue_prefix, queue_prefix) <= permits:
+        queue_length = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
+        if queue_length <= permits:
             return
         while True:
-            # Read our key and the keys ahead of it, newest first. The limit fits us, the holders and one waiter.
-            queue_keys = await acquisition.read_queue(queue_prefix, permits + 2)
+            # The keys come newest first. The limit leaves room for our key, one earlier waiter, and all holders.
+            queue_keys = await acquisition.read_keys_up_to_ours(queue_prefix, limit=permits + 2)
             acquisition.check_own_key_in(queue_keys)  # raises LockLost if our key is gone
             if len(queue_keys) <= permits:
                 break
             if len(queue_keys) == permits + 1:
                 # We are the first waiter. Wait until any holder leaves.
-                await acquisition.wait(queue_prefix, queue_keys.revision, prefix=True)
+                await acquisition.wait_for_key_event(
+                    queue_prefix, is_delete, after_revision=queue_keys.revision, prefix=True
+                )
             else:
                 # Wait until the waiter before us leaves, or takes a permit and rewrites its key.
-                await acquisition.wait(queue_keys.items[1].key, queue_keys.revision, wanted=is_any)
+                predecessor = queue_keys.items[1]
+                await acquisition.wait_for_key_event(predecessor.key, is_any_event, after_revision=queue_keys.revision)
         is_ours = Key(acquisition.key).create_revision == acquisition.fence  # `fence` is our key's create revision
         put = Put(acquisition.key, acquisition.value, ignore_lease=True)  # changes nothing, but wakes the next waiter
-        result = await acquisition.commit(Branches((is_ours,), (put,)))
+        result = await acquisition.commit(Branches(when=(is_ours,), then=(put,)))
         if not result.succeeded:
-            raise acquisition.error()  # LockLost
+            raise acquisition.not_held_error()

@@ -1,8 +1,9 @@
-"""Shares a circuit breaker through the cluster: when it opens in one process, it opens in all.
+"""Shares a circuit breaker through the cluster: when the breaker opens in one process, it opens in all processes.
 
-When a breaker opens, its process puts the key `<name>/.breaker/open`. The key's lease expires when trial calls are due.
-Other processes open their breakers on the put, and allow trial calls when the key is deleted. This needs no
-synchronized clocks, and a dead process cannot leave the breaker open.
+When a breaker opens, its process puts the key `<name>/.breaker/open`. The key has a lease that lasts as long as the
+breaker should stay open. Other processes open their breakers when they see the put. When the key is deleted, they make
+their breakers half-open, which allows trial calls. This needs no synchronized clocks, and a dead process cannot leave
+the breakers open.
 
 Protected calls never wait for the cluster. If the cluster is unreachable, each breaker works independently.
 """
@@ -18,10 +19,10 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Closed, RaftkvError
 from raftkv.client.connections.breaker import BreakerState
-from raftkv.recipes.background import Background, wait_at_most
+from raftkv.recipes.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.circuit_breaker import CircuitBreaker
 from raftkv.recipes.following import follow
-from raftkv.recipes.names import prefix_of
+from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.wrapping import LOG
 
@@ -35,19 +36,19 @@ LEASE_MAX_S: Final = 86_400.0
 async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIterator[CircuitBreaker]:
     """Link `breaker` to all shared breakers of the same name for the duration of the block."""
     sync = _BreakerSync(client, breaker)
-    tasks = Background(f"raftkv breaker {breaker.name}")
+    tasks = BackgroundTasks(f"raftkv breaker {breaker.name}")
     stop_listening = breaker.on_change(sync.on_change)
     try:
         sync.on_change(breaker.state)
         tasks.start(sync.publish())
         tasks.start(sync.subscribe())
-        await wait_at_most(sync.first_read_done, WAIT_S)
+        await wait_until_set(sync.first_read_done, timeout_s=WAIT_S)
         yield breaker
     finally:
         stop_listening()
         try:
             await asyncio.sleep(0)  # run any `_publish_soon` callback that `on_change` has scheduled
-            await wait_at_most(sync.published, WAIT_S)
+            await wait_until_set(sync.published, timeout_s=WAIT_S)
         finally:
             await tasks.stop()
 
@@ -59,7 +60,7 @@ class _BreakerSync:
         check_client(client, AsyncClient)
         self._client = client
         self._breaker = breaker
-        self._key = prefix_of(breaker.name, "breaker") + b"open"
+        self._key = recipe_key_prefix(breaker.name, kind="breaker") + b"open"
         self._id = secrets.token_hex(8).encode()  # stored as the key's value, so that we can recognize our own put
         self._loop = asyncio.get_running_loop()
         # The id of the thread that is currently applying another process's trip, or 0. `on_change` checks this id to
@@ -109,7 +110,7 @@ class _BreakerSync:
 
     async def _follow(self) -> None:
         async with aclosing(follow(self._client, self._key, prefix=False)) as states:
-            async for state in states:
+            async for state in states:  # the key's current value first, and then each change
                 if state.deleted and self.published.is_set():
                     self._breaker.allow_trials()
                 elif state.changed and state.changed[0].value != self._id:

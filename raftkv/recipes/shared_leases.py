@@ -10,13 +10,13 @@ from typing import Any, Final, TypeVar
 
 from raftkv.client import AsyncClient, Lease, clock
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.recipes.background import Background
+from raftkv.recipes.background import BackgroundTasks
 
 T = TypeVar("T")
-IDLE_S: Final = 300.0  # a worker lease is revoked after being unused for this long
-KEEP_SLACK: Final = 0.1  # the fraction by which a key may outlive its requested retention time
+REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # applies to a `WorkerLease` without references
+RETENTION_SLACK_FRACTION: Final = 0.1  # the fraction by which a key may outlive its requested retention time
 
-_background: Final = Background("raftkv recipe")
+_background: Final = BackgroundTasks("raftkv recipe")
 
 
 def in_background(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
@@ -31,34 +31,34 @@ class WorkerLease:
 
     def __init__(self, client: AsyncClient, ttl_s: float) -> None:
         self.lease: Final[Lease] = client.lease(ttl_s)
-        self.retired = False  # a retired lease gets no new users, and is revoked when its last user leaves
+        self.retired = False  # a retired lease gets no new references, and is revoked after the last is dropped
         self._grant_task: Final = in_background(self.lease.grant())
-        self._user_count = 0
+        self._reference_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
 
     @property
     def usable(self) -> bool:
-        """Whether the lease can get new users."""
+        """Whether the lease can get new references."""
         return not self.retired and (not self._grant_task.done() or self.lease.remaining() > 0)
 
-    async def join(self) -> None:
+    async def add_reference(self) -> None:
         """Add a reference, and wait until the lease is granted."""
-        self._user_count += 1
+        self._reference_count += 1
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         try:
             await asyncio.shield(self._grant_task)
         except BaseException:
-            self.leave()
+            self.drop_reference()
             raise
 
-    def leave(self) -> None:
-        """Drop a reference."""
-        self._user_count -= 1
-        if self._user_count:
+    def drop_reference(self) -> None:
+        """Drop a reference. After the last reference, revoke the lease, with a delay if it can still be reused."""
+        self._reference_count -= 1
+        if self._reference_count:
             return
         if self.usable:
-            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_S, self._revoke)
+            self._idle_timer = asyncio.get_running_loop().call_later(REVOKE_IDLE_LEASE_AFTER_S, self._revoke)
         else:
             self._revoke()
 
@@ -68,7 +68,7 @@ class WorkerLease:
         self.lease.abandon()  # revokes the lease in the background
 
 
-# `client.root` -> TTL in seconds -> lease. A client and its `with_options` clones have the same `root`.
+# `client.root` -> TTL in seconds -> lease. `root` is the original client, from which `with_options` makes clones.
 _worker_leases: Final[weakref.WeakKeyDictionary[AsyncClient, dict[float, WorkerLease]]] = weakref.WeakKeyDictionary()
 
 
@@ -81,7 +81,7 @@ def worker_lease(client: AsyncClient, ttl_s: float) -> WorkerLease:
 
 
 @dataclass(slots=True)
-class _ExpiryLease:
+class _RetentionLease:
     """The current lease for new keys. There is one such lease per retention time."""
 
     grant_task: asyncio.Task[int] | None = None  # returns the lease id
@@ -89,10 +89,10 @@ class _ExpiryLease:
 
 
 # root client -> retention time in seconds -> lease
-_expiry_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[float | None, _ExpiryLease]]()
+_retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[float | None, _RetentionLease]]()
 
 
-class Expiry:
+class RetentionLeases:
     """Provides leases for keys that should expire after `keep_s` seconds, or never if `keep_s` is None.
 
     Keys that are written at about the same time share a lease. For example, with `keep_s=100`, a lease lasts 110
@@ -102,27 +102,27 @@ class Expiry:
     def __init__(self, client: AsyncClient, keep_s: float | None) -> None:
         if keep_s is not None:
             check_ttl(keep_s, "keep")
-            check_ttl(keep_s * (1 + KEEP_SLACK), "keep")
+            check_ttl(keep_s * (1 + RETENTION_SLACK_FRACTION), "keep")
         self._client = client
         self._keep_s = keep_s
-        self._shared_lease = _expiry_leases.setdefault(client.root, {}).setdefault(keep_s, _ExpiryLease())
+        self._shared_lease = _retention_leases.setdefault(client.root, {}).setdefault(keep_s, _RetentionLease())
 
-    async def lease(self) -> int:
+    async def lease_id(self) -> int:
         """Return the id of a lease that lasts at least another `keep_s` seconds, or 0 if keys never expire."""
         if self._keep_s is None:
             return 0
         if self._shared_lease.grant_task is None or clock.now() > self._shared_lease.usable_until:
-            self._shared_lease.usable_until = clock.now() + self._keep_s * KEEP_SLACK
-            self._shared_lease.grant_task = in_background(self._grant(self._keep_s * (1 + KEEP_SLACK)))
+            self._shared_lease.usable_until = clock.now() + self._keep_s * RETENTION_SLACK_FRACTION
+            self._shared_lease.grant_task = in_background(self._grant(self._keep_s * (1 + RETENTION_SLACK_FRACTION)))
         return await asyncio.shield(self._shared_lease.grant_task)
 
     async def _grant(self, ttl_s: float) -> int:
         try:
             return (await self._client.grant_lease(ttl_s)).id
         except BaseException:
-            self.reset()
+            self.discard_current_lease()
             raise
 
-    def reset(self) -> None:
+    def discard_current_lease(self) -> None:
         """Use a new lease from now on."""
         self._shared_lease.grant_task = None

@@ -14,7 +14,8 @@ T = TypeVar("T")
 def check_client(client: object, expected_class: type[AsyncClient | Client]) -> None:
     """Raise ConfigError unless `client` has the expected class.
 
-    Without this early check, a recipe with the wrong kind of client could write to the cluster and only then fail.
+    A *recipe* is a tool built on the client, such as a rate limiter. Without this early check, a recipe with the wrong
+    kind of client could write to the cluster and only then fail.
     """
     if not isinstance(client, expected_class):
         rule = "raftkv.recipes takes an AsyncClient, and raftkv.recipes.blocking takes a Client"

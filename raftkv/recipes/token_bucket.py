@@ -40,7 +40,7 @@ class TokenBucket:
         return json.dumps(vars(self), separators=(",", ":"))
 
     def advance(self, now: float) -> None:
-        """Refill the bucket up to `now`."""
+        """Refill the bucket up to the time `now`. Drop expired batches, each at its own expiry time."""
         for expires_at, holder in sorted(
             (expires_at, holder) for holder, (_, expires_at) in self.batches.items() if expires_at <= now
         ):

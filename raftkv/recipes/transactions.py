@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from raftkv.client import AsyncClient, Guard, KeyValue, OutcomeUnknown, RangeResult, TxnResult, Unavailable
 from raftkv.client.txn import Branches
-from raftkv.recipes.names import TRIES_MAX
+from raftkv.recipes.names import WRITE_ATTEMPTS_MAX
 
 
 async def commit_with_retries(client: AsyncClient, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
@@ -16,10 +16,11 @@ async def commit_with_retries(client: AsyncClient, branches: Branches, guards: S
 
     The transaction takes effect only if all locks in `guards` are still held.
 
-    Raises Unavailable only if no attempt took effect.
+    Unavailable is raised only if no attempt took effect. If an earlier attempt may have committed, its OutcomeUnknown
+    is raised instead.
     """
     unknown_outcome: OutcomeUnknown | None = None
-    for _ in range(TRIES_MAX):
+    for _ in range(WRITE_ATTEMPTS_MAX):
         try:
             return await client.commit(branches, guards=guards)
         except OutcomeUnknown as error:
@@ -32,7 +33,7 @@ async def commit_with_retries(client: AsyncClient, branches: Branches, guards: S
     raise unknown_outcome
 
 
-def items_read(result: TxnResult) -> list[KeyValue | None]:
+def items_from_gets(result: TxnResult) -> list[KeyValue | None]:
     """Return the item read by each `Get` of the executed branch, with None for a key that does not exist."""
     return [read.items[0] if read.items else None for read in result.results if isinstance(read, RangeResult)]
 

@@ -10,10 +10,10 @@ from raftkv.client import Compacted, DeadlineExceeded, Event, RaftkvError, Watch
 
 
 @asynccontextmanager
-async def time_limit(
-    timeout_s: float | None, error: type[DeadlineExceeded], text: str, code: str
+async def raise_on_timeout(
+    timeout_s: float | None, error_class: type[DeadlineExceeded], text: str, code: str
 ) -> AsyncIterator[None]:
-    """If the block takes longer than `timeout_s`, raise `error` with a message that begins with `text`.
+    """If the block takes longer than `timeout_s`, raise `error_class` with a message that begins with `text`.
 
     Timeout errors from SDK calls inside the block propagate unchanged.
     """
@@ -23,7 +23,7 @@ async def time_limit(
     except TimeoutError as timeout:
         if timeout_s is None or isinstance(timeout, RaftkvError):
             raise
-        raise error(f"{text} within {timeout_s:g} s", code=code) from None
+        raise error_class(f"{text} within {timeout_s:g} s", code=code) from None
 
 
 class Deadline:
@@ -48,8 +48,8 @@ class Deadline:
 async def wait_for_event(watch: Watch, wanted: Callable[[Event], bool]) -> bool:
     """Wait for an event that satisfies `wanted`, then stop `watch` and return True.
 
-    Returns False if `watch` ends first, or if its next events were compacted. In both cases, a wanted event may have
-    been missed.
+    Return False if `watch` ends first, or if compaction has removed events that it has not delivered yet. In both
+    cases, a wanted event may have been missed.
     """
     try:
         async for event in watch:
@@ -72,6 +72,6 @@ def is_delete(event: Event) -> bool:
     return event.kind == "delete"
 
 
-def is_any(event: Event) -> bool:
+def is_any_event(event: Event) -> bool:
     """Return True for every event."""
     return True

@@ -1,6 +1,6 @@
 """Helpers that wrap functions, match errors and notify listeners.
 
-They are shared by the fault-tolerance recipes: `retry`, `deadline`, `CircuitBreaker` and `SafeMode`.
+They are shared by the fault-tolerance tools `retry`, `deadline`, `CircuitBreaker` and `SafeMode`.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from raftkv.client import ConfigError
 from raftkv.recipes.sync_async_checks import check_synchronous, is_async, reject_coroutine
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 LOG: Final = logging.getLogger("raftkv")
 
 ExceptionFilter: TypeAlias = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], bool]
 """Selects exceptions, either by class as in an `except` clause, or with a predicate."""
 
 
-def matcher(on: ExceptionFilter) -> Callable[[Exception], bool]:
+def exception_predicate(on: ExceptionFilter) -> Callable[[Exception], bool]:
     """Return a predicate that tests whether an exception matches `on`."""
     if callable(on) and not isinstance(on, type):
         check_synchronous("on", on)
@@ -36,16 +36,16 @@ def matcher(on: ExceptionFilter) -> Callable[[Exception], bool]:
 
 
 def decorate(
-    function: F,
+    function: FunctionT,
     run: Callable[[functools.partial[Any]], Any],
     run_async: Callable[[functools.partial[Any]], Awaitable[Any]],
-) -> F:
+) -> FunctionT:
     """Wrap `function` so that each call goes through `run`, or through `run_async` if `function` is async.
 
     `run` and `run_async` receive `function` with the call's arguments already bound.
 
-    The work must finish before the wrapper returns. So `decorate` raises TypeError for a generator function, and the
-    wrapper raises TypeError if a synchronous `function` returns a coroutine.
+    The body of `function` must finish before the wrapper returns. `decorate` therefore raises TypeError for a generator
+    function. Likewise, the wrapper raises TypeError if a synchronous `function` returns a coroutine.
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function!r} is a generator: wrap the calls inside it instead")
@@ -56,10 +56,10 @@ def decorate(
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         return reject_coroutine(function, run(functools.partial(function, *args, **kwargs)))
 
-    return cast("F", functools.wraps(function)(wrapper_async if is_async(function) else wrapper))
+    return cast("FunctionT", functools.wraps(function)(wrapper_async if is_async(function) else wrapper))
 
 
-class Block(abc.ABC):
+class DualContextManager(abc.ABC):
     """Base class for a context manager that wraps one call, and supports both `with` and `async with`."""
 
     @abc.abstractmethod
@@ -85,15 +85,15 @@ class Block(abc.ABC):
         self._end(error)
 
 
-def wrap_in_block(function: F, block: Callable[[], Block]) -> F:
-    """Wrap `function` so that each call runs inside `with block():`."""
+def wrap_in_context(function: FunctionT, make_context: Callable[[], DualContextManager]) -> FunctionT:
+    """Wrap `function` so that each call runs inside `with make_context():`."""
 
     def run(call: Callable[[], T]) -> T:
-        with block():
+        with make_context():
             return call()
 
     async def run_async(call: Callable[[], Awaitable[T]]) -> T:
-        async with block():
+        async with make_context():
             return await call()
 
     return decorate(function, run, run_async)

@@ -12,27 +12,32 @@ from typing import Final, Generic
 
 from raftkv.client import Closed, InvalidRequest, QuotaExceeded, Unauthenticated
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
-from raftkv.recipes.background import Background  # a set of running tasks
-from raftkv.recipes.cache_entries import CacheEntry, Entries, V
+from raftkv.recipes.background import BackgroundTasks
+from raftkv.recipes.cache_entries import CacheEntry, EntryTable, V  # `V` is the type of the cached values
 
 LOG: Final = logging.getLogger("raftkv")
-WRITERS: Final = 16  # maximum number of concurrent writes, each to a different key
-RETRY_S: Final = 1.0
-TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)  # the same write may succeed later
+CONCURRENT_WRITES_MAX: Final = 16  # maximum number of concurrent writes, each to a different key
+RETRY_DELAY_S: Final = 1.0
+# InvalidRequest normally means that a write can never succeed. These subclasses are the exceptions.
+TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)
 
 
 class WriteBehind(Generic[V]):
     """Buffers writes in `pending`, flushes them after `delay_s`, and retries failed writes."""
 
     def __init__(
-        self, write: Callable[[str, V | None], Awaitable[None]], delay_s: float, pending: Entries[V], tasks: Background
+        self,
+        write: Callable[[str, V | None], Awaitable[None]],
+        delay_s: float,
+        pending: EntryTable[V],
+        tasks: BackgroundTasks,
     ) -> None:
         self.pending = pending  # a table of entries by key, bounded by count and size
         self._write = write  # writes one key and its value to the source
         self._delay_s = delay_s
         self._tasks = tasks
         self._flush_mutex = asyncio.Lock()  # prevents two writes of the same key from being reordered
-        self._timer: asyncio.Task[None] | None = None
+        self._delayed_flush_task: asyncio.Task[None] | None = None
         # A permanently rejected write is dropped. `flush` raises its error later.
         self._dropped_write_error: InvalidRequest | None = None
 
@@ -44,16 +49,16 @@ class WriteBehind(Generic[V]):
         while not self.pending.has_capacity(entry.size):
             previous_entry = self.pending.by_key.get(key)
             if previous_entry is not None and previous_entry.size >= entry.size:
-                break
-            if not self.pending.by_key:  # the entry is larger than the whole buffer, so write it through
+                break  # replacing the previous entry needs no extra room
+            if not self.pending.by_key:  # the entry is larger than the whole buffer, so write it directly
                 async with self._flush_mutex:
                     return await self._write(key, entry.value)
             error = await self._write_all()
             if error is not None and not self.pending.has_capacity(entry.size):
                 raise error
         self.pending.add(key, entry)
-        if self._timer is None or self._timer.done():
-            self._timer = self._tasks.start(self._write_later())
+        if self._delayed_flush_task is None or self._delayed_flush_task.done():
+            self._delayed_flush_task = self._tasks.start(self._write_later())
         return None
 
     async def flush(self) -> None:
@@ -67,7 +72,7 @@ class WriteBehind(Generic[V]):
     async def _write_later(self) -> None:
         error = None
         while self.pending.by_key and not isinstance(error, Closed):  # stop once the client is closed
-            await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_S))
+            await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_DELAY_S))
             error = await self._write_all()
             if error is not None:
                 LOG.warning("raftkv cache: %d writes are still pending: %r", len(self.pending.by_key), error)
@@ -83,11 +88,16 @@ class WriteBehind(Generic[V]):
     async def _run_writers(self) -> Exception | None:
         async with self._flush_mutex:
             keys = list(reversed(self.pending.by_key))
-            errors = await asyncio.gather(*(self._write_keys(keys) for _ in range(min(WRITERS, len(keys)))))
+            errors = await asyncio.gather(
+                *(self._write_keys(keys) for _ in range(min(CONCURRENT_WRITES_MAX, len(keys))))
+            )
         return next((error for error in errors if error is not None), None)
 
     async def _write_keys(self, keys: list[str]) -> Exception | None:
-        """Pop and write keys. Return the first retryable error at once, to avoid flooding a failing source."""
+        """Take keys from `keys`, which all concurrent writers share, and write their buffered values.
+
+        Stop at the first retryable error and return it, to avoid flooding a failing source.
+        """
         while keys:
             key = keys.pop()
             entry = self.pending.by_key[key]
@@ -99,6 +109,6 @@ class WriteBehind(Generic[V]):
                     return error
                 LOG.error("raftkv cache: dropping the write of %r: %s", key, error)
                 self._dropped_write_error = error
-            if self.pending.by_key[key] is entry:
+            if self.pending.by_key[key] is entry:  # otherwise, a newer write was buffered meanwhile
                 self.pending.remove(key)
         return None

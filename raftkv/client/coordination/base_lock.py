@@ -2,8 +2,8 @@
 
 In this file, all of them are called locks.
 
-Acquiring a lock moves it from IDLE to WAITING. It becomes HELD when a linearizable read confirms the ownership. If
-renewals fail, it becomes AT_RISK and then LOST (see `LockState`).
+Acquiring a lock moves it from IDLE to WAITING. The lock becomes HELD when a linearizable read confirms the ownership.
+If the renewals of its lease fail, the lock becomes AT_RISK and then LOST (see `LockState`).
 
 An `Acquisition` is a lease and a key attached to it. It is lost when the lease expires or is revoked, or when the key
 is deleted. A `BaseLock` is the user-facing object, which creates a new `Acquisition` each time it is acquired.
@@ -27,7 +27,7 @@ from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg
 from raftkv.client.txn import Guard
 
-KEY_GONE: Final = "its key is gone"  # a reason for losing a lock, used in error messages
+KEY_GONE_REASON: Final = "its key is gone"  # a reason for losing a lock, used in error messages
 WATCH_RETRY_MAX_S: Final = 2.0  # the longest delay before a failed watch on the lock's key is retried
 
 
@@ -60,24 +60,24 @@ class Acquisition(abc.ABC):
         *,
         key: bytes = b"",
         namespace: bytes = b"",
-        lost_error: type[LockLost] = LockLost,
+        lost_error_class: type[LockLost] = LockLost,
     ) -> None:
         """
         Args:
             value: the value of the key, for information only.
             key: the key that represents the lock, or b"" if it is chosen later.
             namespace: the prefix that `key` has on the server.
-            lost_error: the exception class to raise when the lock is not held.
+            lost_error_class: the exception class to raise when the lock is not held.
         """
         self.lease: Final = lease
         self.value = value
         self.key = key
         self.fence = 0
-        self._acquired = False  # True from `hold` until the release, even if the lock is lost in between
+        self._acquired = False  # True from `mark_held` until the release, even if the lock is lost in between
         self.lost: Final = asyncio.Event()
         self._namespace = namespace
-        self._lost_error = lost_error
-        # Why the lock was lost. For a lost lease, `lease.why_lost` holds the reason instead.
+        self._lost_error_class = lost_error_class
+        # Why the lock was lost. If the lease itself reported the loss, `lease.why_lost` holds the reason instead.
         self._lost_reason = ""
         self._lost_callbacks: Final = callbacks.Callbacks()
         self._remove_lease_callback: Callable[[], object] = _do_nothing
@@ -86,7 +86,7 @@ class Acquisition(abc.ABC):
     # --- for subclasses ---------------------------------------------------------------------------------------------
 
     @abc.abstractmethod
-    async def check_key(self) -> int:
+    async def verify_key_exists(self) -> int:
         """Verify with a linearizable read that we still own the key. Return the read's revision, or raise LockLost."""
 
     @abc.abstractmethod
@@ -117,22 +117,22 @@ class Acquisition(abc.ABC):
         """Why the lock is lost; empty if it is not lost."""
         return self._lost_reason or self.lease.why_lost
 
-    def error(self) -> LockLost:
+    def not_held_error(self) -> LockLost:
         """Return an exception that explains why the lock is not held."""
         key_text = self.key.decode("utf-8", "backslashreplace")
-        error = self._lost_error(f"{key_text} is not held: {self.why_lost or 'not acquired'}", code="LOCK_LOST")
+        error = self._lost_error_class(f"{key_text} is not held: {self.why_lost or 'not acquired'}", code="LOCK_LOST")
         error.key = self.key
         return error
 
     def check(self) -> None:
         """Raise LockLost unless the lock is certainly held. Does not block."""
         if self.state not in (LockState.HELD, LockState.AT_RISK):
-            raise self.error()
+            raise self.not_held_error()
 
-    def check_lease(self) -> None:
-        """Raise LockLost if the lease or the key is known to be lost. Unlike `check`, this is usable while WAITING."""
+    def raise_if_lost(self) -> None:
+        """Raise LockLost if the lease or the key is known to be lost. Unlike `check`, accept the state WAITING."""
         if self._lost_reason or self.lease.state is LeaseState.LOST:
-            raise self.error()
+            raise self.not_held_error()
 
     def guard(self) -> Guard:
         """Return a guard. A write that lists it in `guards` succeeds only while this lock is held."""
@@ -141,9 +141,9 @@ class Acquisition(abc.ABC):
 
     # --- holding ----------------------------------------------------------------------------------------------------
 
-    def hold(self) -> None:
+    def mark_held(self) -> None:
         """Mark the lock as held and start monitoring it. Raise LockLost if it is already lost."""
-        self.check_lease()
+        self.raise_if_lost()
         self._acquired = True
         self._remove_lease_callback = self.lease.on_lost(lambda: self.lose(self.lease.why_lost))
         # Delay the watch on the key by a third of the ttl, so that a briefly held lock avoids the cost of a watch.
@@ -156,7 +156,7 @@ class Acquisition(abc.ABC):
         while not self.lost.is_set():
             try:
                 if not await self._wait_until_deleted(self.key, revision + 1):
-                    revision = await self.check_key()
+                    revision = await self.verify_key_exists()
                     continue
             except LockLost:
                 pass
@@ -189,12 +189,12 @@ class Acquisition(abc.ABC):
         else:
             self._lost_callbacks.add(callback)
 
-    async def leave(self, timeout: TimeoutArg = DEFAULT) -> None:
+    async def release(self, timeout: TimeoutArg = DEFAULT) -> None:
         """Release the lock by revoking its lease. That deletes our key, but never the key of a later holder."""
         self._stop_holding()
         await self.lease.revoke(timeout=timeout)
 
-    async def leave_after(self, error: BaseException | None) -> None:
+    async def release_after_body(self, error: BaseException | None) -> None:
         """Release the lock after the body of an `async with` has raised `error`.
 
         A failed release is ignored, because the lease will expire anyway.
@@ -205,7 +205,7 @@ class Acquisition(abc.ABC):
         # Wait for the release even after KeyboardInterrupt or SystemExit. The event loop may be about to stop, so a
         # background release might never run.
         with contextlib.suppress(RaftkvError):
-            await self.leave()
+            await self.release()
 
     def abandon(self) -> None:
         """Release the lock in the background. A lost lock keeps the state LOST."""
@@ -235,8 +235,8 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     partition. The body of the `async with` is then cancelled, and the block raises LockLost.
     """
 
-    _lost_error: type[LockLost] = LockLost
-    _noun = "lock"  # what error messages call an object of this class
+    _lost_error_class: type[LockLost] = LockLost
+    _noun_in_errors = "lock"  # what error messages call an object of this class
 
     def __init__(self, name: Text, ttl_s: float, owner: Text) -> None:
         check_ttl(ttl_s)
@@ -246,7 +246,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         self._acquisition: AcquisitionT | None = None
         self._body_task: asyncio.Task[object] | None = None  # the task inside `async with`
         self._cancelled_body = False  # whether `_body_task` was cancelled because the lock was lost
-        # This flag keeps `__aexit__` from repeating a LockLost that a call such as `release` has raised.
+        # True if a call such as `release` has already raised LockLost. `__aexit__` then does not repeat that error.
         self._loss_reported = False
 
     # --- for subclasses ---------------------------------------------------------------------------------------------
@@ -261,7 +261,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     async def _leave(self, acquisition: AcquisitionT) -> None:
         """Release `acquisition` after the body of an `async with` has finished without an error."""
-        await acquisition.leave()
+        await acquisition.release()
 
     # --- state ------------------------------------------------------------------------------------------------------
 
@@ -287,7 +287,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     def key(self) -> bytes:
         """The key that represents the lock.
 
-        The key includes the client's namespace prefix, except in the subclasses in `raftkv.recipes`.
+        The key includes the client's namespace prefix. The subclasses in `raftkv.recipes` omit that prefix.
 
         Raises LockLost before the lock is acquired and after it is released.
         """
@@ -319,7 +319,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     def _current(self) -> AcquisitionT:
         if self._acquisition is None:
-            raise self._lost_error(f"{self._noun} {self._name!r} is not held", code="LOCK_LOST")
+            raise self._lost_error_class(f"{self._noun_in_errors} {self._name!r} is not held", code="LOCK_LOST")
         return self._acquisition
 
     # --- acquiring and releasing ------------------------------------------------------------------------------------
@@ -332,7 +332,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def _acquire(self, timeout_s: float | None) -> None:
         previous = self._acquisition
         if previous is not None and previous.state is not LockState.LOST:
-            raise ConfigError(self._noun, f"{self._name!r} is already held or being acquired by this object")
+            raise ConfigError(self._noun_in_errors, f"{self._name!r} is already held or being acquired by this object")
         acquisition = self._new_acquisition()
         if previous is not None:
             previous.abandon()
@@ -357,8 +357,8 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         self._acquisition = None
         if acquisition.state is LockState.LOST:
             self._abandon(acquisition)
-            raise acquisition.error()
-        await acquisition.leave(timeout)
+            raise acquisition.not_held_error()
+        await acquisition.release(timeout)
 
     def abandon(self) -> None:
         """Release the lock in the background, without waiting. Do nothing if the lock is already released or lost."""
@@ -371,9 +371,9 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
             acquisition.abandon()
 
     def _abandon(self, acquisition: AcquisitionT) -> None:
-        """Release an acquisition in the background, after it was lost or `leave` failed.
+        """Release an acquisition in the background, after it was lost or its `release` failed.
 
-        The caller must raise the error.
+        The caller must report that loss or failure by raising an error.
         """
         acquisition.abandon()
         if acquisition.state is LockState.LOST:
@@ -390,8 +390,9 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
             if body_task is None or self._acquisition is not acquisition:
                 return  # the body has finished, or has released this acquisition
             if body_task is asyncio.current_task():
-                # The body is about to raise LockLost and may leave the block. Before Python 3.13, cancelling now could
-                # cancel the code after the block. Check again in the next event-loop iteration.
+                # The body itself has detected the loss. It is about to raise LockLost, and may leave the block without
+                # awaiting. Before Python 3.13, a cancellation requested now could then hit the code after the block.
+                # So check again in the next event-loop iteration.
                 asyncio.get_running_loop().call_soon(cancel_body)
                 return
             self._cancelled_body = True
@@ -415,7 +416,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
                 return  # another cancellation takes precedence over the loss
             if self._loss_reported and not cancelled:
                 return
-            raise acquisition.error() from (None if cancelled else error)
+            raise acquisition.not_held_error() from (None if cancelled else error)
         self._acquisition = None
         if error is None:
             try:
@@ -424,7 +425,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
                 self._abandon(acquisition)
                 raise
         else:
-            await acquisition.leave_after(error)
+            await acquisition.release_after_body(error)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._name!r} {self.state.value}>"

@@ -8,9 +8,9 @@ share the same queue.
 Acquiring a free lock takes one round trip, because two requests are sent together. The first grants the lease. The
 second is a transaction that puts the contender's key and reads the oldest key.
 
-If the lock is held, the client calls the `raftkv.v1.Lock` RPC, which returns when the contender is first in the queue.
-On etcd, the client watches the predecessor's key instead, because etcd's `Lock` RPC deletes the contender's key if the
-call is interrupted.
+If another contender holds the lock, the client calls the `raftkv.v1.Lock` RPC. That RPC returns when our contender is
+first in the queue. On etcd, the client watches the predecessor's key instead. The `Lock` RPC of etcd is unsuitable,
+because it deletes the contender's key if the call is interrupted.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.routing import Purpose
-from raftkv.client.coordination.base_lock import KEY_GONE, Acquisition, LockState
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WATCH_ID, Watch
@@ -89,16 +89,16 @@ class Contender(Acquisition):
         value: bytes,
         *,
         lock_delay_s: float = 0.0,
-        lost_error: type[LockLost] = LockLost,
+        lost_error_class: type[LockLost] = LockLost,
         lease_id: int = 0,
     ) -> None:
         """
         Args:
             context: the client's settings, and its `pool` of connections to the nodes.
             value: the value to store in our key. A lock stores its owner, and an election stores the candidate's value.
-            lock_delay_s: extra seconds that the lock stays unavailable after its holder stops renewing. The delay
-                extends the lease's TTL on the server, but not the holder's own deadline.
-            lost_error: the exception class to raise when the lock is not held.
+            lock_delay_s: if the holder stops renewing, the lock stays unavailable for this many extra seconds. The
+                delay is added to the lease's TTL on the server. The holder still considers the lock lost after `ttl_s`.
+            lost_error_class: the exception class to raise when the lock is not held.
             lease_id: an existing lease, for use with `take_over`. 0 creates a new lease.
         """
         self._context = context
@@ -106,11 +106,11 @@ class Contender(Acquisition):
         self.prefix: Final = context.namespace.prefix + to_bytes(name, "name") + b"/"
         lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
         # `lease.chosen` is the lease id, which the client picks before the grant.
-        super().__init__(lease, value, key=self.prefix + b"%x" % lease.chosen, lost_error=lost_error)
+        super().__init__(lease, value, key=self.prefix + b"%x" % lease.chosen, lost_error_class=lost_error_class)
 
     # --- acquiring --------------------------------------------------------------------------------------------------
 
-    async def enter(self, timeout_s: float | None) -> None:
+    async def acquire(self, timeout_s: float | None) -> None:
         """Wait for the lock and acquire it.
 
         Args:
@@ -127,8 +127,8 @@ class Contender(Acquisition):
         budget = TimeoutBudget(timeouts)
         deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         try:
-            is_first = await self._unless_lease_lost(self._join_queue(budget, if_free=timeout_s == 0))
-        except OutcomeUnknown as error:  # if our key was put, the caller deletes it by revoking the lease
+            is_first = await self._await_unless_lease_lost(self._join_queue(budget, if_free=timeout_s == 0))
+        except OutcomeUnknown as error:  # our key may exist, but the caller will revoke the lease, which deletes it
             text = f"{name} was not acquired: the cluster did not answer"
             if budget.is_expired:
                 text += f" within {budget.total_s:g} s"
@@ -136,8 +136,10 @@ class Contender(Acquisition):
         if not is_first:
             if timeout_s == 0:
                 raise LockTimeout(f"{name} is not free", code="LOCK_TIMEOUT")
-            await self._wait_with_deadline(deadline, self._unless_lease_lost(self._wait_until_first()), name, timeout_s)
-        self.hold()
+            await self._wait_with_deadline(
+                deadline, self._await_unless_lease_lost(self._wait_until_first()), name, timeout_s
+            )
+        self.mark_held()
 
     async def take_over(self, fence: int) -> None:
         """Take over the lock from the process that acquired it with this fencing token.
@@ -151,9 +153,9 @@ class Contender(Acquisition):
             await self.lease._grant(TimeoutBudget(self._context.timeout))  # adopts the existing lease
         except LeaseNotFound:
             self._lost_reason = "its lease expired or was revoked"
-            raise self.error() from None
-        await self.check_key()
-        self.hold()
+            raise self.not_held_error() from None
+        await self.verify_key_exists()
+        self.mark_held()
 
     async def _wait_with_deadline(
         self, deadline: float | None, wait_for_lock: Coroutine[Any, Any, None], name: str, timeout_s: float | None
@@ -196,9 +198,9 @@ class Contender(Acquisition):
         delay_s = check_at - asyncio.get_running_loop().time()
         if delay_s > 0:
             await asyncio.sleep(delay_s)
-            await self.check_key()
+            await self.verify_key_exists()
 
-    async def _unless_lease_lost(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _await_unless_lease_lost(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`. Raises LockLost as soon as our lease is lost, even if no node can be reached."""
         task = asyncio.ensure_future(coroutine)
 
@@ -213,7 +215,7 @@ class Contender(Acquisition):
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)  # otherwise, asyncio would log its failure
         if task.cancelled() and self.lease.lost.is_set():
-            raise self.error()
+            raise self.not_held_error()
         return task.result()
 
     async def _wait_until_first(self) -> None:
@@ -265,7 +267,7 @@ class Contender(Acquisition):
             self.fence = response.header.revision
         elif our_kvs := response.responses[0].response_range.kvs:
             self.fence = our_kvs[0].create_revision  # an earlier attempt put the key, but its response was lost
-        return self._is_first(response.responses[1].response_range)
+        return self._is_first(oldest=response.responses[1].response_range)
 
     def _is_first(self, oldest: kv_pb2.RangeResponse) -> bool:
         return bool(oldest.kvs) and oldest.kvs[0].key == self.key and oldest.kvs[0].create_revision == self.fence
@@ -283,9 +285,9 @@ class Contender(Acquisition):
         response = await self._context.call(TXN, request, Purpose.READ, DEFAULT)
         our_kvs = response.responses[0].response_range.kvs
         if not our_kvs or our_kvs[0].create_revision != self.fence:
-            self._lost_reason = KEY_GONE
-            raise self.error()
-        return self._is_first(response.responses[1].response_range), response.header.revision
+            self._lost_reason = KEY_GONE_REASON
+            raise self.not_held_error()
+        return self._is_first(oldest=response.responses[1].response_range), response.header.revision
 
     async def _wait_on_server(self) -> bool:
         """Wait for the lock with the `Lock` RPC, which confirms ownership with a linearizable read.
@@ -305,8 +307,9 @@ class Contender(Acquisition):
             except _LockRpcFailed as failure:
                 fault = failure.fault
                 if fault.code == "LEASE_EXPIRED":
-                    self._lost_reason = KEY_GONE
-                    raise self.error() from None
+                    self._lost_reason = KEY_GONE_REASON
+                    raise self.not_held_error() from None
+                # If the auth token was rejected and the client has credentials, it logs in again before the retry.
                 will_log_in = fault.kind is FaultKind.TOKEN and pool.login.on_refused(metadata)
                 # Give up on the RPC after a permanent or unclassified error.
                 if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
@@ -325,7 +328,8 @@ class Contender(Acquisition):
         Return False if the call was abandoned because the node stopped responding.
         """
         pool = self._context.pool
-        epoch = endpoint.breaker.connection_epoch  # the circuit breaker ignores calls from older connections
+        # The epoch identifies the current connection. The node's circuit breaker ignores results from earlier epochs.
+        epoch = endpoint.breaker.connection_epoch
         call = endpoint.open_call(LOCK, request, metadata)
         try:
             response = await call
@@ -334,8 +338,8 @@ class Contender(Acquisition):
             update_routing_after_fault(pool, endpoint, epoch, fault)
             raise _LockRpcFailed(fault) from None
         except asyncio.CancelledError:
-            # Either this task was cancelled, or the pool cancelled only the RPC. Only the task's state tells these
-            # cases apart. `call.cancelled()` can stay False if the connection broke at the same time.
+            # Either this task was cancelled, or the pool cancelled only the RPC. Check the task's state to find out.
+            # `call.cancelled()` is unreliable: it can stay False if the connection broke during the cancellation.
             if being_cancelled():
                 raise
             return False
@@ -369,7 +373,8 @@ class Contender(Acquisition):
         request = watch_pb2.WatchCreateRequest(
             key=key, start_revision=revision, filters=[watch_pb2.WatchCreateRequest.NOPUT], watch_id=WATCH_ID
         )
-        # `limit_s=None` waits forever for a node to create the watch.
+        # `key` already includes the client's namespace prefix, so the watch adds none. With `limit_s=None`, it waits
+        # forever for a node to create it.
         watch = Watch(pool, WatchStream(pool, Namespace(b""), request), limit_s=None, progress=False)
         try:
             await anext(watch)
@@ -379,9 +384,9 @@ class Contender(Acquisition):
             watch.stop()
         return True
 
-    # --- holding and leaving ----------------------------------------------------------------------------------------
+    # --- holding and releasing --------------------------------------------------------------------------------------
 
-    async def check_key(self) -> int:
+    async def verify_key_exists(self) -> int:
         """Verify that we still own our key. Return the revision of the read, or raise LockLost."""
         _, revision = await self._check_if_first()
         return revision
@@ -389,6 +394,7 @@ class Contender(Acquisition):
     def _start_key_watch(self) -> None:
         pool = self._context.pool
         if not pool.closed:
+            # `spawn` starts a background task, and returns a function that cancels the task.
             self._stop_key_watch = pool.spawn(self._watch_key(), f"lock {self.lease.id:x}")
 
     def abandon(self) -> None:
@@ -396,7 +402,7 @@ class Contender(Acquisition):
 
         If the lock has a lock delay, a lost lease is left to expire. Revoking the lease would cut the delay short.
         """
-        # `_lost_reason` is empty when the loss came from the lease.
+        # `_lost_reason` is empty if the lease itself reported the loss. It is set if, for example, our key was deleted.
         if self._lock_delay_s and self.state is LockState.LOST and not self._lost_reason:
             self.lease.let_run_out()
         else:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from raftkv._pb import kv_pb2
 from raftkv.client.connections.routing import Purpose
-from raftkv.client.coordination.base_lock import KEY_GONE
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.contender import Contender, oldest_key
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import Lock
@@ -88,7 +88,7 @@ class Election:
     async def observe(self) -> AsyncIterator[KeyValue]:
         """Yield the leader's key and value now, and whenever the leader or its value changes. Same as etcd's `Observe`.
 
-        A short-lived leader or value may be skipped, but the latest is always reported.
+        A short-lived leader or value may be skipped, but the latest leader and value are always reported.
 
         Raises:
             Unavailable: after a change, the leader could not be read within the client's `timeout`.
@@ -118,30 +118,31 @@ class Election:
 class Leadership(Lock):
     """A candidacy, created by `election.campaign`.
 
-    A candidacy is a lock that raises NotLeading instead of LockLost. The holder leads and publishes a value.
+    A candidacy works like a lock, but raises NotLeading instead of LockLost. The candidate that holds the lock is the
+    leader, and publishes a value.
     """
 
     # The inherited `_acquisition` is a `Contender`: this candidate's queue entry, with its key and lease.
 
-    _lost_error = NotLeading
-    _noun = "leadership"  # used in error messages
+    _lost_error_class = NotLeading
+    _noun_in_errors = "leadership"
 
     async def proclaim(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Change the published value.
 
         Raises:
             NotLeading: this candidate no longer leads.
-            OutcomeUnknown, Unavailable: as in `put`; it is safe to retry.
+            OutcomeUnknown, Unavailable: as in `AsyncClient.put`; it is safe to retry.
 
         Same as etcd's `Proclaim`.
         """
         contender = self._leading_contender()
         put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
-        # Write only if the key that won the election still exists.
+        # The guard's comparison holds only while the key that won the election still exists.
         request = kv_pb2.TxnRequest(compare=[contender.guard().compare()], success=[kv_pb2.RequestOp(request_put=put)])
         response = await self._context.call(TXN, request, Purpose.WRITE, timeout)
         if not response.succeeded:
-            contender.lose(KEY_GONE)
+            contender.lose(KEY_GONE_REASON)
             raise NotLeading(f"this candidate is no longer the leader of {self._name!r}", code="LOCK_LOST")
 
     async def resign(self, *, timeout: TimeoutArg = DEFAULT) -> None:

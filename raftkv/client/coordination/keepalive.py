@@ -1,15 +1,16 @@
 """Keeps all leases of one client alive, over one stream.
 
 Each lease is renewed every third of its ttl. If a node does not confirm a renewal within a sixth of the ttl, the client
-immediately opens a stream to another node and resends all unconfirmed renewals. The new stream goes to the leader if
-possible. Followers forward renewals to the leader, whose reply can wait behind replication traffic.
+immediately opens a stream to another node and resends all unconfirmed renewals. The new stream goes directly to the
+leader if possible. A follower would have to forward the renewals, and the leader's reply to the follower can be delayed
+by replication traffic.
 
 The client keeps reading the old stream for a while, because that stream may still respond first. A late response
 extends the lease from the time at which the original renewal was sent.
 
 If the user lacks permission to renew a lease, the node fails the whole stream without identifying the lease. The client
-marks all leases with an unconfirmed renewal as *suspect*, and starts sending renewals one at a time. At the next
-failure, the only renewal in flight belongs to the denied lease. The other leases stay alive.
+marks all leases with an unconfirmed renewal as *suspect*, and starts sending renewals one at a time. When the stream
+fails again, only one renewal is in flight, which identifies the denied lease. The other leases stay alive.
 
 Invariant: each lease has at most one renewal in flight on a stream, so a response always matches the last renewal sent.
 """
@@ -44,8 +45,8 @@ RENEW_INTERVAL_FRACTION: Final = 1 / 3  # the renewal interval, as a fraction of
 RENEW_TIMEOUT_FRACTION: Final = 1 / 6  # the timeout of a renewal, as a fraction of the ttl
 LATE_RESPONSE_FRACTION: Final = 1 / 2  # how long a stream is still read after that timeout, as a fraction of the ttl
 SLEEP_MAX_S: Final = 0.5  # bounds every sleep, so that a lost lease is noticed soon after a system suspend
-CLIENT_CLOSED: Final = "the client was closed"
-REVOKED: Final = "its lease was revoked"
+CLIENT_CLOSED_REASON: Final = "the client was closed"
+REVOKED_REASON: Final = "its lease was revoked"
 PAUSE_S: Final = 0.1  # the delay before reopening the stream
 LOGIN_RETRY_DELAY_S: Final = 1.0  # the retry delay after the cluster has rejected the password
 
@@ -70,8 +71,9 @@ class _TrackedLease:
     def deadline(self) -> float:
         """The time by which a renewal must be confirmed, or else the lease is lost.
 
-        A lease is *undecided* if this client has adopted it, or if its grant took longer than the ttl. The client does
-        not know whether such a lease has expired, so it waits until `first_deadline` for the first confirmation.
+        A lease is *undecided* while the client does not know whether it has expired. That happens if the client has
+        taken over an existing lease, or if the grant took longer than the ttl. The client then waits until
+        `first_deadline` for the first confirmation.
         """
         return self.first_deadline if self.lease.undecided else self.lease.deadline
 
@@ -92,7 +94,7 @@ class LeaseKeepAlive:
         self._running = False  # whether the background tasks have been started
         self._reopen_delay_s = PAUSE_S
         self._has_timed_out = False  # whether the latest stream was replaced because a renewal timed out
-        self._one_by_one = False  # whether to send one renewal at a time, because a lease is suspect
+        self._renew_one_at_a_time = False  # whether to send one renewal at a time, because a lease is suspect
         self.failure = ""  # why renewals are currently failing; empty if there is no known problem
         self._granting: set[Lease] = set()  # leases that were requested and not granted yet
         self.closing = False  # once the client is closing, no new leases may be requested
@@ -107,7 +109,7 @@ class LeaseKeepAlive:
             self._changed.set()
         self._ensure_running()
 
-    def track(self, lease: Lease) -> None:
+    def monitor_expiry(self, lease: Lease) -> None:
         """Mark `lease` lost when it expires, without keeping it alive."""
         self._not_kept_alive[lease.id] = _TrackedLease(lease, math.inf)
         self._ensure_running()
@@ -133,7 +135,7 @@ class LeaseKeepAlive:
         """Revoke all kept-alive and requested leases in the background. This runs when the client closes."""
         self.closing = True
         for lease in (*self._granting, *(tracked.lease for tracked in self._kept_alive.values())):
-            lease.give_back(CLIENT_CLOSED)
+            lease.give_back(reason=CLIENT_CLOSED_REASON)  # marks the lease lost, and revokes it in the background
 
     def remove(self, lease: Lease) -> None:
         """Forget `lease`: neither renew it nor mark it lost."""
@@ -149,12 +151,13 @@ class LeaseKeepAlive:
                     if now >= tracked.deadline:
                         reason = tracked.lease.why_lost
                         self.remove(tracked.lease)
+                        # `end` marks the lease lost, and runs its callbacks.
                         tracked.lease.end(reason or f"no renewal was confirmed within {tracked.lease.ttl_s:g} s")
                 sleep_s = min((tracked.deadline for tracked in self._all_leases()), default=now + SLEEP_MAX_S) - now
                 await asyncio.sleep(min(max(sleep_s, 0.0), SLEEP_MAX_S))
         finally:
             for tracked in self._all_leases():
-                tracked.lease.end(CLIENT_CLOSED)
+                tracked.lease.end(CLIENT_CLOSED_REASON)
             self._kept_alive.clear()
             self._not_kept_alive.clear()
 
@@ -190,12 +193,12 @@ class LeaseKeepAlive:
         """Renew leases over a stream to `endpoint` until the stream ends or no lease is left.
 
         Args:
-            may_reuse_node: resolved when the next stream should open, with whether that stream may use the same node.
-                This stream may still be reading late responses then.
+            may_reuse_node: this method resolves the future when it is time to open the next stream. The result says
+                whether the next stream may use the same node. This method may go on reading late responses afterwards.
         """
         overdue_renewals: _OverdueRenewals = {}
         error: BaseException | None = None
-        # The epoch lets the circuit breaker ignore this stream after a reconnect.
+        # The epoch identifies the current connection. The node's circuit breaker ignores results from earlier epochs.
         epoch = endpoint.breaker.connection_epoch
         # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
         call: _Stream = endpoint.open_stream(LEASE_KEEP_ALIVE, (("hasleader", "true"), *metadata))
@@ -241,15 +244,15 @@ class LeaseKeepAlive:
     def _on_fault(self, fault: Fault, metadata: TokenMetadata) -> None:
         """Handle the failure of a stream that was opened with the auth `metadata`."""
         self._reopen_delay_s = max(PAUSE_S, fault.retry_after_s)
-        if fault.kind is FaultKind.TOKEN:
+        if fault.kind is FaultKind.TOKEN:  # the auth token was rejected, so log in again
             self._pool.login.on_refused(metadata)
             self._pool.login.start_if_required()
-        elif fault.kind is FaultKind.DENIED:
+        elif fault.kind is FaultKind.DENIED:  # a permission is missing
             unconfirmed = [tracked for tracked in self._kept_alive.values() if tracked.sent_at]
             for tracked in unconfirmed:
                 tracked.is_suspect = True
-            # A lone renewal identifies the denied lease. Retry that lease later, in case the permission is restored.
-            # Move the lease to the end of the dict, so that the other leases are renewed first.
+            # If only one renewal was in flight, its lease is the denied one. Retry that lease later, in case the
+            # permission is restored. Move it to the end of the dict, so that the other leases are renewed first.
             if len(unconfirmed) == 1:
                 (denied,) = unconfirmed
                 denied.renew_at = clock.now() + denied.lease.ttl_s * RENEW_TIMEOUT_FRACTION
@@ -262,8 +265,8 @@ class LeaseKeepAlive:
             wake_at = now + SLEEP_MAX_S
             self._changed.clear()
             leases = list(self._kept_alive.values())
-            self._one_by_one = any(tracked.is_suspect for tracked in leases)
-            must_wait = self._one_by_one and any(tracked.sent_at for tracked in leases)
+            self._renew_one_at_a_time = any(tracked.is_suspect for tracked in leases)
+            must_wait = self._renew_one_at_a_time and any(tracked.sent_at for tracked in leases)
             for tracked in leases:
                 ttl_s = tracked.lease.ttl_s
                 if tracked.sent_at:
@@ -273,7 +276,7 @@ class LeaseKeepAlive:
                 elif now >= tracked.renew_at:
                     if must_wait:
                         continue
-                    must_wait = self._one_by_one
+                    must_wait = self._renew_one_at_a_time
                     tracked.sent_at = now
                     wake_at = min(wake_at, now + ttl_s * RENEW_TIMEOUT_FRACTION)
                     await _renew(call, tracked.lease.id, ttl_s * RENEW_TIMEOUT_FRACTION)
@@ -305,6 +308,7 @@ class LeaseKeepAlive:
                 raise EOFError
             endpoint.answered(epoch)
             self._pool.observe(endpoint, response.header)  # records the revision, term and leader
+            # `ttl_ms` is raftkv's more precise form of `TTL`. etcd does not set it.
             ttl_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
             if overdue_renewals:
                 if response.ID in overdue_renewals:
@@ -312,7 +316,7 @@ class LeaseKeepAlive:
                 if not overdue_renewals:
                     return
                 continue
-            if self._one_by_one:
+            if self._renew_one_at_a_time:
                 self._changed.set()
             tracked = self._kept_alive.get(response.ID)
             if tracked is None or not tracked.sent_at:
@@ -320,10 +324,10 @@ class LeaseKeepAlive:
             sent_at, tracked.sent_at = tracked.sent_at, 0.0
             if ttl_s <= 0:
                 self.remove(tracked.lease)
-                tracked.lease.end(REVOKED)
+                tracked.lease.end(REVOKED_REASON)
                 continue
             tracked.is_suspect = False
-            if not self._one_by_one:
+            if not self._renew_one_at_a_time:
                 self.failure = ""
             tracked.lease.renewed(sent_at, ttl_s)
             tracked.renew_at = sent_at + tracked.lease.ttl_s * RENEW_INTERVAL_FRACTION
@@ -336,7 +340,7 @@ class LeaseKeepAlive:
             tracked.lease.renewed(sent_at, ttl_s)
         else:
             self.remove(tracked.lease)
-            tracked.lease.end(REVOKED)
+            tracked.lease.end(REVOKED_REASON)
 
 
 async def _renew(call: _Stream, lease_id: int, timeout_s: float) -> None:

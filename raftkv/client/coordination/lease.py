@@ -12,8 +12,8 @@ A `Lease` object is in one of three states:
 The client's clock keeps running during a system suspend. The state is computed from that clock on every access, so it
 is correct even after the process was stopped or its event loop was blocked.
 
-An *enclosing deadline* limits the calls in a `with deadline(...)` block. It is unrelated to a lease's deadline.
-`timeout=DEFAULT` means the client's own timeout.
+An *enclosing deadline* is the time limit of a `with deadline(...)` block around a call. It is unrelated to a lease's
+deadline. `timeout=DEFAULT` means the client's own timeout.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from raftkv._pb import lease_pb2
 from raftkv.client import callbacks, clock
 from raftkv.client.connections.routing import Purpose
-from raftkv.client.coordination.keepalive import REVOKED, LeaseKeepAlive
+from raftkv.client.coordination.keepalive import REVOKED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.repeatable import ATTEMPTS_MAX, TimeoutBudget, call_repeatable, track_unknown_outcomes
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
 from raftkv.client.errors import (
@@ -99,8 +99,8 @@ class LeaseCalls:
 
         Args:
             ttl: the time to live in seconds. The cluster rounds it up to its minimum (2 s in etcd).
-            keep_alive: renew the lease every third of its ttl, until it is revoked or the client is closed. If False,
-                the lease is lost after its ttl, and the client reports that like any other loss.
+            keep_alive: renew the lease three times per ttl, until it is revoked or the client is closed. If False, the
+                lease expires after its ttl, and the client then marks it as lost.
             timeout: seconds to wait for the grant.
         """
         check_ttl(ttl)
@@ -145,7 +145,7 @@ class LeaseCalls:
 
         Raises:
             LeaseNotFound: there is no such lease.
-            Unavailable, OutcomeUnknown: as in `put`; it is safe to retry.
+            Unavailable, OutcomeUnknown: as in `AsyncClient.put`; it is safe to retry.
 
         Same as etcd v3 `LeaseRevoke`.
         """
@@ -203,13 +203,13 @@ class Lease:
                 lease's keys therefore outlive `deadline` by at least this long.
             id: the id of an existing lease for `grant` to take over, or 0 to request a new lease.
         """
-        self._is_adopted = id != 0
+        self._is_adopted = id != 0  # whether this object takes over an existing lease
         self._context = context
         self._timeout = timeout
         self._keep_alive = keep_alive
         self._requested_ttl_s = ttl_s
         self._linger_s = linger_s
-        self._lost_reason = ""  # may still be empty after the deadline has passed
+        self._lost_reason = ""  # set by `end`, which may run a little after the deadline has passed
         self._lost_callbacks: Final = callbacks.Callbacks()
         self._needs_revoke = False  # True once the lease may exist in the cluster and this object has to revoke it
         self._revoking = False  # whether a background revocation has started
@@ -249,13 +249,13 @@ class Lease:
         if self.lost.is_set():  # revoked while the grant was in flight
             raise LeaseLost(f"lease {self.id:x} is lost: {self.why_lost}", code="LEASE_LOST")
         if not self._keep_alive:
-            keepalive.track(self)  # marks the lease lost at its deadline, without renewing it
+            keepalive.monitor_expiry(self)  # marks the lease lost at its deadline, without renewing it
             return self
         if clock.now() < self.deadline:
             keepalive.add(self)
             return self
-        # The grant took longer than the ttl. (With etcd, a grant takes 7 s if the leader dies.) The lease may
-        # already have expired. Nothing depends on it yet, so wait for the first renewal to find out.
+        # The grant took longer than the ttl, so the lease may already have expired. (With etcd, a grant takes 7 s if
+        # the leader dies.) Nothing depends on the lease yet, so let the first renewal show whether it still exists.
         await self._await_first_renewal(budget, keepalive)
         return self
 
@@ -292,7 +292,7 @@ class Lease:
             self._first_renewal = None
 
     def _drop_after_failed_first_renewal(self) -> None:
-        """Stop renewing the lease. An adopted lease is not revoked, so that the takeover can be retried."""
+        """Stop renewing the lease. Revoke a new lease, but not an adopted one, so that its takeover can be retried."""
         if self._is_adopted:
             self.let_run_out()
         else:
@@ -414,7 +414,7 @@ class Lease:
             info = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, REASON_TIMEOUT_S)
         except RaftkvError:
             return "its key is gone"
-        return "its key was deleted" if info.TTL >= 0 else REVOKED
+        return "its key was deleted" if info.TTL >= 0 else REVOKED_REASON
 
     def let_run_out(self) -> None:
         """Stop renewing the lease without revoking it, so that it expires."""
@@ -462,7 +462,7 @@ class Lease:
 def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
     """Return the object that renews the client's leases, created on first use.
 
-    It is kept in the connection `pool`, which a client shares with its clones from `with_options`.
+    The object is stored in the connection `pool`. A client therefore shares it with the clones made by `with_options`.
     """
     keepalive = context.pool.singletons.get("keepalive")
     if keepalive is None:

@@ -54,8 +54,8 @@ class LockCalls:
             owner: stored as the key's value, for information only.
             timeout: seconds to wait for the lock at the start of the `async with`. None waits forever. 0 takes a free
                 lock, and raises LockTimeout immediately if the lock is not free.
-            lock_delay: extra seconds (at most 60) that the lock stays unavailable after its holder stops renewing. This
-                gives the old holder's in-flight requests time to finish. There is no delay after a normal release.
+            lock_delay: if a holder stops renewing, the lock stays unavailable for this many extra seconds (at most 60).
+                The old holder's in-flight requests can finish in that time. There is no delay after a normal release.
         Raises:
             ConfigError: `ttl`, `lock_delay` or `name` is not valid.
         """
@@ -120,13 +120,13 @@ class Lock(BaseLock[Contender]):
         acquisition = self._current()
         acquisition.check()
         self._acquisition = None
-        acquisition.let_run_out()
+        acquisition.let_run_out()  # stops renewing the lease, without revoking it
         key = quote_from_bytes(acquisition.key)
         return f"{acquisition.fence}:{self._lock_delay_s:g}:{key}"
 
     def _timeout_s(self, timeout: TimeoutArg) -> float | None:
         if isinstance(timeout, (int, float)) and not isinstance(timeout, bool) and timeout == 0:
-            return 0.0
+            return 0.0  # `timeout_from` would reject 0
         return timeout_from(timeout, self._context.timeout).total  # seconds, including all retries
 
     def _new_acquisition(self) -> Contender:
@@ -138,12 +138,12 @@ class Lock(BaseLock[Contender]):
             self._ttl_s,
             self._owner,
             lock_delay_s=self._lock_delay_s,
-            lost_error=self._lost_error,
+            lost_error_class=self._lost_error_class,
         )
 
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
         """Wait until the lock is held."""
-        await acquisition.enter(timeout_s)
+        await acquisition.acquire(timeout_s)
 
 
 class AdoptedLock(Lock):
@@ -159,6 +159,7 @@ class AdoptedLock(Lock):
             raise ConfigError("token", f"{token!r} was not returned by `Lock.hand_over`") from None
         # The token's key already includes the namespace of the client that acquired the lock, so add no prefix.
         context = replace(context, namespace=Namespace(b""))
+        # `ttl_s` is a placeholder, because the existing lease keeps its own TTL.
         super().__init__(context, name, ttl_s=1.0, owner=b"", timeout=None, lock_delay_s=lock_delay_s)
 
     def _new_acquisition(self) -> Contender:
@@ -166,7 +167,7 @@ class AdoptedLock(Lock):
         return Contender(
             self._context,
             self._name,
-            self._ttl_s,  # the existing lease keeps its own TTL
+            self._ttl_s,
             self._owner,
             lock_delay_s=self._lock_delay_s,
             lease_id=self._lease_id,

@@ -52,7 +52,8 @@ class TimeoutBudget:
 def track_unknown_outcomes() -> Iterator[list[OutcomeUnknown]]:
     """Wrap a retry loop. The loop must append each OutcomeUnknown that it catches to the yielded list.
 
-    OutcomeUnknown means that an attempt may have been executed. Once the list has an entry, two errors are replaced:
+    OutcomeUnknown means that an attempt may have been executed. If the list is not empty, this context manager replaces
+    two errors from the loop:
 
     - `Unavailable` would wrongly promise that the call was not executed. The last OutcomeUnknown is raised instead.
     - `Closed` is raised again with `perhaps_done=True`.
@@ -79,7 +80,8 @@ async def call_repeatable(
 ) -> ResponseT:
     """Make an idempotent call, and retry it after OutcomeUnknown. Other errors are not retried.
 
-    Raise the last OutcomeUnknown if the time or the attempts run out, or if a retry fails with Unavailable.
+    Raise the last OutcomeUnknown when the time or the attempts run out. Also raise it in place of an Unavailable from a
+    retry.
     """
     with track_unknown_outcomes() as unknown_outcomes:
         while True:

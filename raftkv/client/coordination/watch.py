@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Literal, Self, TypeAlias
 
 from raftkv._pb import watch_pb2
-from raftkv.client.coordination.watch_stream import CLOSED_TEXT, WatchQueue, WatchStream, find_watch_group
+from raftkv.client.coordination.watch_stream import WATCH_CLOSED_MESSAGE, WatchQueue, WatchStream, find_watch_group
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidRequest
 from raftkv.client.keys import Text, encoding_error  # `Text` is str or bytes
@@ -79,6 +79,7 @@ class WatchCalls:
                 f"filters: {sorted(unknown_filters)} are not among {sorted(FILTERS)}", code="INVALID_FILTER"
             )
         context = self._context
+        # `span` converts the arguments to etcd's key range, and adds the client's namespace prefix.
         start_key, range_end = context.namespace.span(key, end, prefix)
         try:
             request = watch_pb2.WatchCreateRequest(
@@ -98,7 +99,7 @@ class WatchCalls:
         pool, namespace = context.pool, context.namespace
         # A watch group holds the watches of this client that request the same events.
         stream = WatchStream(pool, namespace, request, find_watch_group(pool, namespace, request))
-        return Watch(pool, stream, timeout_s, progress)
+        return Watch(pool, stream, limit_s=timeout_s, progress=progress)
 
 
 class Watch:
@@ -108,7 +109,7 @@ class Watch:
         """
         Args:
             pool: the client's connections to the nodes.
-            feed: a new stream, which the watch starts.
+            feed: the stream that will deliver the events. It must be new, because the watch starts it.
             limit_s: seconds to wait for a node to create the watch. None waits forever.
             progress: whether `batches` also yields batches without events.
         """
@@ -139,7 +140,7 @@ class Watch:
 
             def on_collected() -> None:  # the caller dropped the watch without closing it
                 if not loop.is_closed():
-                    loop.call_soon_threadsafe(queue.end, Closed(CLOSED_TEXT))
+                    loop.call_soon_threadsafe(queue.end, Closed(WATCH_CLOSED_MESSAGE))
 
             weakref.finalize(self, on_collected)
 
@@ -159,8 +160,8 @@ class Watch:
             raise
         if queue.failure is not None and not isinstance(queue.failure, Compacted):
             raise queue.failure
-        # No event has been read yet, so start just before the watch's first revision. `queue.next_revision` would be
-        # wrong here, because it has already advanced past any queued events.
+        # No event has been read yet, so `_revision` starts just before the watch's first revision. Do not derive it
+        # from `queue.next_revision`, which also counts events that are queued but unread.
         self._revision = max(0, queue.first_revision - 1)
         return self
 
@@ -171,7 +172,7 @@ class Watch:
 
     def stop(self) -> None:
         """Close the watch without blocking. Unread events are dropped, and the iteration ends."""
-        self._queue.end(Closed(CLOSED_TEXT))
+        self._queue.end(Closed(WATCH_CLOSED_MESSAGE))
 
     async def aclose(self) -> None:
         """Close the watch, like `stop`."""
@@ -216,6 +217,6 @@ class Watch:
         try:
             return await self._queue.get()
         except Closed as closed:
-            if closed.message == CLOSED_TEXT:  # this message marks a normal close
+            if closed.message == WATCH_CLOSED_MESSAGE:  # this message marks a normal close
                 raise StopAsyncIteration from None
             raise

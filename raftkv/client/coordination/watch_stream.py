@@ -6,8 +6,8 @@ on another node if possible.
 
 Two watches of a client are *equal* if they request the same events, regardless of their start revision. Each watch
 starts with its own stream. Among equal watches, the first stream to catch up with the cluster's revision becomes the
-*shared stream*. The other watches move to it once they have caught up too. A thousand equal watches therefore cost the
-server no more than one does.
+*shared stream*. The other watches move to the shared stream once they have caught up too. A thousand equal watches
+therefore cost the server no more than a single watch.
 
 A stream with a single watch stops reading while the watch's queue is full, so gRPC flow control pauses the node. A
 shared stream never blocks. Instead, it detaches a watch whose queue is full. That watch drains its queue, resumes on
@@ -49,8 +49,9 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
 QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
-CLOSED_TEXT: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
+WATCH_CLOSED_MESSAGE: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
 BACKOFF: Final = Retry()  # the default retry policy, which sets the pause before a gRPC stream is reopened
+AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN, FaultKind.DENIED)  # the auth token was rejected, or a permission is missing
 
 _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
@@ -86,7 +87,7 @@ class WatchQueue:
 
     Attributes:
         stream: the stream that delivers to this queue now; None before `begin`, after `end`, and while detached.
-        first_revision: the first revision to report. Without a start revision, it is 0 until the watch is created.
+        first_revision: the first revision to report. If the user gave none, this is 0 until a node creates the watch.
         next_revision: everything before this revision has arrived.
         ready: set when a node has created the watch, or when the watch has failed or been closed.
         failure: why the watch has ended; None before that.
@@ -147,7 +148,7 @@ class WatchQueue:
         return self._batches.full()
 
     @property
-    def keeps_up(self) -> bool:
+    def is_reader_keeping_up(self) -> bool:
         """Whether the reader is keeping up, meaning that the queue is less than half full."""
         return self._batches.qsize() < QUEUE_BATCHES_MAX // 2
 
@@ -209,7 +210,8 @@ class WatchStream:
 
     Attributes:
         group: the watches that may share this stream; None if it is never shared.
-        next_revision: the next revision to deliver. Without a start revision, it is 0 until the watch is created.
+        next_revision: the next revision to deliver. If the user gave no start revision, this is 0 until a node creates
+            the watch.
         address: the address of the node that serves the stream now; "" while there is none.
         failure: why the stream ended.
     """
@@ -231,11 +233,12 @@ class WatchStream:
         self._queues: dict[WatchQueue, None] = {}  # used as an ordered set
         self._cancel: Callable[[], None] = lambda: None  # cancels the `_run` task; set by `start`
         self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
-        self._attempts = 0  # the number of gRPC streams that have ended since a node last created the watch
+        self._ended_stream_count = 0  # the gRPC streams that have ended since a node last created the watch
         self._metadata: TokenMetadata = ()  # the auth metadata of the current gRPC stream
         self._retry_after_s = 0.0  # the retry delay that the node requested, if any
         # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
-        # The value becomes None when the stream blocks on a full queue, because the cluster may advance meanwhile.
+        # If the stream blocks on a full queue, the cluster may move further ahead. The value then becomes None, and the
+        # stream no longer counts as caught up.
         self._catch_up_revision: int | None = 0
 
     def copy_from(self, next_revision: int) -> WatchStream:
@@ -303,7 +306,7 @@ class WatchStream:
                 group.shared_stream = self
         elif group.shared_stream is not self and group.shared_stream.serves_from(self.next_revision):
             for queue in tuple(self._queues):
-                if queue.keeps_up:
+                if queue.is_reader_keeping_up:
                     self.remove(queue)
                     group.shared_stream.add(queue)
 
@@ -324,22 +327,23 @@ class WatchStream:
                 except RaftkvError as error:
                     self.failure = error
                 if self.failure is None:
-                    pause_s = backoff_s(BACKOFF, self._attempts, self._pool.random.random())
-                    self._attempts += 1
-                    await asyncio.sleep(max(pause_s if self._attempts > 1 else 0, self._retry_after_s))
+                    pause_s = backoff_s(BACKOFF, self._ended_stream_count, self._pool.random.random())
+                    self._ended_stream_count += 1
+                    await asyncio.sleep(max(pause_s if self._ended_stream_count > 1 else 0, self._retry_after_s))
                     self._retry_after_s = 0.0
         except asyncio.CancelledError:
             if self.failure is None:
-                self.failure = Closed(CLOSED_TEXT)
+                self.failure = Closed(WATCH_CLOSED_MESSAGE)
             raise
         finally:
             self._stop_sharing()
             for queue in tuple(self._queues):
-                queue.on_stream_ended(Closed(CLOSED_TEXT) if self.failure is None else self.failure)
+                queue.on_stream_ended(Closed(WATCH_CLOSED_MESSAGE) if self.failure is None else self.failure)
 
     async def _watch_at(self, endpoint: Endpoint) -> bool:
         """Open a gRPC stream to `endpoint`, and read it until it ends. Return False if it ended with an error."""
-        epoch = endpoint.breaker.connection_epoch  # the breaker ignores results from earlier connections
+        # The epoch identifies the current connection. The node's circuit breaker ignores results from earlier epochs.
+        epoch = endpoint.breaker.connection_epoch
         # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
         call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"), *self._metadata))
         self._fragments.clear()
@@ -374,6 +378,7 @@ class WatchStream:
     def _on_fault(self, fault: Fault, address: str) -> None:
         """Fail the watch if the fault is permanent. Otherwise, `_run` retries with a new gRPC stream."""
         self._retry_after_s = fault.retry_after_s
+        # If the auth token was rejected and the client has credentials, it logs in again before the retry.
         will_log_in = fault.kind is FaultKind.TOKEN and self._pool.login.on_refused(self._metadata)
         if fault.kind.is_final and not will_log_in:
             self.failure = error_of(fault, endpoint=address, attempts=1)
@@ -402,10 +407,7 @@ class WatchStream:
                 error = Compacted(text, code="COMPACTED")
                 error.compact_revision = response.compact_revision
                 self.failure = error
-            elif (fault := fault_from_cancel_reason(response.cancel_reason)).kind in (
-                FaultKind.TOKEN,
-                FaultKind.DENIED,
-            ):
+            elif (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS:
                 self._on_fault(fault, address)
             elif response.created:
                 error_class = Compacted if "compacted" in response.cancel_reason else InvalidRequest
@@ -414,7 +416,7 @@ class WatchStream:
                 )
             return False
         if response.created:
-            self._attempts = 0
+            self._ended_stream_count = 0
             self.address = address
             self._on_created(response.header.revision)
             return True
@@ -428,7 +430,7 @@ class WatchStream:
             if new_events:
                 self.next_revision = new_events[-1].kv.mod_revision + 1
                 await self._deliver(self.make_batch(new_events, self.next_revision - 1, response.header))
-        elif response.header.revision >= self.next_revision:
+        elif response.header.revision >= self.next_revision:  # a progress notification
             self.next_revision = response.header.revision + 1
             await self._deliver(self.make_batch([], response.header.revision, response.header))
         return True
@@ -449,6 +451,7 @@ class WatchStream:
         return WatchBatch(tuple(self._event(event) for event in events), revision)
 
     def _event(self, event: common_pb2.Event) -> Event:
+        # `namespace.item` converts a protobuf key-value pair and strips the client's namespace prefix.
         previous: KeyValue | None = self._namespace.item(event.prev_kv) if event.HasField("prev_kv") else None
         kind: Literal["put", "delete"] = "put" if event.type == common_pb2.Event.PUT else "delete"
         return Event(kind, self._namespace.item(event.kv), previous, event.expired)

@@ -1,7 +1,8 @@
 """Blocking wrappers for the caches. Cache hits are served in the calling thread, without locking.
 
-A cache loads values from its *source*. Writes reach the source immediately by default. The `write_behind` option
-buffers them for a number of seconds. The asynchronous classes document all arguments and errors.
+A cache loads values from its *source*, the system that holds the real data. By default, writes reach the source
+immediately. With the `write_behind` option, writes are first buffered for that many seconds. The asynchronous classes
+document all arguments and errors.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class BlockingBaseCache(Generic[V]):
 
     def get(self, key: Text) -> V | None:
         """Return the key's value, or None if it does not exist. Callers share the object and must not mutate it."""
-        entry = self._wrapped._fresh_entry(key)
+        entry = self._wrapped._fresh_entry(key)  # None if the key is not cached, or its entry has expired
         return self._loop_thread.run(self._wrapped.get(key)) if entry is None else entry.value
 
     def flush(self) -> None:
@@ -76,8 +77,8 @@ class KeyCache(BlockingBaseCache[bytes]):
 class Cache(BlockingBaseCache[V]):
     """Works like `raftkv.recipes.Cache`, with synchronous functions.
 
-    `load` reads from the source, and runs in the cache's thread pool. `store` writes to the source. It runs in that
-    pool if `write_behind` is set, and otherwise in the calling thread.
+    `load` reads from the source, and runs in the cache's thread pool. `store` writes to the source. If `write_behind`
+    is set, `store` runs in the same pool. Otherwise it runs in the calling thread.
 
     If a writer dies while changing a key, the key is invalidated after `writer_ttl` seconds.
     """

@@ -19,9 +19,11 @@ def blocking_context(client: Client, manager: AbstractAsyncContextManager[T]) ->
     `manager` does not see exceptions from the `with` body.
     """
     stack = AsyncExitStack()
-    # An interruption such as Ctrl-C can end the wait in `run`. If the event loop still enters `manager`,
-    # the lambda exits it.
-    value = client.loop_thread.run(stack.enter_async_context(manager), lambda _: asyncio.ensure_future(stack.aclose()))
+    # An interruption such as Ctrl-C can end this thread's wait in `run`, while the event loop goes on to enter
+    # `manager`. In that case, `undo` exits `manager` again.
+    value = client.loop_thread.run(
+        stack.enter_async_context(manager), undo=lambda _: asyncio.ensure_future(stack.aclose())
+    )
     try:
         yield value
     finally:

@@ -1,6 +1,7 @@
 """Blocking wrappers for semaphores, locks, barriers, queues, counters, leader tasks, the registry and `follow`.
 
-Most classes wrap an asyncio recipe (`twin`) and run its coroutines in the client's event-loop thread.
+Most classes wrap the asyncio class of the same name in `raftkv.recipes`. They run its coroutines in the client's
+event-loop thread, the *loop thread*. A parameter named `twin` is the asyncio object to wrap.
 
 A timeout of `DEFAULT` selects the configured timeout, and None waits forever. A `Guard` makes a write conditional on
 still holding a lock or leadership.
@@ -277,7 +278,7 @@ class LeaderTask(Generic[T]):
         def withdraw() -> None:
             self._stopped.set()
             if self._candidate is not None and not self._candidate.held:
-                self._candidate._wrapped.abandon()
+                self._candidate._wrapped.abandon()  # leaves the election in the background
 
         self._client.loop_thread.run(in_loop(withdraw))
 
@@ -294,8 +295,9 @@ class LeaderTask(Generic[T]):
         """See `raftkv.recipes.LeaderTask.run`. Return None if `stop` was called before this process became leader."""
         while True:
             was_elected = False
-            results: list[T] = []
+            results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
             candidate = self._election.campaign(self._value)
+            # This hook runs in the loop thread, just before the campaign starts.
             candidate._before_acquire = partial(self._register_candidate, candidate)
             try:
                 with candidate as leadership:
@@ -309,7 +311,8 @@ class LeaderTask(Generic[T]):
                 pass
             except RaftkvError as error:
                 # Ignore the error if `work` has already returned, or if the campaign failed and can be retried.
-                if not results and not (not was_elected and isinstance(error, leader_task.RETRYABLE_CAMPAIGN_ERRORS)):
+                can_retry_campaign = not was_elected and isinstance(error, leader_task.RETRYABLE_CAMPAIGN_ERRORS)
+                if not (results or can_retry_campaign):
                     raise
             finally:
                 self._leadership = None
@@ -339,8 +342,7 @@ class ScheduledTask:
         self._work = work
         self._at_least_once = at_least_once
         self._stopped = threading.Event()
-        # `Schedule.leader` is the name of the election.
-        self._leader_task = LeaderTask(client, self._schedule.leader, self._run_as_leader, value=owner, ttl=ttl)
+        self._leader_task = LeaderTask(client, self._schedule.election_name, self._run_as_leader, value=owner, ttl=ttl)
 
     def run(self) -> None:
         """Works like `raftkv.recipes.ScheduledTask.run`, until `stop` is called."""
@@ -353,23 +355,23 @@ class ScheduledTask:
 
     def _run_as_leader(self, leadership: BlockingLeadership) -> None:
         schedule, guard = self._schedule, leadership.guard()
-        last_done_time = self._loop_thread.run(schedule.read(guard))
+        last_done_time = self._loop_thread.run(schedule.read_last_done_time(guard))
         while not self._stopped.is_set():
             leadership.check()  # raises LockLost unless this process is certainly the leader
-            scheduled_time = schedule.due(last_done_time)  # None if no run is due
+            scheduled_time = schedule.time_to_run(last_done_time)  # None if no run is due
             if scheduled_time is None:
-                self._stopped.wait(schedule.pause_s())
+                self._stopped.wait(schedule.seconds_until_next_check())
                 continue
             if not self._at_least_once:
-                self._loop_thread.run(schedule.mark(scheduled_time, guard))  # records the run as done
+                self._loop_thread.run(schedule.mark_done(scheduled_time, guard))
             try:
                 self._work(scheduled_task.ScheduledRun(scheduled_time, guard))
             except LockLost:
                 raise
             except Exception:
-                LOG.exception(scheduled_task.WORK_FAILED, scheduled_time)
+                LOG.exception(scheduled_task.WORK_FAILED_LOG_FORMAT, scheduled_time)
             if self._at_least_once:
-                self._loop_thread.run(schedule.mark(scheduled_time, guard))
+                self._loop_thread.run(schedule.mark_done(scheduled_time, guard))
             last_done_time = scheduled_time
 
 
@@ -410,8 +412,8 @@ class Registration:
         self._loop_thread.run(self._wrapped.update(address=address, metadata=metadata))
 
     def __enter__(self) -> Self:
-        # The lambda undoes the registration if this thread is interrupted, for example by Ctrl-C.
-        self._loop_thread.run(self._wrapped.__aenter__(), lambda _: self._wrapped._abandon())
+        # `undo` unregisters the instance if this thread is interrupted, for example by Ctrl-C.
+        self._loop_thread.run(self._wrapped.__aenter__(), undo=lambda _: self._wrapped._abandon())
         return self
 
     def __exit__(

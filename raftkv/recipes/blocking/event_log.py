@@ -20,7 +20,7 @@ from raftkv.recipes.event_log import VERSION_MAX, LogEvent
 from raftkv.recipes.event_snapshots import LogState
 from raftkv.recipes.sync_async_checks import check_client, check_synchronous
 
-S = TypeVar("S")
+StateT = TypeVar("StateT")
 
 
 class EventLog:
@@ -36,7 +36,10 @@ class EventLog:
         return self._loop_thread.run(self._wrapped.append(*events, expected_version=expected_version, guards=guards))
 
     def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
-        """Append events exactly once, when `attempt` commits."""
+        """Append events exactly once, from a step of a `Saga` or from a function decorated with `@once`.
+
+        `attempt` represents the current run of that step or function. The events commit together with the run's result.
+        """
         return self._loop_thread.run(self._wrapped.append_with(attempt, *events, expected_version=expected_version))
 
     def version(self, *, at: float | datetime | None = None) -> int:
@@ -45,23 +48,23 @@ class EventLog:
 
     def read(self, *, after: int = 0, until: int | None = None) -> Iterator[LogEvent]:
         """Yield the events after version `after`, up to and including `until` or the current end of the log."""
-        for page in self._loop_thread.iterate(self._wrapped._pages(after, until)):
+        for page in self._loop_thread.iterate(self._wrapped._read_pages(after, until)):
             yield from page
 
     def subscribe(self, *, after: int = 0) -> Iterator[LogEvent]:
         """Yield past and future events after version `after`. To stop from another thread, close the client."""
-        for page in self._loop_thread.iterate(self._wrapped._subscription(after)):
+        for page in self._loop_thread.iterate(self._wrapped._subscribe_to_pages(after)):
             yield from page
 
     def rebuild(
         self,
-        apply: Callable[[S, LogEvent], S],
-        initial: S,
+        apply: Callable[[StateT, LogEvent], StateT],
+        initial: StateT,
         *,
         until: int | None = None,
         at: float | datetime | None = None,
         snapshots: str | None = None,
-    ) -> LogState[S]:
+    ) -> LogState[StateT]:
         """Return the state after applying all events, or only the events up to version `until` or time `at`.
 
         Args:

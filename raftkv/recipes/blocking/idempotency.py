@@ -47,11 +47,11 @@ def once(
         def call(*args: P.args, **kwargs: P.kwargs) -> R:
             request = Request(config, args, kwargs)
             try:
-                # `begin` returns an earlier call's result, or claims the request id and returns None. If this thread is
-                # interrupted, the lambda releases the claim.
-                record = client.loop_thread.run(request.begin(), lambda _: request.end())
+                # If an earlier call has stored a result, `begin` returns it as an encoded `record`. Otherwise, `begin`
+                # claims the request id and returns None. `undo` releases that claim if this thread is interrupted.
+                record = client.loop_thread.run(request.begin(), undo=lambda _: request.end())
                 if record is None:
-                    with request.running():  # `current_attempt()` works inside this block
+                    with request.running():  # lets the function call `current_attempt()` to buffer writes
                         record = request.encode(call_synchronous(function, *args, **kwargs))
                     client.loop_thread.run(request.store(record, wait=wait_until_stored))
             except BaseException:

@@ -1,7 +1,7 @@
 """Blocking wrapper for the Snowflake id generator `raftkv.recipes.Ids`.
 
-Ids are generated in the calling thread. The client's event-loop thread only makes *reservations*: it claims a worker
-number and a range of timestamps from the cluster.
+Ids are generated in the calling thread. The client's event-loop thread only makes *reservations* in the cluster. A
+reservation gives this process the exclusive use of a worker number (a field of each id) for a range of timestamps.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ class Ids:
         generator = self._wrapped
         while True:
             with generator._lock:
-                # Fast path: the clock and the lease were checked less than a millisecond ago.
+                # Fast path: less than a millisecond ago, the clock was read and the worker number was still held.
                 if perf_counter() < generator._next_check_at:
                     for id in generator._unused_ids:  # the loop consumes at most one id
                         return id
-                # `_advance` refills `_unused_ids`. It returns False if a new reservation is needed.
-                if generator._advance():
+                # `_refill_unused_ids` returns False if a new reservation is needed.
+                if generator._refill_unused_ids():
                     for id in generator._unused_ids:
                         return id
                     continue

@@ -41,7 +41,7 @@ class RateLimit:
 
     def allow(self, cost: int = 1) -> bool:
         """Spend `cost` tokens if they are available, and return whether they were spent."""
-        local_decision = self._wrapped._decide_locally(cost)
+        local_decision = self._wrapped._decide_locally(cost)  # None if the cluster must be asked
         return self._loop_thread.run(self._wrapped.allow(cost)) if local_decision is None else local_decision
 
     def acquire(self, cost: int = 1, *, timeout: float | None = None) -> None:
@@ -56,7 +56,7 @@ class RateLimit:
 class Bulkhead:
     """One service's access to a common budget of permits. See `raftkv.recipes.Bulkhead`.
 
-    `share` is the number of permits that this service may hold.
+    `permits` is the size of the budget, and `share` is how many of those permits this service may hold.
     """
 
     def __init__(

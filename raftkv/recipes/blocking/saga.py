@@ -1,6 +1,7 @@
 """Blocking wrapper for `raftkv.recipes.Saga`, a sequence of steps that is either completed or compensated.
 
-The asyncio `Saga` runs in the client's event-loop thread, and hands each step function to another thread as a `_Job`.
+The asyncio `Saga` runs in the client's event-loop thread (the *loop thread*), and hands each step function to another
+thread as a `_Job`. A saga is *stuck* if it needs an operator's decision.
 """
 
 from __future__ import annotations
@@ -57,8 +58,8 @@ class Saga:
     def run(self, id: SagaId, data: object = None) -> SagaState:
         """Start a saga unless it exists, and return its state when it is completed, compensated or stuck.
 
-        The steps run in the calling thread. Raise TimeIsUp when the caller's `deadline(...)` expires, even without
-        `interrupt=True`.
+        The steps run in the calling thread. Inside a `with deadline(...)` block, this method raises TimeIsUp when the
+        deadline passes. It does so whether or not the block sets `interrupt=True`.
         """
         raise_if_expired()
         initial_state = self._wrapped._initial_state(id, data)

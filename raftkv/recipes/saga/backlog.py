@@ -13,10 +13,10 @@ from itertools import islice
 from typing import Final
 
 from raftkv.client import AsyncClient, Closed, Compacted, Unavailable
-from raftkv.recipes.ownership import PAUSE_S
+from raftkv.recipes.ownership import RETRY_DELAY_S
 from raftkv.recipes.saga.state import SagaKeys
 
-CANDIDATES_MAX: Final = 32  # `take` picks randomly among the oldest sagas, so that workers rarely collide
+CANDIDATES_MAX: Final = 32  # `take` picks randomly among this many oldest sagas, so that workers rarely collide
 
 
 class Backlog:
@@ -24,33 +24,35 @@ class Backlog:
 
     def __init__(self, client: AsyncClient, keys: SagaKeys) -> None:
         self._client = client
-        # The key `keys.open + id` exists while a saga is open. The key `keys.owners + id` exists while it has an owner.
-        # Both keys have the prefix `keys.work`.
+        # The key `open_prefix + id` exists while a saga is open, and the key `owners_prefix + id` exists while it has
+        # an owner. Both keys begin with `work_prefix`.
         self._keys = keys
         self._existing_keys: set[bytes] = set()  # the "open" and "owner" keys that currently exist
         self._available_ids: OrderedDict[bytes, None] = OrderedDict()  # used as an ordered set, oldest first
         self._ignored_ids: set[bytes] = set()
         self._changed = asyncio.Event()
 
-    async def follow(self) -> None:
+    async def keep_up_to_date(self) -> None:
         """Keep the backlog up to date, until the client is closed."""
         while True:
             try:
                 revision = await self._reload()
-                async with self._client.watch(self._keys.work, prefix=True, start_revision=revision + 1) as watch:
+                async with self._client.watch(
+                    self._keys.work_prefix, prefix=True, start_revision=revision + 1
+                ) as watch:
                     async for batch in watch.batches():
                         for event in batch:
                             self._update_key(event.key, exists=event.kind == "put")
                 return
             except (Compacted, Unavailable):
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             except Closed:
                 return
 
     async def _reload(self) -> int:
         """Rebuild the backlog from the cluster, and return the revision of the read."""
-        revision = (await self._client.range(self._keys.work, serializable=False)).revision
-        scan = self._client.scan(self._keys.work, page_size=2000, revision=revision, serializable=False)
+        revision = (await self._client.range(self._keys.work_prefix, serializable=False)).revision
+        scan = self._client.scan(self._keys.work_prefix, page_size=2000, revision=revision, serializable=False)
         items = sorted([item async for item in scan], key=lambda item: item.create_revision)
         self._existing_keys.clear()
         self._available_ids.clear()
@@ -60,14 +62,15 @@ class Backlog:
 
     def _update_key(self, key: bytes, exists: bool) -> None:
         (self._existing_keys.add if exists else self._existing_keys.discard)(key)
-        self.refresh(key.removeprefix(self._keys.work).partition(b"/")[2])
+        _kind, _, id = key.removeprefix(self._keys.work_prefix).partition(b"/")
+        self.refresh(id)
 
     def refresh(self, id: bytes) -> None:
         """Make this saga available to `take` if it is open and has no owner. Otherwise withdraw it."""
-        is_open = self._keys.open + id in self._existing_keys
+        is_open = self._keys.open_prefix + id in self._existing_keys
         if not is_open:
             self._ignored_ids.discard(id)
-        if is_open and self._keys.owners + id not in self._existing_keys and id not in self._ignored_ids:
+        if is_open and self._keys.owners_prefix + id not in self._existing_keys and id not in self._ignored_ids:
             self._available_ids[id] = None
             self._changed.set()
         else:
@@ -79,7 +82,10 @@ class Backlog:
         self.refresh(id)
 
     async def take(self) -> bytes:
-        """Wait for a saga and return its id. The saga is offered again if an owner releases it, or after `refresh`."""
+        """Wait for an available saga, remove it from the backlog, and return its id.
+
+        The saga returns to the backlog when an owner releases it, or when `refresh` is called for it.
+        """
         while not self._available_ids:
             self._changed.clear()
             await self._changed.wait()

@@ -1,7 +1,8 @@
 """`Execution`: runs the steps of one saga while this worker owns it.
 
 A *saga* is a sequence of steps. If a step fails for good, the earlier steps are undone (*compensated*) in reverse
-order. A *stuck* saga needs an operator. A saga is *open* until it finishes or gets stuck.
+order. A *stuck* saga needs an operator. A saga is *open* until it finishes or gets stuck. If a worker dies or stops
+during a saga, another worker resumes the saga, which counts as a *takeover*.
 
 A step's writes and the saga's next state are committed in one transaction, which also verifies that this worker is
 still the owner. The writes therefore happen exactly once, even if the step function runs several times.
@@ -20,15 +21,16 @@ from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.recipes.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.ownership import Ownership
-from raftkv.recipes.saga import state as states
+from raftkv.recipes.saga import state as saga_state
 from raftkv.recipes.saga.state import SagaKeys, SagaState
 from raftkv.recipes.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
-from raftkv.recipes.shared_leases import Expiry, in_background
+from raftkv.recipes.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.transactions import pause_after_conflict
 
 LOG: Final = logging.getLogger("raftkv")
 PAUSE_MAX_S: Final = 60.0
-STORE_WAIT_S: Final = 1.0  # time allowed for storing the result of a step that finished after the caller's deadline
+# The time allowed for storing the result of a step that finished after the caller's deadline.
+STORE_WAIT_S: Final = 1.0
 CONFLICTS_MAX: Final = 100  # this many consecutive conflicts count as one failure, so a step cannot retry forever
 TAKEOVERS_MAX: Final = 10  # after this many workers have died at one step, assume that the step crashes them
 
@@ -40,15 +42,20 @@ class Execution:
     """Runs one saga, from the moment this worker claims it until the worker releases or loses it."""
 
     def __init__(
-        self, ownership: Ownership, keys: SagaKeys, steps: Mapping[str, Step], expiry: Expiry, call_step: StepCaller
+        self,
+        ownership: Ownership,
+        keys: SagaKeys,
+        steps: Mapping[str, Step],
+        retention_leases: RetentionLeases,
+        call_step: StepCaller,
     ) -> None:
         self._ownership = ownership  # this worker's exclusive right to write the saga's state
         self._keys = keys
         self._steps = steps
-        self._expiry = expiry  # `Expiry` provides the leases for finished sagas
+        self._retention_leases = retention_leases  # these leases make finished sagas expire
         self._call_step = call_step
-        # The state that the cluster has, or None for a new saga.
-        self.stored = None if ownership.record is None else states.from_json(ownership.record)
+        # None for a new saga. `ownership.record` is the value of the saga's state key.
+        self.stored_state = None if ownership.record is None else saga_state.from_json(ownership.record)
 
     async def run(self, state: SagaState) -> SagaState:
         """Run the saga until it finishes or gets stuck, and return its state.
@@ -66,27 +73,27 @@ class Execution:
             raise ConfigError(
                 "steps", f"saga {state.id!r} has steps that this worker lacks: {', '.join(unknown_steps)}"
             )
-        if state.status == "pending":
-            state = states.move_to_step(state, state.position)  # `position` is an index into `state.steps`
+        if state.status == "pending":  # newly started, or just resolved by an operator
+            state = saga_state.move_to_step(state, state.position)  # `position` is an index into `state.steps`
         elif state.takeovers + 1 >= TAKEOVERS_MAX:
-            state = states.mark_stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
+            state = saga_state.mark_stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
         else:
-            state = replace(states.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
+            state = replace(saga_state.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
         await self._save(state)
         initial_cancel_count = _cancel_count()
         while state.open:
             if _cancel_count() > initial_cancel_count:
-                raise asyncio.CancelledError  # a step suppressed the cancellation in order to finish
-            state = await self._advance(state, self._steps[state.step])
+                raise asyncio.CancelledError  # this task was cancelled, but the step suppressed that in order to finish
+            state = await self._run_current_step(state, self._steps[state.step])
         if not state.finished:
             LOG.warning("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
         return state
 
-    async def _advance(self, state: SagaState, step: Step) -> SagaState:
+    async def _run_current_step(self, state: SagaState, step: Step) -> SagaState:
         """Attempt the current step once, then store and return the resulting state."""
         function = step.compensate if state.undoing else step.action
         if function is None:
-            new_state = states.move_to_step(state, state.position - 1)
+            new_state = saga_state.move_to_step(state, state.position - 1)
         else:
             if state.failures:
                 # `step.pause` is the longest backoff before the first retry, in seconds.
@@ -108,7 +115,7 @@ class Execution:
             if not self._ownership.held:
                 raise self._ownership.lost_error()
             raise_if_expired()  # raises if the caller's deadline has passed
-            # The attempt buffers the step's writes in `_ops`.
+            # A write with `ownership.guard` takes effect only while this worker owns the saga.
             attempt = StepAttempt(state, self._ownership.guard)
             try:
                 try:
@@ -117,13 +124,13 @@ class Execution:
                     raise_if_expired()  # an error after the caller's deadline does not count as a failed attempt
                     return error
                 try:
-                    new_state = states.after_success(state, result)
+                    new_state = saga_state.after_success(state, result)
                     if await self._save_result(new_state, attempt):
                         return new_state
                 except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
                     return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
             finally:
-                attempt._end()  # this also releases the attempt's locks
+                attempt._close_and_release_locks()
             await pause_after_conflict(conflicts)
         return RuntimeError(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
 
@@ -148,15 +155,15 @@ class Execution:
         """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""
         with no_deadline():  # start the write even if the step finished just after the caller's deadline
             was_saved = await self._ownership.write(
-                states.to_json(new_state),
-                # `index_changes` updates the keys that list the open sagas and the stuck sagas.
-                (*self._keys.index_changes(self.stored, new_state), *(attempt._ops if attempt else ())),
+                saga_state.to_json(new_state),
+                # `index_update_ops` updates the keys that list the open sagas and the stuck sagas.
+                (*self._keys.index_update_ops(self.stored_state, new_state), *(attempt._queued_ops if attempt else ())),
                 attempt._conditions if attempt else (),
                 release=not new_state.open,
-                expiry=self._expiry if new_state.finished else None,
+                retention_leases=self._retention_leases if new_state.finished else None,
             )
         if was_saved:
-            self.stored = new_state
+            self.stored_state = new_state
         return was_saved
 
 
@@ -171,17 +178,18 @@ def _state_after_failure(state: SagaState, step: Step, error: Exception) -> Saga
     `NeedsPerson` asks for an operator. `StepRefused` means that the step had no effect and should not be retried.
     """
     if isinstance(error, NeedsPerson) or (isinstance(error, StepRefused) and state.undoing):
-        return states.mark_stuck(state, str(error))
+        return saga_state.mark_stuck(state, str(error))
     if isinstance(error, StepRefused):
-        return states.start_compensation(
-            states.with_history_entry(state, "refused", str(error)), str(error), state.position - 1
+        return saga_state.start_compensation(
+            saga_state.with_history_entry(state, "refused", str(error)), str(error), state.position - 1
         )
     text = f"{type(error).__name__}: {error}"
-    state = replace(states.with_history_entry(state, "failed", text), failures=state.failures + 1)
+    state = replace(saga_state.with_history_entry(state, "failed", text), failures=state.failures + 1)
     if state.failures < step.attempts:
         return state
     LOG.warning("saga %r: the last attempt at step %r failed", state.id, state.step, exc_info=error)
     if state.undoing or (step.external and step.compensate is None):
-        return states.mark_stuck(state, text)
-    # An external step may have affected another system even though it failed, so it is compensated too.
-    return states.start_compensation(state, text, state.position if step.external else state.position - 1)
+        return saga_state.mark_stuck(state, text)
+    # An `external` step has side effects in another system. They may have happened even though the step failed, so the
+    # step itself is compensated too.
+    return saga_state.start_compensation(state, text, state.position if step.external else state.position - 1)

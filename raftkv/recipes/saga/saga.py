@@ -38,19 +38,19 @@ from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, current_scope, enforce_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
-from raftkv.client.txn import Branches  # `Branches(when, then, otherwise)` is a transaction
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.following import follow
-from raftkv.recipes.names import check_count, id_text
+from raftkv.recipes.names import check_count, id_as_text
 from raftkv.recipes.ownership import NotOwned, try_to_own
-from raftkv.recipes.saga import state as states
+from raftkv.recipes.saga import state as saga_state
 from raftkv.recipes.saga.backlog import Backlog
 from raftkv.recipes.saga.execution import LOG, Execution, StepCaller
 from raftkv.recipes.saga.state import SagaKeys, SagaState
 from raftkv.recipes.saga.steps import Step, StepAttempt
-from raftkv.recipes.shared_leases import Expiry
+from raftkv.recipes.shared_leases import RetentionLeases
 from raftkv.recipes.sync_async_checks import check_client
-from raftkv.recipes.transactions import commit_with_retries, items_read
-from raftkv.recipes.waiting import time_limit
+from raftkv.recipes.transactions import commit_with_retries, items_from_gets
+from raftkv.recipes.waiting import raise_on_timeout
 
 SagaId: TypeAlias = str | int | UUID
 Resolution: TypeAlias = Literal["retry", "done", "compensate"]
@@ -79,9 +79,9 @@ class Saga:
         check_ttl(ttl)
         check_client(client, AsyncClient)
         self._client = client
-        self._keys = SagaKeys(name)  # the key prefixes
+        self._keys = SagaKeys(name)
         self._ttl_s = ttl
-        self._expiry = Expiry(client, keep)
+        self._retention_leases = RetentionLeases(client, keep)
         self._steps: dict[str, Step] = {}
         for step in steps:
             if not isinstance(step, Step):
@@ -96,8 +96,8 @@ class Saga:
         `data` must be JSON-serializable. It is safe to retry after any error.
         """
         new_state = self._initial_state(id, data)
-        stored_state = await self._compare_and_swap(None, 0, new_state)
-        # The token is random, so an equal token proves that this call created the saga.
+        stored_state = await self._compare_and_swap(old_state=None, revision=0, new_state=new_state)
+        # Each new state gets a random `token`, so an equal token proves that this call created the saga.
         return stored_state is not None and stored_state.token == new_state.token
 
     async def run(self, id: SagaId, data: object = None) -> SagaState:
@@ -111,7 +111,8 @@ class Saga:
         """
         callers_scope = current_scope.get()
         async with enforce_deadline():
-            # `enforce_deadline` clears the caller's deadline scope, but steps need that scope to read the time left.
+            # `enforce_deadline` cancels this block at the caller's deadline, but also clears `current_scope`, the
+            # context variable that holds that deadline. Restore it, so that the steps can read the time left.
             current_scope.set(callers_scope)
             return await self._run(self._initial_state(id, data), _call_in_loop)
 
@@ -122,12 +123,12 @@ class Saga:
     async def state(self, id: SagaId) -> SagaState | None:
         """Return the state and the history of a saga; None if it does not exist."""
         item = await self._client.get(self._state_key(id), serializable=False)
-        return None if item is None else states.from_json(item.value)
+        return None if item is None else saga_state.from_json(item.value)
 
     async def states(self) -> AsyncGenerator[SagaState, None]:
         """Yield the states of all sagas, sorted by id as text."""
-        async for item in self._client.scan(self._keys.states, page_size=100, serializable=False):
-            yield states.from_json(item.value)
+        async for item in self._client.scan(self._keys.states_prefix, page_size=100, serializable=False):
+            yield saga_state.from_json(item.value)
 
     @bounded_by_enclosing_deadline
     async def wait(self, id: SagaId, *, timeout: float | None = None) -> SagaState:
@@ -135,19 +136,19 @@ class Saga:
         if timeout is not None:
             check_seconds("timeout", timeout)
         async with (
-            time_limit(timeout, DeadlineExceeded, f"saga {id!r} did not finish", "DEADLINE_EXCEEDED"),
+            raise_on_timeout(timeout, DeadlineExceeded, f"saga {id!r} did not finish", code="DEADLINE_EXCEEDED"),
             contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,
         ):
             async for keys in changes:  # `follow` reports the key's current value, and then each change
-                if keys.changed and not (state := states.from_json(keys.changed[0].value)).open:
+                if keys.changed and not (state := saga_state.from_json(keys.changed[0].value)).open:
                     return state
         raise Closed("the client was closed")
 
     async def stuck(self) -> tuple[SagaState, ...]:
         """Return the stuck sagas, oldest first. The last history entry of each saga gives the reason."""
-        index = await self._client.range(self._keys.stuck, prefix=True, sort="create", serializable=False)
-        saga_states = [await self.state(item.key.removeprefix(self._keys.stuck).decode()) for item in index]
-        return tuple(state for state in saga_states if state is not None and state.status == "stuck")
+        index = await self._client.range(self._keys.stuck_prefix, prefix=True, sort="create", serializable=False)
+        indexed_states = [await self.state(item.key.removeprefix(self._keys.stuck_prefix).decode()) for item in index]
+        return tuple(state for state in indexed_states if state is not None and state.status == "stuck")
 
     async def resolve(self, id: SagaId, decision: Resolution, *, note: str = "", result: object = None) -> None:
         """Record an operator's decision about a stuck saga, so that workers can resume it.
@@ -163,28 +164,28 @@ class Saga:
         if decision not in get_args(Resolution):
             raise ConfigError("decision", f"{decision!r} is not one of {', '.join(get_args(Resolution))}")
         item = await self._client.get(self._state_key(id), serializable=False)
-        if item is None or (old_state := states.from_json(item.value)).status != "stuck":
+        if item is None or (old_state := saga_state.from_json(item.value)).status != "stuck":
             raise ConditionFailed(f"there is no stuck saga {id!r}", code="NOT_STUCK")
-        new_state = states.with_history_entry(old_state, "resolved", f"{decision}: {note}" if note else decision)
-        entry = new_state.history[-1]
+        new_state = saga_state.with_history_entry(old_state, "resolved", f"{decision}: {note}" if note else decision)
+        our_history_entry = new_state.history[-1]
         if decision == "done":
-            new_state = states.after_success(new_state, result)
+            new_state = saga_state.after_success(new_state, result)
         elif decision == "compensate":
             if old_state.undoing:
                 raise ConfigError("decision", f"saga {id!r} is stuck in a compensation: choose retry or done")
             # `position` is the index of the stuck step.
-            new_state = states.start_compensation(
+            new_state = saga_state.start_compensation(
                 new_state, note or old_state.history[-1].detail, old_state.position - 1
             )
         # A "pending" saga waits for a worker to run it.
         stored_state = await self._compare_and_swap(
             old_state, item.mod_revision, new_state if new_state.finished else replace(new_state, status="pending")
         )
-        if stored_state is None or entry not in stored_state.history:
+        if stored_state is None or our_history_entry not in stored_state.history:
             raise ConditionFailed(f"saga {id!r} was already resolved by another call", code="NOT_STUCK")
 
     def _state_key(self, id: SagaId) -> bytes:
-        return self._keys.states + id_text(id, "id").encode()
+        return self._keys.states_prefix + id_as_text(id, parameter="id").encode()
 
     def _check_steps(self) -> None:
         if not self._steps:
@@ -192,7 +193,7 @@ class Saga:
 
     def _initial_state(self, id: SagaId, data: object) -> SagaState:
         self._check_steps()
-        return states.initial_state(id_text(id, "id"), data, tuple(self._steps))
+        return saga_state.initial_state(id_as_text(id, parameter="id"), data, tuple(self._steps))
 
     @bounded_by_enclosing_deadline
     async def _compare_and_swap(
@@ -200,16 +201,22 @@ class Saga:
     ) -> SagaState | None:
         """Store `new_state` if the saga is unchanged since `revision`. Return the state that is stored afterwards."""
         key = self._state_key(new_state.id)
-        put = Put(key, states.to_json(new_state), lease=await self._expiry.lease() if new_state.finished else 0)
-        # `index_changes` updates the keys that list the open and the stuck sagas.
+        put = Put(
+            key,
+            saga_state.to_json(new_state),
+            lease=await self._retention_leases.lease_id() if new_state.finished else 0,
+        )
+        # `index_update_ops` updates the keys that list the open and the stuck sagas.
         branches = Branches(
-            (Key(key).mod_revision == revision,), (put, *self._keys.index_changes(old_state, new_state)), (Get(key),)
+            when=(Key(key).mod_revision == revision,),
+            then=(put, *self._keys.index_update_ops(old_state, new_state)),
+            otherwise=(Get(key),),
         )
         result = await commit_with_retries(self._client, branches)
         if result.succeeded:
             return new_state
-        (item,) = items_read(result)
-        return None if item is None else states.from_json(item.value)
+        (item,) = items_from_gets(result)
+        return None if item is None else saga_state.from_json(item.value)
 
     async def _run(self, new_state: SagaState, call_step: StepCaller) -> SagaState:
         """Implement `run`. `call_step` calls a step's function, either on the event loop or in a thread."""
@@ -219,25 +226,30 @@ class Saga:
                 if isinstance(outcome, SagaState):
                     return outcome
                 # Another worker owns the saga. If the saga is still open, wait for that worker to release it.
-                if outcome.record is not None and not (state := states.from_json(outcome.record.value)).open:
+                if outcome.record is not None and not (state := saga_state.from_json(outcome.record.value)).open:
                     return state
-                await outcome.wait(self._client)
+                await outcome.wait_for_release(self._client)
 
     async def _claim_and_run(
         self, id: bytes, new_state: SagaState | None, call_step: StepCaller
     ) -> SagaState | NotOwned:
         """Claim and run a saga, unless another worker owns it. `new_state` is used if the saga does not exist yet."""
-        ownership = await try_to_own(self._client, self._keys.owners + id, self._keys.states + id, self._ttl_s)
+        ownership = await try_to_own(
+            self._client,
+            owner_key=self._keys.owners_prefix + id,
+            record_key=self._keys.states_prefix + id,
+            ttl_s=self._ttl_s,
+        )
         if isinstance(ownership, NotOwned):
             return ownership
         try:
-            execution = Execution(ownership, self._keys, self._steps, self._expiry, call_step)
-            state = execution.stored or new_state
+            execution = Execution(ownership, self._keys, self._steps, self._retention_leases, call_step)
+            state = execution.stored_state or new_state
             if state is None:
                 raise LookupError("its state was deleted")
             return await execution.run(state)
         finally:
-            ownership.abandon()
+            ownership.release_in_background()
 
     @bounded_by_enclosing_deadline
     async def _work(self, concurrency: int, call_step: StepCaller) -> None:
@@ -245,7 +257,7 @@ class Saga:
         self._check_steps()
         backlog = Backlog(self._client, self._keys)  # tracks the open sagas that have no owner
         tasks = [asyncio.create_task(self._process_backlog(backlog, call_step)) for _ in range(concurrency)]
-        tasks.append(asyncio.create_task(backlog.follow()))
+        tasks.append(asyncio.create_task(backlog.keep_up_to_date()))
         try:
             finished_tasks, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -259,7 +271,7 @@ class Saga:
         while not being_cancelled():  # a step may have swallowed the cancellation
             id = await backlog.take()
             try:
-                await self._claim_and_run(id, None, call_step)
+                await self._claim_and_run(id, new_state=None, call_step=call_step)
             except Closed:
                 return
             except (ConfigError, LookupError, TypeError, ValueError) as error:  # unknown steps, or no readable state
@@ -274,8 +286,8 @@ class Saga:
 async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
     try:
         result = function(attempt)
-        # Run the step in its own task. Before Python 3.13, a failing TaskGroup inside the step would leave the current
-        # task marked as cancelled, which would stop the saga.
+        # Run the step in its own task. Before Python 3.13, a failing TaskGroup leaves its parent task marked as
+        # cancelled. If that parent were the saga's task, the saga would stop.
         return await asyncio.ensure_future(result) if inspect.isawaitable(result) else result
     except asyncio.CancelledError as error:
         if being_cancelled():

@@ -27,7 +27,7 @@ from raftkv.client import Delete, Put
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Op
 from raftkv.recipes.codec import encode
-from raftkv.recipes.names import prefix_of
+from raftkv.recipes.names import recipe_key_prefix
 
 SagaStatus: TypeAlias = Literal["pending", "running", "compensating", "completed", "compensated", "stuck"]
 HISTORY_MAX: Final = 250  # a longer history keeps its first entry and its most recent entries
@@ -58,7 +58,7 @@ class SagaState:
     steps: tuple[str, ...]
     """The names of the steps with which the saga was started."""
     token: str
-    """A random UUID that seeds `action_id`. A saga that reuses an id therefore gets new action ids."""
+    """A random UUID from which `action_id` is derived. Even if a new saga reuses an old id, its action ids differ."""
     position: int = 0
     """The index in `steps` of the next step to run or compensate."""
     undoing: bool = False
@@ -80,7 +80,10 @@ class SagaState:
 
     @property
     def action_id(self) -> str:
-        """The idempotency key of the current step's action. An operator can look it up in the external service."""
+        """The idempotency key of the current step's action.
+
+        If the action passes this key to an external service, an operator can use it there to look up the outcome.
+        """
         return str(uuid.uuid5(uuid.UUID(self.token), self.step))
 
     @property
@@ -96,7 +99,7 @@ class SagaState:
 
 def initial_state(id: str, data: object, steps: tuple[str, ...]) -> SagaState:
     """Return the initial state of a new saga."""
-    normalized_data = json.loads(encode(json, data, "data"))
+    normalized_data = json.loads(encode(codec=json, value=data, label="data"))
     return with_history_entry(SagaState(id, "pending", normalized_data, steps, str(uuid.uuid4())), "started")
 
 
@@ -120,7 +123,7 @@ def after_success(state: SagaState, result: object) -> SagaState:
     """Return the state after the current action or compensation succeeded. Only actions have a `result`."""
     if state.undoing:
         return move_to_step(with_history_entry(state, "undone"), state.position - 1)
-    # The size limit of `encode` must cover the data and the results together.
+    # Encode the data together with the results, so that the size limit of `encode` applies to their total.
     _, results = json.loads(encode(json, [state.data, {**state.results, state.step: result}], "data and results"))
     return move_to_step(replace(with_history_entry(state, "done"), results=results), state.position + 1)
 
@@ -155,14 +158,14 @@ class SagaKeys:
     """The key prefixes for the sagas of one name. A full key is a prefix followed by a saga id."""
 
     def __init__(self, name: Text) -> None:
-        prefix = prefix_of(name, "saga")
-        self.states: Final = prefix + b"states/"
-        self.stuck: Final = prefix + b"stuck/"
-        self.work: Final = prefix + b"work/"  # common prefix, so that one watch covers `open` and `owners`
-        self.open: Final = self.work + b"open/"
-        self.owners: Final = self.work + b"owners/"  # a key exists while a worker owns the saga
+        prefix = recipe_key_prefix(name, kind="saga")
+        self.states_prefix: Final = prefix + b"states/"
+        self.stuck_prefix: Final = prefix + b"stuck/"
+        self.work_prefix: Final = prefix + b"work/"  # lets one watch cover both prefixes below
+        self.open_prefix: Final = self.work_prefix + b"open/"
+        self.owners_prefix: Final = self.work_prefix + b"owners/"  # a key exists while a worker owns the saga
 
-    def index_changes(self, old: SagaState | None, new: SagaState) -> tuple[Op, ...]:
+    def index_update_ops(self, old: SagaState | None, new: SagaState) -> tuple[Op, ...]:
         """Return the operations that update the index keys when state `new` replaces state `old`."""
         old_key, new_key = self._index_key(old), self._index_key(new)
         if old_key == new_key:
@@ -172,4 +175,4 @@ class SagaKeys:
     def _index_key(self, state: SagaState | None) -> bytes:
         if state is None or state.finished:
             return b""
-        return (self.open if state.open else self.stuck) + state.id.encode()
+        return (self.open_prefix if state.open else self.stuck_prefix) + state.id.encode()

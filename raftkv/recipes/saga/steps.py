@@ -1,4 +1,8 @@
-"""The types for defining a saga: `Step`, `StepAttempt`, and the exceptions that a step's functions may raise."""
+"""The types for defining a saga: `Step`, `StepAttempt`, and the exceptions that a step's functions may raise.
+
+A *saga* is a sequence of steps, run by one *worker* process at a time. Each step has an *action*, and may have a
+*compensation* that undoes the action.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ class StepRefused(Exception):
 
 
 class NeedsPerson(Exception):
-    """Raised by an action or compensation to make the saga *stuck*: it waits in `Saga.stuck` for an operator."""
+    """Raised by an action or compensation to make the saga *stuck*. `Saga.stuck()` then lists it for an operator."""
 
 
 class StepAttempt(Attempt):
@@ -43,7 +47,7 @@ class StepAttempt(Attempt):
         undoing = state.status == "compensating"
         super().__init__(str(uuid.uuid5(uuid.UUID(self.action_id), "undo")) if undoing else self.action_id, guard)
         self.saga_id = state.id
-        # Copy the values. A mutation would otherwise reach later attempts, but only on this worker.
+        # Copy the values. Otherwise, later attempts would see a mutation on this worker, but not on other workers.
         self.data: Any = copy.deepcopy(state.data)
         self.results: dict[str, Any] = copy.deepcopy(state.results)
 
