@@ -15,12 +15,14 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import functools
 import itertools
 import multiprocessing
 import statistics
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 import uvloop
@@ -30,7 +32,8 @@ from unary_callers import run_callers
 from raftkv import AsyncClient, Lease
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.session_pb2 import SESSION_METHOD_PUT, SessionRequests, SessionResponses
-from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.call import Call
+from raftkv.rpc.connection import dial
 from raftkv.rpc.limits import Limits
 
 CALLERS_PER_CONNECTION = 100
@@ -56,24 +59,26 @@ class Load:
         self.refusal_ms: list[float] = []  # the latency of each refusal
         self._payloads = itertools.cycle(PUTS)
 
-    async def unary(self, endpoint: str) -> None:
+    async def unary(self, endpoint: str, wait_for_start: Callable[[], Awaitable[None]]) -> None:
         def on_response(sent_at: float, is_refused: bool) -> None:
             if is_refused:
                 self.refusal_ms.append((time.monotonic() - sent_at) * 1000)
             else:
                 self.done += 1
 
-        await run_callers(endpoint, CALLERS_PER_CONNECTION, self._payloads, on_response)
+        await run_callers(endpoint, CALLERS_PER_CONNECTION, self._payloads, wait_for_start, on_response)
 
-    async def stream(self, endpoint: str) -> None:
+    async def stream(self, endpoint: str, wait_for_start: Callable[[], Awaitable[None]]) -> None:
         connection = await dial(endpoint, 10.0, PATIENT)
         try:
-            await self._stream_on(connection)
+            call = connection.open("/raftkv.v1.Session/Stream", ())
+            await connection.wait_for_settings()
+            await wait_for_start()
+            await self._put_on(call)
         finally:
             connection.abort("the round is over")
 
-    async def _stream_on(self, connection: Connection) -> None:
-        call = connection.open("/raftkv.v1.Session/Stream", ())
+    async def _put_on(self, call: Call) -> None:
         sent_at: dict[int, float] = {}  # by caller
 
         def send(*callers: int) -> None:
@@ -99,10 +104,21 @@ class Load:
             self.done += len(served)
             send(*served)
 
-    async def run(self, endpoint: str, way: str, callers: int, seconds: float) -> Outcome:
-        """Start all callers at once, warm up for a third of `seconds`, and measure for the remaining time."""
+    async def run(self, endpoint: str, way: str, callers: int, seconds: float, arrivals_per_s: float) -> Outcome:
+        """Connect, start the callers, warm up for a third of `seconds`, and measure for the remaining time."""
+        first_callers = range(0, callers, CALLERS_PER_CONNECTION)
+        all_connected = asyncio.Barrier(len(first_callers) + 1)
+
+        async def wait_for_start(first_caller: int) -> None:
+            await all_connected.wait()
+            await asyncio.sleep(first_caller / arrivals_per_s)
+
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(getattr(self, way)(endpoint)) for _ in range(callers // CALLERS_PER_CONNECTION)]
+            tasks = [
+                group.create_task(getattr(self, way)(endpoint, functools.partial(wait_for_start, first_caller)))
+                for first_caller in first_callers
+            ]
+            await all_connected.wait()
             await asyncio.sleep(seconds / 3)
             warm_up_refusal_ms = self.refusal_ms
             self.done, self.refusal_ms, began = 0, [], time.monotonic()
@@ -113,8 +129,8 @@ class Load:
         return Outcome(self.done / passed, len(self.refusal_ms) / passed, self.refusal_ms, warm_up_refusal_ms)
 
 
-def run_load(endpoint: str, way: str, callers: int, seconds: float) -> Outcome:
-    return uvloop.run(Load().run(endpoint, way, callers, seconds))
+def run_load(endpoint: str, way: str, callers: int, seconds: float, arrivals_per_s: float) -> Outcome:
+    return uvloop.run(Load().run(endpoint, way, callers, seconds, arrivals_per_s))
 
 
 async def report_stalls(report: Report) -> None:
@@ -139,6 +155,7 @@ async def main() -> int:
     parser.add_argument("--served", type=int, default=1000, help="--inflight-requests-max of the nodes")
     parser.add_argument("--callers", type=int, default=10_000, help="number of callers in the overload")
     parser.add_argument("--seconds", type=float, default=12.0, help="length of an overload round")
+    parser.add_argument("--arrivals", type=float, default=5000, help="new callers a second; inf starts all at once")
     parser.add_argument("--rounds", type=int, default=1, help="overload rounds of each way")
     parser.add_argument("--ways", nargs="+", choices=["stream", "unary"], default=["stream", "unary"])
     options = parser.parse_args()
@@ -163,14 +180,15 @@ async def main() -> int:
                     held.append(lease)
                 leases.callback(asyncio.create_task(sample_lease_margins(held, margins_s)).cancel)
                 leader, rates = cluster.endpoint(await cluster.wait_leader()), {}
+                load = functools.partial(run_load, leader, way, arrivals_per_s=options.arrivals)
                 for callers in (100, 300, 1000):
-                    rate, *_ = await loop.run_in_executor(pool, run_load, leader, way, callers, options.seconds / 8)
+                    rate, *_ = await loop.run_in_executor(pool, load, callers, options.seconds / 8)
                     report.line(f"{way}, {callers} callers: {rate:.0f} puts/s")
                     rates[callers] = rate
                 term = max(row.term or 0 for row in await cluster.status(timeout_s=10))
                 best_load, rounds = (max(rates, key=rates.__getitem__), options.seconds / 3), []
                 for callers, seconds in [best_load, *[(options.callers, options.seconds), best_load] * options.rounds]:
-                    rounds.append(await loop.run_in_executor(pool, run_load, leader, way, callers, seconds))
+                    rounds.append(await loop.run_in_executor(pool, load, callers, seconds))
                     report.line(f"{way}, {callers} callers: {rounds[-1].puts_per_s:.0f} puts/s")
                 kept = len(await client.range("leased/", prefix=True))
                 for reason in {lease.why_lost for lease in held} - {""}:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 
 from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, PingFrame, SettingsFrame, WindowUpdateFrame
 
@@ -31,11 +31,16 @@ HEADERS = {
 
 
 async def run_callers(
-    endpoint: str, callers: int, payloads: Iterator[bytes], on_response: Callable[[float, bool], None]
+    endpoint: str,
+    callers: int,
+    payloads: Iterator[bytes],
+    wait_for_start: Callable[[], Awaitable[None]],
+    on_response: Callable[[float, bool], None],
 ) -> None:
     """Run callers on one connection until cancelled. Each repeats its put, and obeys the retry delay of a refusal.
 
     Args:
+        wait_for_start: awaited once the node has accepted the connection. The callers start when it returns.
         on_response: called with the monotonic time at which the put was sent, and whether the put was refused.
     """
     reader, writer = await asyncio.open_connection(*endpoint.split(":"))
@@ -54,9 +59,10 @@ async def run_callers(
             writer.write(b"".join(frames))
 
     writer.write(PREFACE)
-    send_puts(callers)
-    buffer = bytearray()
     try:
+        buffer = bytearray(await reader.read(1 << 16))  # gRPC clients also wait for the node's settings
+        await wait_for_start()
+        send_puts(callers)
         while data := await reader.read(1 << 16):
             buffer += data
             served_count = 0

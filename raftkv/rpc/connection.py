@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import ssl
 import time
@@ -49,6 +50,7 @@ from raftkv.rpc.frames import (
     Window,
     frame_header,
 )
+from raftkv.rpc.header_codec import encode_block
 from raftkv.rpc.headers import (
     RESPONSE_HEADERS,
     HeadersTooLong,
@@ -122,6 +124,8 @@ class Connection(asyncio.Protocol):
 
         self.before_read: Callable[[], None] | None = None
         """Runs before each chunk of received data is handled."""
+        self.after_read: Callable[[], None] | None = None
+        """Runs after each chunk of frames is handled. Its output shares one write with the replies to the frames."""
         self.traffic = Traffic()
         self.on_round_trip: Callable[[float], None] | None = None
         """Called with the round-trip time of each ping, in seconds."""
@@ -213,6 +217,9 @@ class Connection(asyncio.Protocol):
                 reason = f"the peer violated the HTTP/2 protocol: {fault}"
             self._close_with_error(fault.error_code, reason)
             return
+        finally:
+            if self.after_read is not None:
+                self.after_read()
         if should_flush:
             self.flush()
 
@@ -360,19 +367,23 @@ class Connection(asyncio.Protocol):
 
     def send_status(self, call: Call, ended: CallStatus) -> None:
         """Finish the call with the status `ended`, which is sent after any buffered messages."""
-        trailers = [
-            ("grpc-status", str(ended.code.value[0])),
-            ("grpc-message", percent_encoded(ended.reason)),
-            *[(name, replace_unprintable(value)) for name, value in ended.trailers],
-        ]
         if call.unsent:
-            call.trailers_due = trailers
+            call.trailers_due = _status_trailers(ended)
             self._blocked_response_count += 1
             self._mark_ended(call, ended)
         else:
-            self._send_trailers(call, trailers)
+            self._send_trailers(call, _status_trailers(ended))
             self._end_call(call, ended)
         self._request_flush()
+
+    def send_rejection(self, call: Call, status: CallStatus) -> None:
+        """Like `send_status`, but cheaper if nothing was sent on the call and many calls share one `status` object."""
+        if frames := self._h2.fail_light_stream(call.stream_id, _trailers_only_block(status)):
+            self._sender.write(frames)
+            self._end_call(call, status)
+            self._request_flush()
+        else:
+            self.send_status(call, status)
 
     def _send_trailers(self, call: Call, trailers: Metadata) -> None:
         initial_headers = () if call.answered else RESPONSE_HEADERS
@@ -727,6 +738,20 @@ class Connection(asyncio.Protocol):
         self.retired.set()
         for call in list(self._calls.values()):
             self._end_call(call, self._close_status)
+
+
+def _status_trailers(status: CallStatus) -> Metadata:
+    return [
+        ("grpc-status", str(status.code.value[0])),
+        ("grpc-message", percent_encoded(status.reason)),
+        *[(name, replace_unprintable(value)) for name, value in status.trailers],
+    ]
+
+
+@functools.lru_cache(maxsize=8)
+def _trailers_only_block(status: CallStatus) -> bytes:
+    """Return the header block of a response that consists of a status alone. gRPC calls this "Trailers-Only"."""
+    return encode_block([*RESPONSE_HEADERS, *_status_trailers(status)])
 
 
 def _unprocessed_status(reason: str) -> CallStatus:

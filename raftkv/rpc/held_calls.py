@@ -22,7 +22,8 @@ from typing import Final
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.trailers import LIMIT_TRAILER
 
-CALLS_PER_ITERATION: Final = 160
+TASK_COST: Final = 2
+CALLS_PER_ITERATION: Final = 960
 """How many calls may start per iteration. The value must exceed what a node can serve in one iteration, so that
 excess calls reach the node's in-flight limit and are rejected."""
 RESERVE_PER_ITERATION: Final = 16
@@ -37,7 +38,7 @@ BYTES_MAX: Final = 1 << 20
 # `REJECTION_PENALTY` calls. The server then holds new calls longer, which is cheaper than rejecting them.
 REJECTIONS_PER_S: Final = 400  # the bucket's refill rate
 REJECTIONS_BURST: Final = 12_000  # the bucket's capacity
-REJECTION_PENALTY: Final = 32
+REJECTION_PENALTY: Final = 192
 
 
 class CallBudgets:
@@ -48,6 +49,10 @@ class CallBudgets:
         self.reserve = Budget(RESERVE_PER_ITERATION)
         """Only for connections without held calls, so that a quiet client does not queue behind busy clients."""
         self._rejections_paid_at = 0.0  # the monotonic time at which the bucket is full again
+
+    def count_task(self) -> None:
+        """Count a call that was not rejected on arrival, and so gets a task."""
+        self.shared.overdraw(TASK_COST)
 
     def count_rejection(self, trailers: Iterable[tuple[str, str]]) -> None:
         """Count a call that was rejected because of overload (an in-flight limit)."""

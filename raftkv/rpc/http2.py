@@ -161,6 +161,21 @@ class Http2(H2Connection):
             )
         )
 
+    def fail_light_stream(self, stream_id: int, block: bytes) -> bytes:
+        """Close a `LightStream`, and return the frames to send. The whole response is the short header block `block`.
+
+        If the stream is not a `LightStream` or its request is incomplete, return empty bytes and change nothing.
+        """
+        stream = self._any_streams.get(stream_id)
+        if not isinstance(stream, LightStream) or not stream.is_request_complete:
+            return b""
+        del self.streams[stream_id]
+        self._closed_streams[stream_id] = StreamClosedBy.SEND_END_STREAM
+        block, self.encoder.prefix = self.encoder.prefix + block, b""
+        # Frames that h2 queued earlier must go first.
+        earlier_frames = self.data_to_send() if self._data_to_send else b""
+        return earlier_frames + frame_header(len(block), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id) + block
+
     def _h2_stream(self, stream_id: int) -> H2Stream | None:
         """Return the stream with this id, if any. A `LightStream` is first replaced with a real stream."""
         stream = self._any_streams.get(stream_id)

@@ -12,6 +12,7 @@ import contextlib
 import errno
 import socket
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Final, Protocol
 
@@ -29,6 +30,9 @@ from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
 
 Handler = Callable[[Call], Awaitable[None]]
 """A coroutine function that serves one call. It returns on success, or raises `CallStatus` to fail the call."""
+OverloadCheck = Callable[[Call, int], CallStatus | None]
+"""Returns the status with which to reject a new call, or None if the call's handler should run. The second argument is
+the number of earlier calls with the same path that have passed the check but not reached their handler yet."""
 
 BACKLOG: Final = 1024
 """The listen backlog. It is large because all clients of a failed node reconnect to the other nodes at once."""
@@ -95,6 +99,7 @@ class Server:
         self._limits = limits
         self._call_budgets = CallBudgets()  # limits how many calls start per event-loop iteration
         self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection being set up
+        self._unstarted: Counter[str] = Counter()  # by path: the calls whose task has not run yet
         self._connections: set[ServedConnection] = set()
         self._all_closed = asyncio.Event()  # set when the last connection is closed
         self._sockets: list[socket.socket] = []  # bound to this server's addresses
@@ -107,6 +112,8 @@ class Server:
         """
         self.before_read: Callable[[], None] | None = None
         """Runs before a connection handles received data. Urgent work can use this to go ahead of clients."""
+        self.overload_checks: dict[str, OverloadCheck] = {}
+        """By path. The server runs the check before it creates a task for a call."""
         self.traffic = Traffic()
         """The byte counters for all HTTP/2 connections combined."""
         self.unknown_path_hint = ""
@@ -243,12 +250,19 @@ class Server:
                 pending.abort("this node is shutting down")
 
     def _create_http2_connection(self, is_excess: bool) -> Connection:
-        def serve_excess(call: Call) -> None:
-            self._serve_excess(connection, call)
+        new_calls: list[Call] = []
 
-        connection = Connection(
-            self._limits, on_call=serve_excess if is_excess else self.serve, on_lost=self._on_connection_lost
-        )
+        def serve_new_calls() -> None:
+            for call in new_calls:
+                if is_excess:
+                    self._serve_excess(connection, call)
+                else:
+                    self._serve_unless_overloaded(connection, call)
+            new_calls.clear()
+
+        # Calls are served after the whole chunk of data is handled. By then, a small request has usually arrived too.
+        connection = Connection(self._limits, on_call=new_calls.append, on_lost=self._on_connection_lost)
+        connection.after_read = serve_new_calls
         connection.traffic = self.traffic
         connection.limit_new_calls(self._call_budgets)
         return connection
@@ -285,6 +299,18 @@ class Server:
             call.close(CallStatus(grpc.StatusCode.UNAVAILABLE, self._excess_reason, _EXCESS_TRAILERS))
             connection.go_away()
 
+    def _serve_unless_overloaded(self, connection: Connection, call: Call) -> None:
+        """Serve a call, or reject it at once. This rejection is much cheaper than one by the handler's task."""
+        path = call.headers.get(":path", "")
+        check = self.overload_checks.get(path)
+        # Wait for the whole request. A grpcio client that is still sending would lose the status.
+        if check and call.remote_closed and call.ended is None and (status := check(call, self._unstarted[path])):
+            connection.send_rejection(call, status)
+            self._call_budgets.count_rejection(status.trailers)
+        else:
+            self._call_budgets.count_task()
+            self.serve(call)
+
     def _on_connection_lost(self, connection: ServedConnection) -> None:
         self._connections.discard(connection)
         if connection.fault:
@@ -299,7 +325,8 @@ class Server:
         if handler is None:
             call.close(CallStatus(grpc.StatusCode.UNIMPLEMENTED, f"there is no {path} here{self.unknown_path_hint}"))
             return
-        self._spawn(self._run(handler, call))
+        self._unstarted[path] += 1
+        self._spawn(self._run(handler, call, path))
 
     def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
@@ -307,7 +334,8 @@ class Server:
         task.add_done_callback(self._tasks.discard)
         return task
 
-    async def _run(self, handler: Handler, call: Call) -> None:
+    async def _run(self, handler: Handler, call: Call, path: str) -> None:
+        self._unstarted[path] -= 1
         try:
             await handler(call)
             call.close(OK)
@@ -321,7 +349,7 @@ class Server:
                 call.flush()
                 self._call_budgets.count_rejection(status.trailers)  # frequent rejections slow down new calls
         except Exception as fault:  # noqa: BLE001 - ends one call, not the process
-            LOG.exception("raftkv: %s failed", call.headers.get(":path"))
+            LOG.exception("raftkv: %s failed", path)
             call.close(internal_error(fault))
         finally:
             call.cancel()  # does nothing if the call has already ended

@@ -93,6 +93,15 @@ class Inflight:
         self.requests += 1
         self.bytes += size
 
+    def reject_if_full(self, arriving_count: int) -> tuple[str, float] | None:
+        """Decide on a unary call that has `arriving_count` requests ahead of it, which have not entered yet.
+
+        If the call exceeds the limit on requests, return the limit's name and the retry delay. Otherwise return None.
+        """
+        if self.requests + arriving_count < self.requests_max:
+            return None
+        return self._requests_limit_name, self._unary_retries.next_delay_s()
+
     def _rejection(self, limit_name: str, is_unary: bool) -> TooManyRequests:
         schedule = self._unary_retries if is_unary else self._retries
         return TooManyRequests(limit_name, schedule.next_delay_s())
@@ -126,6 +135,9 @@ class InflightShare(Inflight):
             self._parent.leave(size)
             raise self._rejection(self._requests_limit_name, is_unary)
         self.requests += 1
+
+    def reject_if_full(self, arriving_count: int) -> tuple[str, float] | None:
+        return self._parent.reject_if_full(arriving_count) or super().reject_if_full(arriving_count)
 
     def leave(self, size: int) -> None:
         self.requests -= 1

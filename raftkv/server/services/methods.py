@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -19,14 +20,16 @@ from dataclasses import dataclass, field
 
 import grpc
 
+from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
+from raftkv.rpc.server import OverloadCheck
 from raftkv.server.auth.access import Access, RequiredLogin, token_of
 from raftkv.server.errors import DeadlineExceeded, NoLeader
 from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
 from raftkv.server.limits import Inflight, unlimited
 from raftkv.server.measures import Histogram
 from raftkv.server.node_api import NodeApi
-from raftkv.server.services.admission import Admission, Rates
+from raftkv.server.services.admission import Admission, Rates, build_rejection
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.streams import Stream, Streams
 from raftkv.server.tracing import RequestTrace, current_trace
@@ -143,6 +146,27 @@ class MethodRegistry:
         handlers = {method.name: self._handler(service, method) for method in service.methods}
         for name in service.names:
             server.add_registered_method_handlers(name, handlers)
+        for method in service.methods:
+            if method.call is not None and method.limited:
+                check = self._overload_check(method, self.counts[f"{service.names[0]}/{method.name}"])
+                server.overload_checks.update({f"/{name}/{method.name}": check for name in service.names})
+
+    def _overload_check(self, method: ServiceMethod, counts: MethodCounts) -> OverloadCheck:
+        """Return a check that rejects calls beyond the in-flight limit as the handler would, but at less cost."""
+        inflight = self._inflight_of(method)
+
+        def check(call: Call, arriving_count: int) -> CallStatus | None:
+            if "traceparent" in call.headers:  # only the handler records a trace
+                return None
+            if (rejection := inflight.reject_if_full(arriving_count)) is None:
+                return None
+            answer, status = _rejection_status(*rejection)
+            counts.started += 1
+            counts.add_error(answer)
+            counts.durations.observe(0.0)
+            return status
+
+        return check
 
     def _handler(self, service: Service, method: ServiceMethod) -> grpc.RpcMethodHandler[bytes, bytes]:
         kind = "unary" if method.call else "bidi_stream" if method.bidi else "server_stream"
@@ -301,6 +325,13 @@ class MethodRegistry:
         if (trace := current_trace.get()) is not None:
             trace.finish(answer.name)
         await abort(context, answer)
+
+
+@functools.lru_cache(maxsize=8)
+def _rejection_status(limit: str, retry_after_s: float) -> tuple[ErrorStatus, CallStatus]:
+    """Return the status of a rejected call in two forms. Consecutive rejections share a delay, and so these objects."""
+    answer, _ = build_rejection(limit, retry_after_s)
+    return answer, CallStatus(answer.code, answer.text, answer.trailers)
 
 
 def _first_exception(fault: Exception) -> Exception:
