@@ -99,7 +99,7 @@ class Compacted(InvalidRequest):
 class QuotaExceeded(InvalidRequest):
     """The write would exceed the quota of a prefix. Delete keys there, or ask for a higher quota.
 
-    With `Retry(wait_for_quota=True)`, the client keeps retrying, and raises this error only when the call times out.
+    By default, the client waits as long as the node asks and tries once more. `Retry.wait_for_quota` changes that.
 
     Attributes:
         retry_after_s: how long to wait before trying again, or 0.0 if the server did not say.

@@ -38,10 +38,12 @@ def test_quotas_in_the_sdk(cluster):
     with Client(cluster.endpoints, timeout=30, namespace="n/", **ROOT) as client:
         client.put("q/a", "12345")
         assert client.quotas.set("q/", max_keys=1) == Quota(b"q/", 1, None, 1, 10)
-        for each in (client, client.with_options(retry=None)):
+        for retry, attempts in ((Retry(), 2), (Retry(wait_for_quota=False), 1), (None, 1)):
+            started_at = time.monotonic()
             with pytest.raises(QuotaExceeded) as raised:
-                each.put("q/b", "")
-            assert (raised.value.retry_after_s, raised.value.attempts) == (1.0, 1)
+                client.with_options(retry=retry).put("q/b", "")
+            assert (raised.value.retry_after_s, raised.value.attempts) == (1.0, attempts)
+            assert time.monotonic() - started_at >= attempts - 1, "the node's retry delay"
         assert [quota.prefix for quota in client.quotas.list()] == [b"q/"]
         assert client.with_options(namespace="other/").quotas.list() == ()
         assert (client.quotas.delete("q/"), client.quotas.delete("q/")) == (True, False)

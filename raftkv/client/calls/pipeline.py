@@ -611,7 +611,7 @@ class Pipeline:
         if fault.kind in _AUTH_FAULTS and call.perhaps_done:  # this rejection says nothing about earlier attempts
             self._give_up(endpoint, call, fault, outcome_known=False)
             return
-        if is_permanent(fault, call.retry):
+        if is_permanent(fault, call.retry, call.attempts):
             # STALE_SEQUENCE means that the cluster has discarded its record of this sequence number, so the outcome of
             # an earlier attempt is unknown.
             outcome_known = call.is_read or (fault.not_executed and fault.code != "STALE_SEQUENCE")

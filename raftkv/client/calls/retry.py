@@ -35,8 +35,14 @@ class Retry:
     """How much the upper bound grows with each wait."""
     attempts_max: int | None = None
     """The maximum number of attempts. None retries until the timeout expires."""
-    wait_for_quota: bool = False
-    """Whether the client retries a write that exceeds a quota, instead of raising `QuotaExceeded` immediately."""
+    wait_for_quota: bool | None = None
+    """How long a write that exceeds a quota waits for room before it raises `QuotaExceeded`.
+
+    None: if the first attempt exceeds the quota, wait as long as the node asks and try once more. Every attempt costs
+    the cluster a log entry, so this pause protects it from a caller that retries in a loop.
+    True: keep waiting and trying until the timeout expires.
+    False: raise immediately.
+    """
 
     def __post_init__(self) -> None:
         if not 0 < self.backoff_initial_s <= self.backoff_max_s:
@@ -95,7 +101,7 @@ def decide(
     """
     if mutation and not fault.not_executed:  # the write may have been executed
         return _OUTCOME_UNKNOWN
-    if policy is None or is_permanent(fault, policy):
+    if policy is None or is_permanent(fault, policy, attempts):
         return _RAISE
     if remaining_s is not None and remaining_s <= 0:
         return _TIME_IS_UP
@@ -111,10 +117,11 @@ def decide(
     return Decision(Action.AGAIN, delay_s)
 
 
-def is_permanent(fault: Fault, policy: Retry) -> bool:
-    """Return whether the error must be raised, even if the call has time and attempts left."""
-    is_waiting_for_quota = fault.kind is FaultKind.QUOTA and policy.wait_for_quota
-    return fault.kind.is_final and not is_waiting_for_quota
+def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
+    """Return whether the error must be raised even if the call has time left. `attempts` includes the failed one."""
+    if fault.kind is not FaultKind.QUOTA:
+        return fault.kind.is_final
+    return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
 
 
 def decide_login(earlier_rejections: int, remaining_s: float | None, uniform: Callable[[], float]) -> Decision:
