@@ -35,7 +35,7 @@ async def main() -> int:
         await until_calls(history, options.calls)
         stop.set()
         await work
-        await workers[0].finish()
+        await workers[0].read_all_then_write()
         await watch
     began = time.perf_counter()
     verdict = check(history)

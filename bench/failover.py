@@ -55,7 +55,7 @@ async def measure(kind: str, options: argparse.Namespace, times: int, report: Re
                     break
                 calm_since = time.monotonic()
                 await asyncio.sleep(options.settle_s)
-                calm_ms.append(load.gap(calm_since, time.monotonic()).length_ms)
+                calm_ms.append(load.longest_gap(calm_since, time.monotonic()).length_ms)
                 gap = await EVENTS[options.mode](cluster, load)
                 gaps.append(gap)
                 report.line(f"{kind} {number + 1:3d}: {gap.length_ms:8.1f} ms")
@@ -82,7 +82,7 @@ async def _wait_failover(cluster: AsyncLocalCluster, load: Load, since: float, o
     await cluster.wait_leader(other_than=old_leader, timeout_s=30)
     await load.wait_writes(30, timeout_s=30)
     await asyncio.sleep(AFTERMATH_S)
-    return load.gap(since, time.monotonic())
+    return load.longest_gap(since, time.monotonic())
 
 
 async def kill(cluster: AsyncLocalCluster, load: Load) -> Gap:
@@ -135,7 +135,7 @@ async def rejoin(cluster: AsyncLocalCluster, load: Load) -> Gap:
     since = time.monotonic()
     await cluster.restart(follower)
     await asyncio.sleep(AFTERMATH_S)
-    return load.gap(since, time.monotonic())
+    return load.longest_gap(since, time.monotonic())
 
 
 EVENTS: dict[str, Callable[[AsyncLocalCluster, Load], Awaitable[Gap]]] = {

@@ -70,7 +70,7 @@ class LoadWindows:
         until = time.monotonic()
         # A put belongs to the window in which it was sent: if the change stalls it, it may return only afterwards.
         latency_ms = summary([(done - sent) * 1000 for sent, done in self._load.writes if since <= sent < until])
-        gap = self._load.gap(since, until).length_ms
+        gap = self._load.longest_gap(since, until).length_ms
         window = Window(round(until - since, 2), latency_ms["p50"], latency_ms["p99"], latency_ms["max"], round(gap, 1))
         self.windows.setdefault(change, []).append(window)
         self._report.line(

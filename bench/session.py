@@ -167,7 +167,7 @@ async def stream(cluster: AsyncLocalCluster, leader: str) -> AsyncIterator[Put]:
     """The same stream without sessions. The difference shows what exactly-once costs."""
     async with AsyncClient(cluster.endpoints) as client:
         pool = client._context.pool
-        pipeline = pool.singletons["pipeline"] = Pipeline(pool)
+        pipeline = pool.shared_objects["pipeline"] = Pipeline(pool)
         pipeline._sessions = _NoSessions()
 
         async def put(key: bytes, value: bytes) -> int:

@@ -73,7 +73,7 @@ async def serve(directory: Path) -> None:
                 incoming = await receive(call, head, directory, view)
             assert incoming is not None, "the sender has closed the connection"
             worker = WorkerProcess()
-            print(await in_stoppable_thread(worker.end, incoming.finish, worker.build), flush=True)
+            print(await in_stoppable_thread(worker.cancel, incoming.finish, worker.build), flush=True)
         acknowledge(call, raft_pb2.SnapshotAck(offset=head.total_bytes, done=True))
         received.set()
 

@@ -44,10 +44,10 @@ class Gaps:
     def end_step(self, what: str, node: str) -> None:
         """A step has ended, which began with the last call of this method or `begin`."""
         until = time.monotonic()
-        gap = self._load.gap(self._since, until)
+        gap = self._load.longest_gap(self._since, until)
         self._gap_ms.setdefault(what, []).append(gap.length_ms)
         self._report.line(
-            f"{what:>18} {node}: {gap.length_ms:7.1f} ms, after {1000 * (gap.before - self._since):7.0f} ms"
+            f"{what:>18} {node}: {gap.length_ms:7.1f} ms, after {1000 * (gap.start - self._since):7.0f} ms"
         )
         self._since = until
 

@@ -19,6 +19,6 @@ def parse_seconds(text: str) -> float | None:
     return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in re.findall(f"({_NUMBER})({_UNIT})", text))
 
 
-def seconds_text(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration for display, such as "250 ms" or "1.5 s"."""
     return f"{round(seconds * 1000, 1):g} ms" if seconds < 1 else f"{round(seconds, 2):.10g} s"

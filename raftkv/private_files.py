@@ -8,19 +8,19 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
-OWNER_ONLY = 0o077
+OWNER_ONLY_UMASK = 0o077
 """A umask that gives no access to group and others."""
-GROUP_MAY_READ = 0o027
+GROUP_MAY_READ_UMASK = 0o027
 """A umask that gives the group read access, and others none."""
 
 
-def make_directory(path: Path) -> None:
-    """Create an owner-only directory. If the directory already exists, apply `restrict` to it."""
+def make_private_directory(path: Path) -> None:
+    """Create an owner-only directory. If the directory already exists, apply `restrict_permissions` to it."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    restrict(path, OWNER_ONLY)
+    restrict_permissions(path, OWNER_ONLY_UMASK)
 
 
-def restrict(path: Path, mask: int) -> None:
+def restrict_permissions(path: Path, mask: int) -> None:
     """Remove the permission bits in `mask` from `path`, but only if "others" have access to it (mode bits 0o007).
 
     If only the group has access, as with 0o750, the mode stays unchanged, because the owner probably chose it.
@@ -31,18 +31,18 @@ def restrict(path: Path, mask: int) -> None:
             path.chmod(mode & ~mask)
 
 
-def opener(path: str, flags: int) -> int:
-    """Open a new or existing file, and make it accessible only to its owner. Use as `open(..., opener=opener)`."""
+def owner_only_opener(path: str, flags: int) -> int:
+    """Open a new or existing file, and make it accessible only to its owner. Pass this as the `opener` of `open`."""
     descriptor = os.open(path, flags, 0o600)
     file_stat = os.fstat(descriptor)
-    if stat.S_ISREG(file_stat.st_mode) and file_stat.st_mode & OWNER_ONLY:  # the group or others have access
+    if stat.S_ISREG(file_stat.st_mode) and file_stat.st_mode & OWNER_ONLY_UMASK:  # the group or others have access
         with contextlib.suppress(PermissionError):
             os.fchmod(descriptor, 0o600)
     return descriptor
 
 
 @contextlib.contextmanager
-def umask(mask: int = OWNER_ONLY) -> Iterator[None]:
+def temporary_umask(mask: int = OWNER_ONLY_UMASK) -> Iterator[None]:
     """Temporarily set the umask. The umask is process-wide, so other threads must not create files meanwhile."""
     previous_mask = os.umask(mask)
     try:

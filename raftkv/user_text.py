@@ -35,7 +35,7 @@ def unquoted(text: str) -> str:
     return stripped
 
 
-def variable(name: str, environment: Mapping[str, str] | None = None) -> str:
+def read_env_variable(name: str, environment: Mapping[str, str] | None = None) -> str:
     """Return an environment variable's value without enclosing quotes, or "" if it is not set."""
     return unquoted((os.environ if environment is None else environment).get(name, ""))
 
@@ -52,7 +52,7 @@ def read_text(path: Path) -> str:
         OSError: the file cannot be read.
         ValueError: the file cannot be decoded. The message gives the line number and suggests a fix.
     """
-    return decoded(path.read_bytes())
+    return decode_text(path.read_bytes())
 
 
 def read_toml(path: Path) -> dict[str, Any]:
@@ -75,7 +75,7 @@ def read_toml(path: Path) -> dict[str, Any]:
         raise ValueError(f"it is not valid TOML: {error}{''.join(hints[:1])}") from None
 
 
-def decoded(data: bytes) -> str:
+def decode_text(data: bytes) -> str:
     """Decode UTF-8 or UTF-16 text, removing any byte-order mark and normalizing line endings.
 
     Raises:
@@ -102,5 +102,5 @@ def as_utf8(data: bytes) -> bytes:
         ValueError: `data` has a UTF-16 BOM but is not valid UTF-16.
     """
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return decoded(data).encode()
+        return decode_text(data).encode()
     return data.removeprefix(b"\xef\xbb\xbf")

@@ -1,6 +1,6 @@
 """Renders the report of a chaos run as one self-contained HTML file. Text that comes from users is escaped.
 
-A *gap* is an interval without an acknowledged write. It starts at the time `gap.before` and ends at `gap.after`.
+A *gap* is an interval without an acknowledged write. It starts at the time `gap.start` and ends at `gap.end`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from string import Template
 
 from raftkv import __version__
 from raftkv.chaos.report import ChaosReport, Episode
-from raftkv.durations import seconds_text
+from raftkv.durations import format_duration
 from raftkv.testing.checkers import CheckResult
 from raftkv.testing.checkers.result import SHOWN_MAX
 
@@ -28,7 +28,7 @@ def render(report: ChaosReport) -> str:
     return template.substitute(
         name=escape(scenario.name),
         description=escape(scenario.description),
-        facts=f"{len(report.roles)} nodes · {scenario.clients} clients · {seconds_text(scenario.duration_s)} · "
+        facts=f"{len(report.roles)} nodes · {scenario.clients} clients · {format_duration(scenario.duration_s)} · "
         f"seed {report.seed} · raftkv {__version__}",
         state="holds" if verdict.ok else "VIOLATED",
         verdict=escape(verdict.headline),
@@ -41,7 +41,7 @@ def render(report: ChaosReport) -> str:
         lanes="".join(f'<div class="name">{escape(name)}</div>{lane}' for name, lane in _Lanes(report).render()),
         throughput=_rows((group, report.summary(group)) for group in ("writes", "reads", "errors")),
         gaps=_rows(
-            (f"{gap.length_ms:,.0f} ms", f"at {gap.before:.2f} s: {report.faults_during(gap)}") for gap in report.gaps
+            (f"{gap.length_ms:,.0f} ms", f"at {gap.start:.2f} s: {report.faults_during(gap)}") for gap in report.gaps
         ),
         timeline=_rows((f"{time:.2f} s", text) for time, text in report.timeline),
     )
@@ -85,7 +85,7 @@ class _Lanes:
             yield node, _lane(bars)
         yield (
             "gaps",
-            _lane(self._bar(gap.before, gap.after, "gap", title=f"{gap.length_ms:,.0f} ms") for gap in report.gaps),
+            _lane(self._bar(gap.start, gap.end, "gap", title=f"{gap.length_ms:,.0f} ms") for gap in report.gaps),
         )
         violating_operations = [
             violation.operations for result in report.verdict.results for violation in result.violations

@@ -10,7 +10,7 @@ from typing import Any
 
 from raftkv.chaos.observer import ObservedRole
 from raftkv.chaos.scenario import Scenario
-from raftkv.durations import seconds_text
+from raftkv.durations import format_duration
 from raftkv.local.load import Gap, percentile
 from raftkv.testing.checkers import History, Operation, Verdict
 
@@ -72,14 +72,14 @@ class ChaosReport:
             counts = Counter(call.error or "cancelled" for call in calls)
             return ", ".join(f"{count:,} {name}" for name, count in counts.most_common())
         latencies_s = [call.end - call.start for call in calls]
-        median, p99 = (seconds_text(percentile(latencies_s, fraction)) for fraction in (0.5, 0.99))
+        median, p99 = (format_duration(percentile(latencies_s, fraction)) for fraction in (0.5, 0.99))
         return f"{self.rates(group, columns=1)[0]:,.0f} per second; half within {median}, 99 % within {p99}"
 
     @cached_property
     def gaps(self) -> list[Gap]:
         """The longest intervals without an acknowledged write, longest first.
 
-        `Gap.before` is an interval's start time, and `Gap.after` is its end time.
+        `Gap.start` is an interval's start time, and `Gap.end` is its end time.
         """
         duration_s = self.scenario.duration_s
         ack_times = sorted(call.end for call in self.calls["writes"] if call.end < duration_s)
@@ -91,7 +91,7 @@ class ChaosReport:
         active_episodes = [
             episode
             for episode in self.episodes
-            if episode.start - _START_TOLERANCE_S <= gap.after and gap.before <= episode.end
+            if episode.start - _START_TOLERANCE_S <= gap.end and gap.start <= episode.end
         ]
         return "; ".join(dict.fromkeys(episode.text for episode in active_episodes)) or "no fault"
 
@@ -103,6 +103,6 @@ class ChaosReport:
             "duration_s": self.scenario.duration_s,
             "calls": {group: len(calls) for group, calls in self.calls.items()},
             "faults": [dataclasses.asdict(episode) for episode in self.episodes],
-            "gaps": [{"start": gap.before, "end": gap.after} for gap in self.gaps],
+            "gaps": [{"start": gap.start, "end": gap.end} for gap in self.gaps],
             **self.verdict.as_dict(),
         }

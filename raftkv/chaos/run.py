@@ -6,7 +6,8 @@ Finally, the checkers examine the history of the clients' operations.
 A step describes one fault, which may repeat. A fault has a kind and a target. Some kinds also take an *amount*, such as
 the length of a delay.
 
-`PROCESS_FAULTS` describes the kinds that halt a process, such as "kill" and "pause". `KINDS` describes the other kinds.
+`PROCESS_FAULTS` describes the kinds that halt a process, such as "kill" and "pause".
+`INJECTED_FAULTS` describes the other kinds.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ from raftkv.chaos import drivers
 from raftkv.chaos.errors import ChaosError
 from raftkv.chaos.observer import POLL_S, ObservedRole, Observer
 from raftkv.chaos.report import ChaosReport, Episode
-from raftkv.chaos.scenario import CLIENTS, PROCESS_FAULTS, Scenario, ScenarioStep
+from raftkv.chaos.scenario import CLIENTS_TARGET, PROCESS_FAULTS, Scenario, ScenarioStep
 from raftkv.chaos.workload import CALL_TIMEOUT_S, Worker
 from raftkv.client import AsyncClient, RaftkvError
-from raftkv.local.faults.kinds import KINDS
+from raftkv.local.faults.kinds import INJECTED_FAULTS
 from raftkv.local.faults.proxy import Proxy
 from raftkv.testing.checkers import CheckResult, History, Verdict, Violation, check
 
@@ -43,7 +44,7 @@ class ClusterAccess:
     """How a run reaches its cluster.
 
     `async with driver(kind, target, amount)` injects a fault into nodes or their links, and heals it on exit. Without a
-    driver, faults can target only the clients' connections (`CLIENTS`).
+    driver, faults can target only the clients' connections (`CLIENTS_TARGET`).
     """
 
     endpoints: Sequence[str]
@@ -142,9 +143,9 @@ class Run:
 
     async def _check_steps(self) -> None:
         for step in self._scenario.steps:
-            if step.target != CLIENTS and self._cluster.driver is None:
+            if step.target != CLIENTS_TARGET and self._cluster.driver is None:
                 raise ChaosError(
-                    f"{self._scenario.name} injects `{step.do}` faults into nodes; pass a --hook program to do that, "
+                    f"{self._scenario.name} injects `{step.kind}` faults into nodes; pass a --hook program to do that, "
                     "or run bad-connections or calm, which need no hook"
                 )
             await self._draw_fault(step, repetition=0, rng=random.Random(0))  # raises if the step is invalid
@@ -154,15 +155,19 @@ class Run:
 
         The insertion is slow, and would otherwise delay the first real network fault.
         """
-        kinds = [KINDS[step.do] for step in self._scenario.steps if step.do in KINDS and step.target != CLIENTS]
+        kinds = [
+            INJECTED_FAULTS[step.kind]
+            for step in self._scenario.steps
+            if step.kind in INJECTED_FAULTS and step.target != CLIENTS_TARGET
+        ]
         if self._cluster.is_local and self._cluster.driver and any(kind.is_network for kind in kinds):
             async with self._cluster.driver("drop", "all", "0"):  # drop traffic with probability 0
                 pass
 
     async def _connect_workers(self) -> list[Worker]:
         endpoints = self._cluster.endpoints
-        if any(step.target == CLIENTS for step in self._scenario.steps):
-            self._proxies = await self._exit_stack.enter_async_context(Proxy.before(endpoints))  # one per endpoint
+        if any(step.target == CLIENTS_TARGET for step in self._scenario.steps):
+            self._proxies = await self._exit_stack.enter_async_context(Proxy.in_front_of(endpoints))  # one per endpoint
             endpoints = [proxy.address for proxy in self._proxies]
         workers = []
         for number in range(self._scenario.clients):
@@ -178,7 +183,7 @@ class Run:
         client_driver = drivers.proxy_driver(self._proxies)
         step_tasks = []
         for number, step in enumerate(self._scenario.steps):
-            driver = client_driver if step.target == CLIENTS else self._cluster.driver
+            driver = client_driver if step.target == CLIENTS_TARGET else self._cluster.driver
             assert driver is not None, "_check_steps should have rejected a step that needs a missing driver"
             step_tasks.append(self._spawn(self._play_step(step, driver, random.Random(f"{self._seed} {number}"))))
 
@@ -219,17 +224,17 @@ class Run:
                 return
         target, amount, text = await self._draw_fault(step, repetition, rng)
         requested_at = self._now()
-        async with driver(step.do, target, amount):
+        async with driver(step.kind, target, amount):
             started_at = self._log_event(text)
             await self._wait_until(started_at + rng.uniform(*step.lasts_s))
-        process_fault = PROCESS_FAULTS.get(step.do)
+        process_fault = PROCESS_FAULTS.get(step.kind)
         ended_at = self._log_event(
-            f"{process_fault.end_text} {target}" if process_fault else f"healed {step.do} {target}"
+            f"{process_fault.end_text} {target}" if process_fault else f"healed {step.kind} {target}"
         )
         # A leader that gets a "stop" fault transfers leadership before it exits. The transfer counts as part of the
         # fault, so this episode starts when the stop was requested.
         self._episodes.append(
-            Episode(requested_at if step.do == "stop" else started_at, ended_at, step.do, target, text)
+            Episode(requested_at if step.kind == "stop" else started_at, ended_at, step.kind, target, text)
         )
         if process_fault is None or process_fault.undo_operation != "restart":
             return
@@ -241,12 +246,12 @@ class Run:
     async def _draw_fault(self, step: ScenarioStep, repetition: int, rng: random.Random) -> tuple[str, str | None, str]:
         """Return the target, the amount and the timeline text for one repetition of a step."""
         amount = step.draw_amount(rng)
-        if step.target == CLIENTS:
-            return CLIENTS, amount, (await drivers.make_client_fault(step.do, amount)).text
+        if step.target == CLIENTS_TARGET:
+            return CLIENTS_TARGET, amount, (await drivers.make_client_fault(step.kind, amount)).text
         target = step.draw_target(self._node_names, self._observer.leader or self._node_names[0], repetition, rng)
-        if step.do in PROCESS_FAULTS:
-            return target, None, f"{PROCESS_FAULTS[step.do].start_text} {target}"
-        return target, amount, (await drivers.make_node_fault(self._node_names, step.do, target, amount)).text
+        if step.kind in PROCESS_FAULTS:
+            return target, None, f"{PROCESS_FAULTS[step.kind].start_text} {target}"
+        return target, amount, (await drivers.make_node_fault(self._node_names, step.kind, target, amount)).text
 
     # ---- recovery and cleanup ----
 
@@ -266,7 +271,7 @@ class Run:
                 while True:
                     try:
                         timeout_message = "the cluster is not serving reads and writes"
-                        revision = await final_worker.finish()
+                        revision = await final_worker.read_all_then_write()
                         break
                     except RaftkvError:
                         await asyncio.sleep(POLL_S)

@@ -1,6 +1,7 @@
 """Reads a scenario: a TOML file that schedules faults. docs/chaos.md has the format.
 
-`PROCESS_FAULTS` describes the faults that affect a node's process, and `KINDS` describes all others. Some faults take
+`PROCESS_FAULTS` describes the faults that affect a node's process, and `INJECTED_FAULTS` describes all others.
+Some faults take
 an *amount*, such as the length of a delay. A *unit* parses and validates one type of value. The units used here are
 `TIME`, `OFFSET` (a shift of the wall clock) and `PROBABILITY`.
 """
@@ -17,16 +18,16 @@ from typing import Any, NamedTuple
 from raftkv.chaos.errors import ChaosError
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.local.errors import LocalClusterError
-from raftkv.local.faults.kinds import KINDS, OFFSET, PROBABILITY, TIME, read_amount
+from raftkv.local.faults.kinds import INJECTED_FAULTS, OFFSET, PROBABILITY, TIME, parse_amount
 from raftkv.user_text import read_toml
 
 BUILT_IN_DIRECTORY = Path(__file__).with_name("scenarios")
-CLIENTS = "clients"
+CLIENTS_TARGET = "clients"
 """A fault with this target affects the connections between the clients and the cluster."""
 CLIENTS_MAX = 200
-SCENARIO_DURATION = dataclasses.replace(TIME, least=0.01, most=3600, expected="a time from 10ms to 1h")
+SCENARIO_DURATION = dataclasses.replace(TIME, minimum=0.01, maximum=3600, expected="a time from 10ms to 1h")
 """Parses and validates the durations in a scenario."""
-_START_TIME = dataclasses.replace(SCENARIO_DURATION, least=0, expected="a time up to 1h")
+_START_TIME = dataclasses.replace(SCENARIO_DURATION, minimum=0, expected="a time up to 1h")
 
 
 class ProcessFault(NamedTuple):
@@ -52,7 +53,7 @@ class ScenarioStep:
     `amount` and `lasts_s` are (minimum, maximum) ranges. Each repetition draws a random value from both.
     """
 
-    do: str  # the kind of fault, such as "kill"; its key in the file is "do"
+    kind: str  # the kind of fault, such as "kill"; its key in the file is "do"
     target: str  # nodes ("n1,n2"), the traffic between groups ("n1,n2/n3"), or the traffic in one direction ("n1:n2")
     amount: tuple[float, float] | None
     is_offset: bool  # for a clock fault: whether `amount` shifts the clock rather than changing its speed
@@ -88,7 +89,7 @@ class ScenarioStep:
         def replace(match: re.Match[str]) -> str:
             if not (nodes := nodes_by_word.get(match[0].strip())):
                 valid_words = ", ".join(word for word in nodes_by_word if nodes_by_word[word])
-                raise ChaosError(f"{self.do}: the target {match[0]!r} is not one of {valid_words}")
+                raise ChaosError(f"{self.kind}: the target {match[0]!r} is not one of {valid_words}")
             return ",".join(sorted(nodes))
 
         return re.sub("[^,/:]+", replace, self.target)
@@ -124,7 +125,7 @@ def load(name: str) -> Scenario:
             _parse_count(content, "nodes", default=5, maximum=MEMBERS_MAX),
             _parse_count(content, "clients", default=10, maximum=CLIENTS_MAX),
         )
-        duration_s = SCENARIO_DURATION.read("duration", content.get("duration", 30))
+        duration_s = SCENARIO_DURATION.parse_checked("duration", content.get("duration", 30))
         tables = content.get("fault", [])
         if not isinstance(tables, list) or not all(isinstance(table, dict) for table in tables):
             raise ValueError("fault: each fault must be a table that begins with [[fault]]")
@@ -140,17 +141,19 @@ def load(name: str) -> Scenario:
 def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
     _check_keys(table, ("do", "target", "amount", "first", "every", "lasts", "probability"))
     kind, target = str(table.get("do", "")), table.get("target")
-    if kind not in PROCESS_FAULTS and kind not in KINDS:
-        raise ValueError(f"do: {kind!r} is not one of {', '.join([*PROCESS_FAULTS, *KINDS])}")
+    if kind not in PROCESS_FAULTS and kind not in INJECTED_FAULTS:
+        raise ValueError(f"do: {kind!r} is not one of {', '.join([*PROCESS_FAULTS, *INJECTED_FAULTS])}")
     if not isinstance(target, str) or not target:
         raise ValueError('target: must be a string such as "leader"')
-    if not (kind in KINDS and KINDS[kind].is_network) and (target == CLIENTS or re.search("[/:]", target)):
+    if not (kind in INJECTED_FAULTS and INJECTED_FAULTS[kind].is_network) and (
+        target == CLIENTS_TARGET or re.search("[/:]", target)
+    ):
         raise ValueError(f"target: {target!r} is only valid for network faults; {kind} must target nodes")
     amount, unit = None, None
-    if kind in KINDS:
+    if kind in INJECTED_FAULTS:
         # The unit is None if the fault takes no amount.
         (low, unit), (high, high_unit) = (
-            read_amount(kind, bound) for bound in _parse_range("amount", table.get("amount"))
+            parse_amount(kind, bound) for bound in _parse_range("amount", table.get("amount"))
         )
         if unit is not high_unit:
             raise ValueError("amount: a range must have two rates or two offsets")
@@ -158,17 +161,17 @@ def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
     elif "amount" in table:
         raise ValueError(f"{kind} takes no amount")
     shortest_s, longest_s = (
-        SCENARIO_DURATION.read("lasts", bound) for bound in _parse_range("lasts", table.get("lasts", 2))
+        SCENARIO_DURATION.parse_checked("lasts", bound) for bound in _parse_range("lasts", table.get("lasts", 2))
     )
     return ScenarioStep(
         kind,
         target,
         amount,
         is_offset=unit is OFFSET,
-        first_s=_START_TIME.read("first", table.get("first", 2)),
-        every_s=SCENARIO_DURATION.read("every", table["every"]) if "every" in table else None,
+        first_s=_START_TIME.parse_checked("first", table.get("first", 2)),
+        every_s=SCENARIO_DURATION.parse_checked("every", table["every"]) if "every" in table else None,
         lasts_s=(shortest_s, longest_s),
-        probability=PROBABILITY.read("probability", table.get("probability", 1)),
+        probability=PROBABILITY.parse_checked("probability", table.get("probability", 1)),
     )
 
 

@@ -69,7 +69,7 @@ class Worker:
                 if event.key == LAST_KEY.encode():
                     return
 
-    async def finish(self) -> int:
+    async def read_all_then_write(self) -> int:
         """Read all keys to detect lost writes. Then put `LAST_KEY`, and return its revision."""
         for key in {operation.key for operation in self._history if operation.kind == "put" and not operation.lease}:
             await self._get(key)

@@ -1,7 +1,7 @@
 """The commands `auth`, `user` and `role`, with etcdctl's options and output.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
+The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from raftkv.cli.answers import print_response
 from raftkv.cli.calls import call_cluster
 from raftkv.cli.options import Settings, SuggestingGroup, client_command
 from raftkv.cli.passwords import hide_password, hide_password_in_name, read_new_password
-from raftkv.cli.ranges import range_of
+from raftkv.cli.ranges import parse_key_range
 from raftkv.client import methods
 from raftkv.client.auth import PERMISSION_TYPES, Access  # `Access` is "read", "write" or "readwrite"
-from raftkv.client.connections.credentials import check_text, split_user
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.credentials import check_nonempty_text, split_user
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest
 from raftkv.client.keys import FROM_KEY, prefix_end
 
@@ -31,7 +31,7 @@ ROOT = "root"  # the name of both the superuser and the role that grants all per
 def _validate_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Reject a user or role name that is empty or is not valid UTF-8. This is a click callback."""
     if not ctx.resilient_parsing:
-        check_text(param.human_readable_name, value)
+        check_nonempty_text(param.human_readable_name, value)
     return value
 
 
@@ -57,7 +57,7 @@ def enable(settings: Settings) -> None:
     """Require clients to authenticate. The user root must exist; it is granted the role root."""
     request = auth_pb2.AuthEnableRequest()
     try:
-        response = call_cluster(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
+        response = call_cluster(settings, methods.AUTH_ENABLE, request, RoutingPurpose.WRITE)
     except InvalidRequest as error:
         if error.code == "ROOT_USER_MISSING":
             raise click.ClickException(f"{error.message}; add it with `raftkv user add root`") from None
@@ -65,11 +65,14 @@ def enable(settings: Settings) -> None:
             raise
         # The user "root" lacks the role "root". Create the role if necessary, grant it, and retry.
         if ROOT not in call_cluster(settings, methods.ROLE_LIST, auth_pb2.AuthRoleListRequest()).roles:
-            call_cluster(settings, methods.ROLE_ADD, auth_pb2.AuthRoleAddRequest(name=ROOT), Purpose.WRITE)
+            call_cluster(settings, methods.ROLE_ADD, auth_pb2.AuthRoleAddRequest(name=ROOT), RoutingPurpose.WRITE)
         call_cluster(
-            settings, methods.USER_GRANT_ROLE, auth_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT), Purpose.WRITE
+            settings,
+            methods.USER_GRANT_ROLE,
+            auth_pb2.AuthUserGrantRoleRequest(user=ROOT, role=ROOT),
+            RoutingPurpose.WRITE,
         )
-        response = call_cluster(settings, methods.AUTH_ENABLE, request, Purpose.WRITE)
+        response = call_cluster(settings, methods.AUTH_ENABLE, request, RoutingPurpose.WRITE)
     print_response(settings, response, ["Authentication Enabled"])
 
 
@@ -113,11 +116,11 @@ def user_add(
         raise click.UsageError("--no-password and --new-user-password are mutually exclusive; choose one")
     # USER may have the form NAME:PASSWORD. It is split only if no option has supplied the password.
     name, password = split_user(user_name, "" if no_password else new_user_password)
-    check_text("USER", name)  # raises if the text is empty or is not valid UTF-8
+    check_nonempty_text("USER", name)  # raises if the text is empty or is not valid UTF-8
     if password is None:
         password = read_new_password(name, interactive=interactive)
     if not no_password:
-        check_text("password", password)
+        check_nonempty_text("password", password)
     options = auth_pb2.UserAddOptions(no_password=no_password)
     request = auth_pb2.AuthUserAddRequest(name=name, password=password, options=options)
     _write_and_confirm(settings, methods.USER_ADD, request, f"User {name} created")
@@ -275,7 +278,7 @@ def revoke_permission(
 
 def _permission_range(key: str, range_end: str | None, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Return the `key` and `range_end` fields of a permission."""
-    start, end = range_of(key, range_end, prefix=prefix, from_key=from_key)
+    start, end = parse_key_range(key, range_end, prefix=prefix, from_key=from_key)
     if not start and not end:
         raise click.BadParameter("must not be empty", param_hint="KEY")
     # FROM_KEY is b"\0". As a start, it is the lowest possible key. As an end, it means "no upper bound".
@@ -286,7 +289,7 @@ def _permission_range(key: str, range_end: str | None, prefix: bool, from_key: b
 
 
 def _write_and_confirm(settings: Settings, method: methods.Method[Any, Any], request: Any, confirmation: str) -> None:
-    print_response(settings, call_cluster(settings, method, request, Purpose.WRITE), [confirmation])
+    print_response(settings, call_cluster(settings, method, request, RoutingPurpose.WRITE), [confirmation])
 
 
 def _show_role(settings: Settings, name: str) -> None:

@@ -23,12 +23,12 @@ from raftkv._pb import auth_pb2
 from raftkv.cli.options import Settings
 from raftkv.client import AsyncClient
 from raftkv.client.calls.authenticate import NO_TOKEN_NEEDED
-from raftkv.client.calls.faults import error_of, fault_from_status
+from raftkv.client.calls.faults import error_from_fault, fault_from_status
 from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.credentials import Credentials
 from raftkv.client.connections.endpoint import CHANNEL_OPTIONS
 from raftkv.client.connections.login import TOKEN_HEADER, TokenMetadata
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import AuthError, InvalidRequest, Overloaded, RaftkvError
 from raftkv.client.methods import AUTHENTICATE, STATUS, Method, RequestT, ResponseT
 
@@ -47,7 +47,10 @@ def create_client(settings: Settings) -> AsyncClient:
 
 
 def call_cluster(
-    settings: Settings, method: Method[RequestT, ResponseT], request: RequestT, purpose: Purpose = Purpose.READ
+    settings: Settings,
+    method: Method[RequestT, ResponseT],
+    request: RequestT,
+    purpose: RoutingPurpose = RoutingPurpose.READ,
 ) -> ResponseT:
     """Make one call to the cluster and return the response. SDK errors propagate to the caller.
 
@@ -150,7 +153,7 @@ def _call_with_metadata(
 def to_sdk_error(error: grpc.RpcError, endpoint: str) -> RaftkvError:
     """Convert a gRPC error into the corresponding SDK exception."""
     failed_call: Any = error  # at run time the error is also a grpc.Call, but its static type lacks `code` and so on
-    return error_of(
+    return error_from_fault(
         fault_from_status(failed_call.code(), failed_call.details() or "", failed_call.trailing_metadata()),
         endpoint=endpoint,
         attempts=1,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from raftkv.cli.progress import CLEAR_LINE, on_terminal, progress
+from raftkv.cli.progress import CLEAR_LINE, progress, stderr_is_terminal
 from raftkv.local.control import fetch_status
 from raftkv.local.status import NodeRow
 
@@ -20,12 +20,12 @@ LEADER_TIMEOUT_S = 10.0
 HINT_AFTER_S = 10.0
 
 
-def show_until_done(directory: Path, names: Sequence[str]) -> None:
+def show_catch_up_progress(directory: Path, names: Sequence[str]) -> None:
     """Show a progress bar until the named nodes have applied every entry that has been committed so far.
 
     `directory` is the local cluster's directory. Return immediately if stderr is not a terminal.
     """
-    if not on_terminal():
+    if not stderr_is_terminal():
         return
     started_at = time.monotonic()
     target_index: int | None = None  # the leader's commit index at the beginning

@@ -24,10 +24,10 @@ from raftkv.chaos import scenario as scenarios
 from raftkv.chaos.errors import ChaosError
 from raftkv.cli import output
 from raftkv.cli.errors import print_error
-from raftkv.cli.options import ClientGroup, Duration, Settings, client_command, output_from, output_option
+from raftkv.cli.options import ClientGroup, Duration, Settings, client_command, output_option, resolve_output_format
 from raftkv.cli.signals import run_until_signal
 from raftkv.cluster_size import MEMBERS_MAX
-from raftkv.durations import seconds_text
+from raftkv.durations import format_duration
 from raftkv.local.errors import ClusterNotRunning, LocalClusterError
 
 if TYPE_CHECKING:
@@ -136,7 +136,9 @@ def run(
                 cluster = _running_cluster(settings, directory.expanduser().absolute())
             else:
                 cluster, logs = await exit_stack.enter_async_context(_new_cluster(scenario.nodes, command))
-            summary = f"{len(cluster.endpoints)} nodes, {scenario.clients} clients, {seconds_text(scenario.duration_s)}"
+            summary = (
+                f"{len(cluster.endpoints)} nodes, {scenario.clients} clients, {format_duration(scenario.duration_s)}"
+            )
             click.echo(f"{summary}, seed {seed}\n", err=is_json)
             report = await Run(scenario, cluster, seed, mistakes, print_event).play()
             output.print_json(report.as_dict()) if is_json else _show(report)
@@ -147,7 +149,7 @@ def run(
         scenario = dataclasses.replace(
             scenarios.load(name), **{key: value for key, value in overrides.items() if value}
         )
-        scenarios.SCENARIO_DURATION.read("--duration", scenario.duration_s)  # raises if the duration is out of range
+        scenarios.SCENARIO_DURATION.parse_checked("--duration", scenario.duration_s)
         report_file = report_file or Path(f"chaos-{scenario.name}.html")
         for option, file in (("--report", report_file), ("--history", history_file)):
             if file is not None and not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
@@ -177,7 +179,9 @@ def check_files(files: Sequence[Path], **options: str | None) -> int:
         print_error(str(error))
         return _EXIT_NO_VERDICT
     verdict = check(history)
-    output.print_json(verdict.as_dict()) if output_from(options["output"]) == "json" else _show_verdict(verdict)
+    output.print_json(verdict.as_dict()) if resolve_output_format(options["output"]) == "json" else _show_verdict(
+        verdict
+    )
     return 0 if verdict.ok else 1
 
 
@@ -190,12 +194,14 @@ async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[tupl
     from raftkv.chaos.drivers import supervisor_driver
     from raftkv.chaos.run import ClusterAccess
     from raftkv.client import AsyncClient
-    from raftkv.local.control import operate
+    from raftkv.local.control import execute_operation
     from raftkv.local.supervisor import NODE_COMMAND, AsyncLocalCluster
 
     async with AsyncLocalCluster(nodes, command=command or NODE_COMMAND) as cluster:
         # This process is the supervisor, so it executes the driver's requests directly.
-        driver = supervisor_driver(lambda operation, **arguments: operate(cluster, {"op": operation, **arguments}))
+        driver = supervisor_driver(
+            lambda operation, **arguments: execute_operation(cluster, {"op": operation, **arguments})
+        )
         logs = {name: cluster.log(name) for name in cluster.names}
         yield ClusterAccess(cluster.endpoints, AsyncClient, driver, is_local=True), logs
 
@@ -203,20 +209,22 @@ async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[tupl
 def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
     from raftkv.chaos.drivers import supervisor_driver
     from raftkv.cli.tls import TLSSettings
-    from raftkv.local.control import ask
+    from raftkv.local.control import ask_cluster
     from raftkv.local.layout import read_state_file
 
     layout, _ = read_state_file(directory)
     if layout is None:
         raise ClusterNotRunning(directory)
     # Ask the supervisor for its active faults. This fails early if it is not running or does not support faults.
-    ask(directory, "faults")
+    ask_cluster(directory, "faults")
     tls = layout.client_tls()
     endpoints = tuple(map(layout.client, layout.nodes))  # each node's client address
     settings = dataclasses.replace(
         settings, endpoints=endpoints, tls_settings=TLSSettings(tls, environment={}) if tls else None
     )
-    driver = supervisor_driver(lambda operation, **arguments: asyncio.to_thread(ask, directory, operation, **arguments))
+    driver = supervisor_driver(
+        lambda operation, **arguments: asyncio.to_thread(ask_cluster, directory, operation, **arguments)
+    )
     return dataclasses.replace(_remote_cluster(settings, hook=()), driver=driver, is_local=True)
 
 
@@ -251,14 +259,14 @@ def _show(report: ChaosReport) -> None:
         rates = report.rates(group, _CHART_WIDTH)
         bars = "".join(_BARS[math.ceil(rate / (max(rates) or 1) * (len(_BARS) - 1))] for rate in rates)
         click.echo(f"{group:<7} {output.style(bars, fg=colour)}")
-    click.echo(f"        0 s{seconds_text(report.scenario.duration_s):>{_CHART_WIDTH - 3}}\n")
+    click.echo(f"        0 s{format_duration(report.scenario.duration_s):>{_CHART_WIDTH - 3}}\n")
     for group in colours:
         click.echo(f"{group:<7} {report.summary(group)}")
     if report.calls["errors"]:
         click.echo("        (half of the clients are pinned to a single node)")
     click.echo("\nlongest gaps without a write")
-    for gap in report.gaps:  # `gap.before` is the start of the gap
-        click.echo(f"{gap.length_ms:6,.0f} ms  at {gap.before:5.2f} s  {report.faults_during(gap)}")
+    for gap in report.gaps:
+        click.echo(f"{gap.length_ms:6,.0f} ms  at {gap.start:5.2f} s  {report.faults_during(gap)}")
     click.echo()
     _show_verdict(report.verdict)
 

@@ -24,7 +24,7 @@ from typing import Self
 
 import click
 
-POLL_S = 0.02  # how often `Child.end` checks whether the process group still exists
+POLL_S = 0.02  # how often `Child.terminate` checks whether the process group still exists
 # Conventional exit codes, as used by shells and timeout(1).
 NOT_FOUND = 127
 NOT_EXECUTABLE = 126
@@ -104,7 +104,7 @@ class Child:
         code = await self._process.wait()
         return 128 - code if code < 0 else code
 
-    async def end(self, grace_s: float) -> None:
+    async def terminate(self, grace_s: float) -> None:
         """Send SIGTERM to the child or its group. Send SIGKILL to any process still running after `grace_s`."""
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # a stopped process handles SIGTERM only when it continues

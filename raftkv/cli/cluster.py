@@ -1,7 +1,7 @@
 """`raftkv cluster`: run a cluster of node processes on this machine, and control it from any terminal.
 
 `cluster up` runs the supervisor, the parent process of all nodes. Most other commands send a request to the
-supervisor's control socket with `raftkv.local.control.ask`.
+supervisor's control socket with `raftkv.local.control.ask_cluster`.
 
 The *state file* in --dir stores the `Layout` (the nodes' names and addresses) and the supervisor's pid and socket.
 """
@@ -27,7 +27,7 @@ from raftkv.cli import completers, output
 from raftkv.cli.options import FORMATS, Duration
 from raftkv.cli.signals import run_until_signal
 from raftkv.cluster_size import MEMBERS_MAX
-from raftkv.local.faults.kinds import KINDS
+from raftkv.local.faults.kinds import INJECTED_FAULTS
 
 if TYPE_CHECKING:
     from raftkv.local.layout import Layout, Topology
@@ -243,7 +243,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
         raise click.ClickException(error)
     layout, _ = layouts.read_state_file(directory)
     assert layout is not None
-    for line in table_lines(fetch_status(directory)):
+    for line in status_table_lines(fetch_status(directory)):
         click.echo(line)
     click.echo()
     down_command = layouts.command_text("down", directory)
@@ -278,7 +278,7 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
     if watch and output_format == "simple":
         live_text = LiveText()
         while True:
-            live_text.show(table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
+            live_text.show(status_table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
             time.sleep(REFRESH_S)
     rows = fetch_status(directory)
     match output_format:
@@ -287,7 +287,7 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
         case "table":
             output.print_table(COLUMN_NAMES, [[click.unstyle(cell) for cell in _cells(row)] for row in rows])
         case _:
-            for line in table_lines(rows) + _fault_lines(_fetch_faults(directory)):
+            for line in status_table_lines(rows) + _fault_lines(_fetch_faults(directory)):
                 click.echo(line)
 
 
@@ -311,7 +311,7 @@ def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool)
     if node not in layout.names:
         raise UnknownNode(node, layout.names)
     for line in _tail(layout.log(node), lines, follow):
-        click.echo(line if raw else readable(line))
+        click.echo(line if raw else format_log_line(line))
 
 
 def _tail(path: Path, count: int, follow: bool) -> Iterator[str]:
@@ -333,7 +333,7 @@ def _tail(path: Path, count: int, follow: bool) -> Iterator[str]:
         return
 
 
-def readable(line: str) -> str:
+def format_log_line(line: str) -> str:
     """Format a JSON log line as "time level event fields". Return any other line unchanged."""
     try:
         fields = json.loads(line)
@@ -359,18 +359,18 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
     @click.argument("target", shell_complete=completers.targets)
     @_directory_option
     def command(target: str, directory: Path | None) -> int:
-        from raftkv.local.control import ask
+        from raftkv.local.control import ask_cluster
 
         directory = _resolve_directory(directory)
-        names: list[str] = ask(directory, name, target=target)
+        names: list[str] = ask_cluster(directory, name, target=target)
         if not names:
             click.echo(f"Error: {target}: not running", err=True)
             return 1
         click.echo(f"{past_tense} {', '.join(names)}")
         if name in ("restart", "resume") and not _fetch_faults(directory):  # a fault may keep a node from catching up
-            from raftkv.cli.catch_up_progress import show_until_done
+            from raftkv.cli.catch_up_progress import show_catch_up_progress
 
-            show_until_done(directory, names)
+            show_catch_up_progress(directory, names)
         return 0
 
     return command
@@ -474,13 +474,13 @@ def _python_or_command_arguments(python: str | None, command: str | None) -> lis
 def down(directory: Path | None, remove: bool) -> None:
     """Stop all nodes. Their data is kept unless --remove is given."""
     from raftkv.local import layout as layouts
-    from raftkv.local.control import ask
+    from raftkv.local.control import ask_cluster
     from raftkv.local.errors import ClusterNotRunning
     from raftkv.local.supervisor import remove_cluster
 
     directory = _resolve_directory(directory)
     try:
-        ask(directory, "down", remove=remove)
+        ask_cluster(directory, "down", remove=remove)
     except ClusterNotRunning:
         layout, _ = layouts.read_state_file(directory)
         if not remove or layout is None:
@@ -501,14 +501,14 @@ def _resolve_directory(directory: Path | None) -> Path:
 
 def _add_fault_command(name: str) -> None:
     """Register the subcommand that injects the kind of fault called `name`, such as "delay"."""
-    kind = KINDS[name]
+    kind = INJECTED_FAULTS[name]
 
     def command(target: str, directory: Path | None, amount: str | None = None) -> None:
-        from raftkv.local.control import ask
+        from raftkv.local.control import ask_cluster
         from raftkv.local.layout import command_text
 
         directory = _resolve_directory(directory)
-        fault = ask(directory, "inject", kind=name, target=target, amount=amount)
+        fault = ask_cluster(directory, "inject", kind=name, target=target, amount=amount)
         click.echo(f"{_fault_lines([fault])[0]}; `{command_text('heal', directory)}` removes it")
 
     help_text = f"{kind.help}\n\n"
@@ -525,7 +525,7 @@ def _add_fault_command(name: str) -> None:
     cluster.command(name, help=help_text, short_help=kind.help, context_settings=settings)(_directory_option(command))
 
 
-for _name in KINDS:
+for _name in INJECTED_FAULTS:
     _add_fault_command(_name)
 
 
@@ -537,9 +537,9 @@ def heal(number: int | None, directory: Path | None) -> None:
 
     Killed and paused nodes are not affected. Use `restart` and `resume` for them.
     """
-    from raftkv.local.control import ask
+    from raftkv.local.control import ask_cluster
 
-    healed_faults = ask(_resolve_directory(directory), "heal", id=number)
+    healed_faults = ask_cluster(_resolve_directory(directory), "heal", id=number)
     click.echo("\n".join(f"healed fault {fault['id']}: {fault['text']}" for fault in healed_faults) or "no faults")
 
 
@@ -556,9 +556,9 @@ def heal(number: int | None, directory: Path | None) -> None:
 )
 def list_faults(directory: Path | None, output_format: str) -> None:
     """Show the faults that are active."""
-    from raftkv.local.control import ask
+    from raftkv.local.control import ask_cluster
 
-    faults = ask(_resolve_directory(directory), "faults")
+    faults = ask_cluster(_resolve_directory(directory), "faults")
     if output_format == "json":
         output.print_json(faults)
     else:
@@ -567,11 +567,11 @@ def list_faults(directory: Path | None, output_format: str) -> None:
 
 def _fetch_faults(directory: Path) -> list[dict[str, Any]]:
     """Return the active faults, or [] on failure, for example if the supervisor predates fault injection."""
-    from raftkv.local.control import ask
+    from raftkv.local.control import ask_cluster
     from raftkv.local.errors import LocalClusterError
 
     with contextlib.suppress(LocalClusterError):
-        return list(ask(directory, "faults"))
+        return list(ask_cluster(directory, "faults"))
     return []
 
 
@@ -582,7 +582,7 @@ def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
 # ---- the table ----
 
 
-def table_lines(rows: Sequence[NodeRow]) -> list[str]:
+def status_table_lines(rows: Sequence[NodeRow]) -> list[str]:
     """Format the node status table as lines of text."""
     names = [output.style(name, bold=True) for name in COLUMN_NAMES]
     return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
@@ -609,7 +609,7 @@ def _cells(row: NodeRow) -> list[str]:
         format_number(row.commit),
         format_number(row.applied),
         format_number(row.lag),
-        output.bytes_text(row.rss_bytes),
+        output.format_size(row.rss_bytes),
     ]
 
 
@@ -659,5 +659,5 @@ async def _show_live_table(
         rows = await local_cluster.status()
         faults = _fault_lines([fault.as_dict() for fault in local_cluster.faults])
         node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
-        live_text.show(table_lines(rows) + faults, change_key=node_states + faults)
+        live_text.show(status_table_lines(rows) + faults, change_key=node_states + faults)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

@@ -36,7 +36,7 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
         output_format: "json" or "simple".
     """
     from raftkv.cli.detached import start_supervisor
-    from raftkv.local.control import ask
+    from raftkv.local.control import ask_cluster
     from raftkv.local.errors import ClusterNotRunning, LocalClusterError
     from raftkv.local.layout import SUPERVISOR_LOG_FILE
 
@@ -57,7 +57,7 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
                 cancelled = True
                 click.echo("rolling back; press Ctrl-C again to let it finish in the background …", err=True)
                 with contextlib.suppress(LocalClusterError):
-                    ask(directory, "cancel-upgrade")  # a request to the supervisor's control socket
+                    ask_cluster(directory, "cancel-upgrade")  # a request to the supervisor's control socket
     # Suppress Popen's "still running" warning. After a successful upgrade or an incomplete rollback, the detached
     # process is the parent of running nodes, so it must outlive this command.
     supervisor.returncode = 0
@@ -78,10 +78,10 @@ def _supervisor_environment(directory: Path) -> dict[str, str]:
     import psutil
 
     from raftkv.local import lifeline
-    from raftkv.local.control import supervisors
+    from raftkv.local.control import supervisor_records
 
     supervisor_environment: dict[str, str] = {}
-    for supervisor in supervisors(directory):
+    for supervisor in supervisor_records(directory):
         with contextlib.suppress(psutil.Error):
             supervisor_environment = psutil.Process(supervisor["pid"]).environ()
             break

@@ -41,13 +41,13 @@ def complete_keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
     """Return the keys that start with `incomplete`, from the cluster selected on the command line."""
     from raftkv._pb import kv_pb2
     from raftkv.cli.calls import call_cluster
-    from raftkv.cli.ranges import range_of
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.cli.ranges import parse_key_range
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import RANGE
 
-    start, end = range_of(incomplete, range_end=None, prefix=True, from_key=False)
+    start, end = parse_key_range(incomplete, range_end=None, prefix=True, from_key=False)
     request = kv_pb2.RangeRequest(key=start, range_end=end, keys_only=True, serializable=True, limit=KEYS_MAX)
-    response = call_cluster(_settings(ctx), RANGE, request, Purpose.STALE_READ)
+    response = call_cluster(_settings(ctx), RANGE, request, RoutingPurpose.STALE_READ)
     if response.more:
         return []
     return [os.fsdecode(kv.key) for kv in response.kvs if b"\0" not in kv.key]  # shell arguments cannot contain NUL
@@ -90,7 +90,7 @@ def _settings(ctx: click.Context) -> Settings:
     The settings are normally built when a command runs, but click runs no command during completion.
     """
     from raftkv.cli import passwords
-    from raftkv.cli.options import Settings, connection_from
+    from raftkv.cli.options import Settings, resolve_endpoints_and_tls
     from raftkv.cli.tls import PARAMETERS
 
     global_options = ctx.find_root().params  # options before the command's name
@@ -98,7 +98,7 @@ def _settings(ctx: click.Context) -> Settings:
         name: ctx.params.get(name) or global_options.get(name)
         for name in ("endpoints", *PARAMETERS, *passwords.PARAMETERS)
     }
-    endpoints, tls_settings = connection_from(option_values)
+    endpoints, tls_settings = resolve_endpoints_and_tls(option_values)
     return Settings(
         endpoints=endpoints,
         output="simple",

@@ -92,7 +92,7 @@ class Word:
     """The word after quote and escape removal, as a command would receive it."""
     quote: str = ""
     """The opening quote that has not been closed yet: `'`, `"` or `$'`. Empty if no quote is open."""
-    kept: str = ""
+    kept_prefix: str = ""
     """The prefix of `text` that bash leaves in place when it inserts a completion, such as "a:" in "a:b"."""
 
 
@@ -214,7 +214,9 @@ class _Bash(BashComplete):
             value = str(item.value)
             if equals and option.startswith("-") and not value.startswith("-"):
                 value = f"{option}={value}"
-            completion = quoted(value.removeprefix(word.kept), word.quote) if value.startswith(word.kept) else None
+            completion = (
+                quoted(value.removeprefix(word.kept_prefix), word.quote) if value.startswith(word.kept_prefix) else None
+            )
             if completion is not None:
                 yield CompletionItem(completion)
 

@@ -16,13 +16,13 @@ import click
 
 from raftkv import __version__
 from raftkv.cli import demo_orders, output
-from raftkv.cli.cluster import table_lines
+from raftkv.cli.cluster import status_table_lines
 from raftkv.cli.signals import run_until_signal
 
 if TYPE_CHECKING:
     from raftkv.client import AsyncClient
     from raftkv.local.load import Gap, Load, LoadVerdict
-    from raftkv.local.log_events import LogMarks
+    from raftkv.local.log_events import NodeLogReader
     from raftkv.local.supervisor import AsyncLocalCluster
 
 STEADY_LOAD_S = 1.0  # seconds that the load runs before each kill
@@ -86,7 +86,7 @@ async def _demo(nodes: int, kill_count: int, base_port: int, stay: bool, open_pa
             _print_line(
                 f"{nodes} processes up, a leader elected, first write done in {time.monotonic() - started_at:.1f} s\n"
             )
-            for line in table_lines(await cluster.status()):
+            for line in status_table_lines(await cluster.status()):
                 _print_line(f"  {line}")
             _show_commands_to_try(cluster)
             if open_page:
@@ -112,7 +112,7 @@ async def _kill_leaders(
     The returned list has one gap per kill.
     """
     from raftkv.local.load import Load
-    from raftkv.local.log_events import LogMarks
+    from raftkv.local.log_events import NodeLogReader
 
     load = Load(client, prefix="demo/")
     async with load:
@@ -126,7 +126,7 @@ async def _kill_leaders(
         )
         _print_title(f"\nLoad: {rates} per second, sent continuously through the SDK")
         # `node_logs` reads the events that the nodes have logged since its last `mark()` call.
-        node_logs = LogMarks({name: cluster.log(name) for name in cluster.names})
+        node_logs = NodeLogReader({name: cluster.log(name) for name in cluster.names})
         gaps = [
             await _kill_once(cluster, load, node_logs, f"{number} of {kill_count}")
             for number in range(1, kill_count + 1)
@@ -135,7 +135,7 @@ async def _kill_leaders(
     return await load.verify(client), load, gaps
 
 
-async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: LogMarks, round_label: str) -> Gap:
+async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogReader, round_label: str) -> Gap:
     """Kill the leader, print the failover timeline, and restart the node. `round_label` is text such as "1 of 3"."""
     leader = await cluster.wait_leader()
     term = next(row.term for row in await cluster.status() if row.name == leader)
@@ -153,7 +153,7 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: LogMarks
     _, last_ack_at = load.writes[-1]
     # Find the longest gap between the kill and the last acknowledgement. If no write has been acknowledged since the
     # kill, use the 5 seconds after the kill instead.
-    gap = load.gap(
+    gap = load.longest_gap(
         killed_at_monotonic, last_ack_at if last_ack_at >= killed_at_monotonic else killed_at_monotonic + 5.0
     )
     _show_timeline(node_logs, leader, killed_at_monotonic, killed_at_wall, gap)
@@ -171,27 +171,26 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: LogMarks
 
 
 def _show_timeline(
-    node_logs: LogMarks, killed_node: str, killed_at_monotonic: float, killed_at_wall: float, gap: Gap
+    node_logs: NodeLogReader, killed_node: str, killed_at_monotonic: float, killed_at_wall: float, gap: Gap
 ) -> None:
     """Print the failover events, with times in milliseconds relative to the kill."""
-    from raftkv.local.log_events import CAMPAIGNED, ELECTED, SUSPECTED, first_event
+    from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, SUSPICION_EVENTS, first_event
 
     events = [event for event in node_logs.events() if event.at >= killed_at_wall - 0.001]
-    election = first_event(events, ELECTED, other_than=killed_node)
+    election = first_event(events, ELECTION_WON_EVENTS, other_than=killed_node)
     new_leader = election.node if election is not None else None
-    # `gap.before` and `gap.after` are the times of the acknowledgements on either side of the gap.
     timeline: list[tuple[float, str]] = [  # (milliseconds since the kill, description)
-        ((gap.before - killed_at_monotonic) * 1000, "last write acknowledged"),
+        ((gap.start - killed_at_monotonic) * 1000, "last write acknowledged"),
         (0.0, f"{killed_node} is killed"),
-        ((gap.after - killed_at_monotonic) * 1000, "writes are acknowledged again"),
+        ((gap.end - killed_at_monotonic) * 1000, "writes are acknowledged again"),
     ]
-    # A follower logs SUSPECTED when it believes that its leader has failed.
-    suspicion = first_event(events, SUSPECTED, other_than=killed_node)
+    # A follower logs SUSPICION_EVENTS when it believes that its leader has failed.
+    suspicion = first_event(events, SUSPICION_EVENTS, other_than=killed_node)
     if suspicion is not None:
         reason = suspicion.fields.get("reason") or suspicion.fields.get("detail") or ""
         reason_text = f" ({reason})" if reason else ""
         timeline.append(((suspicion.at - killed_at_wall) * 1000, f"{suspicion.node} suspects its leader{reason_text}"))
-    campaign = first_event(events, CAMPAIGNED, node=new_leader, other_than=killed_node)
+    campaign = first_event(events, CAMPAIGN_EVENTS, node=new_leader, other_than=killed_node)
     if campaign is not None:
         timeline.append(
             ((campaign.at - killed_at_wall) * 1000, f"{campaign.node} campaigns in term {campaign.fields.get('term')}")
@@ -214,7 +213,7 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
         _print_line(f"      {count} x {name}")
     for text in load.error_texts[:5]:
         _print_line(f"      {text}")
-    if verdict.kept:  # no acknowledged write was lost
+    if verdict.is_intact:  # no acknowledged write was lost
         _print_line(
             f"  {pass_mark} all {verdict.acknowledged} acknowledged writes found, with the value and revision promised"
         )
@@ -222,7 +221,7 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
         _print_line(f"  {fail_mark} {len(verdict.lost)} of {verdict.acknowledged} acknowledged writes are wrong:")
         for line in verdict.lost[:10]:
             _print_line(f"      {line}")
-    return 0 if verdict.kept else 1
+    return 0 if verdict.is_intact else 1
 
 
 def _show_commands_to_try(cluster: AsyncLocalCluster) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import BinaryIO
 
 from raftkv.local.layout import SUPERVISOR_LOG_FILE
-from raftkv.private_files import opener
+from raftkv.private_files import owner_only_opener
 
 
 def start_supervisor(
@@ -32,7 +32,7 @@ def start_supervisor(
     """
     read_end, write_end = os.pipe()
     try:
-        with open(directory / SUPERVISOR_LOG_FILE, "ab", opener=opener) as log:
+        with open(directory / SUPERVISOR_LOG_FILE, "ab", opener=owner_only_opener) as log:
             process = subprocess.Popen(
                 [
                     *(sys.executable, "-m", "raftkv", "cluster", command),

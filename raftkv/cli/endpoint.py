@@ -53,7 +53,7 @@ def status(settings: Settings, all_members: bool) -> int:
             endpoint,
             f"{response.header.member_id:x}",
             response.version,
-            output.bytes_text(response.dbSize),
+            output.format_size(response.dbSize),
             str(response.leader == response.header.member_id != 0).lower(),
             str(response.isLearner).lower(),
             str(response.raftTerm),

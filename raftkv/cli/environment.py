@@ -28,7 +28,7 @@ PREFIX = "RAFTKV_"
 _CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "USER", "PASSWORD")
 # A local cluster sets LIFELINE so that its nodes exit with their parent process.
 # `raftkv lock` sets LOCK_KEY, FENCE (the fencing token) and GUARD (key and token combined) for its child command.
-_COMMAND_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", "LOCK_KEY", "FENCE", "GUARD")
+_NON_NODE_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", "LOCK_KEY", "FENCE", "GUARD")
 # These variables hold lock keys or passwords, in which quotes may be part of the value.
 _VERBATIM_VARIABLES = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD"))
 # Kubernetes services and Docker links generate variables such as RAFTKV_SERVICE_HOST. This matches their bare names.
@@ -85,7 +85,7 @@ def find_suspects(
             bare_name.endswith("PORT") and _GENERATED_URL.fullmatch(value)
         )
         if variable == PREFIX + bare_name and (
-            bare_name in setting_by_bare_name or bare_name in _COMMAND_VARIABLES or is_generated
+            bare_name in setting_by_bare_name or bare_name in _NON_NODE_VARIABLES or is_generated
         ):
             if not value and forms_own_cluster and bare_name in ("INITIAL_CLUSTER", "JOIN"):
                 suspects.append(
@@ -116,7 +116,7 @@ def misspelling_warnings(given: Collection[str], environment: Mapping[str, str])
         bare_name = variable.removeprefix(PREFIX)
         if (
             bare_name != variable
-            and bare_name not in _COMMAND_VARIABLES
+            and bare_name not in _NON_NODE_VARIABLES
             and (suggestion := _closest_name(bare_name, unset_names, cutoff=0.85))
         ):
             warnings.append(f"{variable} is not a raftkv variable; did you mean {PREFIX}{suggestion}?")

@@ -2,7 +2,7 @@
 
 `@client_command` adds the shared options, such as --output and --hex, and passes their values as `settings`.
 
-The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
+The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
 
 A `Guard` (--guard) names a lock. A guarded write succeeds only while the lock is held.
 """
@@ -18,7 +18,7 @@ from raftkv.cli import fields  # etcdctl's `fields` output format
 from raftkv.cli.completers import complete_keys
 from raftkv.cli.guards import guard_option
 from raftkv.cli.options import ClientCommand, LeaseId, Settings, client_command
-from raftkv.cli.ranges import argument_bytes, range_of
+from raftkv.cli.ranges import argument_bytes, parse_key_range
 from raftkv.cli.user_input import confirm_delete_all, stdin_bytes
 
 if TYPE_CHECKING:
@@ -64,14 +64,14 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     """
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import PUT
 
     request = put_request(key, _value_bytes(value, options), options)
     if options["guards"]:
         response = _guarded_put(settings, request, options["guards"])
     else:
-        response = call_cluster(settings, PUT, request, Purpose.WRITE)
+        response = call_cluster(settings, PUT, request, RoutingPurpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(output.as_json(response))
@@ -122,7 +122,7 @@ def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> k
     """Build a RangeRequest from the arguments and options of `get`."""
     from raftkv._pb import kv_pb2
 
-    start, end = range_of(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
+    start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
     if options["print_value_only"] and options["keys_only"]:
         raise click.UsageError("--keys-only and --print-value-only are mutually exclusive; choose one")
     order, target = options["order"], options["sort_by"]
@@ -167,7 +167,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     """
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import RANGE
 
     if options["raw"]:
@@ -175,7 +175,9 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     if options["print_value_only"] and settings.output != "simple":
         raise click.UsageError("--print-value-only requires the output format 'simple'")
     request = range_request(key, range_end, options)
-    response = call_cluster(settings, RANGE, request, Purpose.STALE_READ if request.serializable else Purpose.READ)
+    response = call_cluster(
+        settings, RANGE, request, RoutingPurpose.STALE_READ if request.serializable else RoutingPurpose.READ
+    )
     if options["raw"]:
         if not response.kvs:
             raise click.ClickException(f"there is no key {key!r}")
@@ -216,7 +218,7 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
     """Build a DeleteRangeRequest from the arguments and options of `del`."""
     from raftkv._pb import kv_pb2
 
-    start, end = range_of(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
+    start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
     return kv_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=options["prev_kv"])
 
 
@@ -232,7 +234,7 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     """Delete a key, or the range from KEY up to RANGE_END. Prints how many keys were deleted."""
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import DELETE_RANGE
 
     request = delete_request(key, range_end, options)
@@ -241,7 +243,7 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
     if options["guards"]:
         response = _guarded_delete(settings, request, options["guards"])
     else:
-        response = call_cluster(settings, DELETE_RANGE, request, Purpose.WRITE)
+        response = call_cluster(settings, DELETE_RANGE, request, RoutingPurpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(output.as_json(response))
@@ -282,11 +284,11 @@ def compact(settings: Settings, revision: int, physical: bool) -> None:
     from raftkv._pb import kv_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import COMPACT
 
     request = kv_pb2.CompactionRequest(revision=revision, physical=physical)
-    response = call_cluster(settings, COMPACT, request, Purpose.WRITE)
+    response = call_cluster(settings, COMPACT, request, RoutingPurpose.WRITE)
     if settings.output == "json":
         output.print_json(output.as_json(response))
     else:

@@ -1,7 +1,7 @@
 """The commands `lease grant`, `revoke`, `keep-alive`, `timetolive` and `list`, with etcdctl's options and output.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
+The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ def grant(settings: Settings, ttl: float) -> None:
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import LEASE_GRANT
 
     # Send the TTL in both units: etcd reads only `TTL` (whole seconds), while raftkv prefers `ttl_ms`.
     request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl), ttl_ms=math.ceil(ttl * 1000))
-    response = call_cluster(settings, LEASE_GRANT, request, Purpose.WRITE)
+    response = call_cluster(settings, LEASE_GRANT, request, RoutingPurpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(
@@ -78,10 +78,10 @@ def revoke(settings: Settings, lease_id: int) -> None:
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import LEASE_REVOKE
 
-    response = call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), Purpose.WRITE)
+    response = call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), RoutingPurpose.WRITE)
     match settings.output:
         case "json":
             output.print_json(output.as_json(response))
@@ -175,7 +175,7 @@ def _time_to_live_text(response: lease_pb2.LeaseTimeToLiveResponse, *, keys: boo
         return b"lease %016x already expired" % response.ID
     text = b"lease %016x granted with TTL(%ds), remaining(%ds)" % (response.ID, response.grantedTTL, response.TTL)
     if keys:
-        text += b", attached keys([%s])" % b" ".join(output.display_bytes(key, hex_=hex_) for key in response.keys)
+        text += b", attached keys([%s])" % b" ".join(output.maybe_hex_escaped(key, hex_=hex_) for key in response.keys)
     return text
 
 

@@ -21,7 +21,7 @@ from raftkv._pb import lease_pb2
 from raftkv.cli.calls import call_with_auth_token, endpoint_addresses, open_channel, to_sdk_error
 from raftkv.cli.options import Settings
 from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.coordination.keepalive import PAUSE_S, RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION
+from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION, REOPEN_DELAY_S
 from raftkv.client.errors import ConditionFailed, InvalidRequest, RaftkvError, Unavailable
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 
@@ -77,7 +77,7 @@ def _renew(
             timeout_count += time.monotonic() - call_started_at >= call_timeout_s
             if timeout_count == len(endpoints):  # the nodes may be alive but slow
                 timeout_count, call_timeout_s = 0, max(call_timeout_s, min(2 * call_timeout_s, CALL_TIMEOUT_MAX_S))
-            time.sleep(PAUSE_S)
+            time.sleep(REOPEN_DELAY_S)
             if deadline is not None and time.monotonic() >= deadline:
                 raise Unavailable(
                     f"lease {lease_id:x} was not renewed in time: {error.message}", endpoint=error.endpoint, attempts=1

@@ -58,7 +58,7 @@ def _check_name(ctx: click.Context, param: click.Parameter, value: str) -> bytes
 @click.option(
     "--wait",
     "wait_s",
-    type=Duration(zero=True),
+    type=Duration(allow_zero=True),
     help="Give up if the lock is not free within this time; 0 does not wait.  [default: wait without limit]",
 )
 @click.option(

@@ -36,8 +36,8 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
-from raftkv.client.connections.routing import Purpose
-from raftkv.client.coordination.contender import oldest_key
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.coordination.contender import oldest_key_request
 from raftkv.client.methods import RANGE
 
 # Exit codes of `lock` with a child command, following timeout(1).
@@ -61,20 +61,20 @@ def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: f
 
 async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) -> int:
     """Acquire the lock or leadership, print its key, and hold it until a signal arrives. Return the exit code."""
-    signals = Signals()  # its future `received` resolves on SIGINT, SIGTERM or SIGHUP
+    signals = Signals()  # its future `first_signal` resolves on SIGINT, SIGTERM or SIGHUP
     with signals.handlers_installed():
         async with create_client(settings) as client:
             lock = make_lock(client)
             try:
                 await _acquire(lock, signals)
             except Interrupted as interrupted:
-                return interrupted.code
+                return interrupted.exit_code
             lock_lost = asyncio.ensure_future(lock.lost.wait())
             try:
-                response = await client.call(RANGE, kv_pb2.RangeRequest(key=lock.key), Purpose.READ)
+                response = await client.call(RANGE, kv_pb2.RangeRequest(key=lock.key), RoutingPurpose.READ)
                 if response.kvs:  # the key is missing if the lock was just lost
                     _print_holder(response, settings)
-                await _wait_for_first(lock_lost, signals.received)
+                await _wait_for_first(lock_lost, signals.first_signal)
             finally:
                 lock_lost.cancel()
                 await _release(lock)  # raises LockLost if the lock was lost
@@ -84,15 +84,15 @@ async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) ->
 async def _acquire(lock: Lock, signals: Signals) -> None:
     """Acquire the lock. If a signal arrives first, cancel the attempt and raise Interrupted."""
     acquire_task = asyncio.ensure_future(lock.acquire())
-    await _wait_for_first(acquire_task, signals.received)
-    if not signals.received.done():
+    await _wait_for_first(acquire_task, signals.first_signal)
+    if not signals.first_signal.done():
         await acquire_task
         return
     acquire_task.cancel()
     with contextlib.suppress(asyncio.CancelledError, RaftkvError):
         await acquire_task
         await lock.release()  # reached only if the lock was acquired before the cancellation took effect
-    raise Interrupted(signals.received.result())
+    raise Interrupted(signals.first_signal.result())
 
 
 async def _wait_for_first(*futures: asyncio.Future[Any]) -> None:
@@ -142,10 +142,10 @@ def run_while_held(
                 try:
                     lock = client.lock(name, ttl_s, timeout=wait_s)
                     # These variables let the child connect to the same cluster.
-                    environment = settings.environment(client.endpoints)
+                    environment = settings.child_environment(client.endpoints)
                     return await _run_while_held(lock, command, grace_s, signals, environment)
                 except Interrupted as interrupted:
-                    return interrupted.code
+                    return interrupted.exit_code
                 except LockTimeout as error:
                     print_error(error.message)
                     return EXIT_TIMED_OUT
@@ -176,12 +176,12 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
     child_exited = asyncio.ensure_future(child.wait())
     try:
         signals.on_signal = child.forward_signal  # from now on, forward signals to the child
-        if signals.received.done():  # a signal arrived while the child was being started
-            child.forward_signal(signals.received.result())
+        if signals.first_signal.done():  # a signal arrived while the child was being started
+            child.forward_signal(signals.first_signal.result())
         await _wait_for_first(child_exited, lock_lost)
         if not child_exited.done():
             click.echo("Error: the lock was lost; sending SIGTERM to the command", err=True)
-            await child.end(grace_s)
+            await child.terminate(grace_s)
         return await child_exited
     finally:
         lock_lost.cancel()
@@ -216,7 +216,7 @@ async def _listen(settings: Settings, prefix: bytes) -> None:
             """Print the leader if it has changed. Return the revision of the read."""
             nonlocal last_leader
             # Each candidate has a key under `prefix`, and the oldest key belongs to the leader.
-            response = await client.call(RANGE, oldest_key(prefix), Purpose.READ, timeout=timeout_s)
+            response = await client.call(RANGE, oldest_key_request(prefix), RoutingPurpose.READ, timeout=timeout_s)
             if response.kvs and (response.kvs[0].key, response.kvs[0].mod_revision) != last_leader:
                 last_leader = (response.kvs[0].key, response.kvs[0].mod_revision)
                 response.ClearField("count")  # the number of candidates, which etcdctl does not show

@@ -43,13 +43,13 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     from raftkv._pb import maintenance_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import ALARM
 
     request = maintenance_pb2.AlarmRequest()
     if disarm:
         request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
-    response = call_cluster(settings, ALARM, request, Purpose.WRITE if disarm else Purpose.READ)
+    response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
     if settings.output == "json":
         output.print_json(output.as_json(response))
         return

@@ -1,7 +1,7 @@
 """The commands `member …` and `move-leader`.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
+The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
 """
 
 from __future__ import annotations
@@ -172,12 +172,12 @@ def move_leader(settings: Settings, target: str) -> None:
     from raftkv._pb import maintenance_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import MOVE_LEADER
 
     target_id = _resolve_member_id(settings, target, "TARGET")
     response = call_cluster(
-        settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), Purpose.LEADER
+        settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), RoutingPurpose.LEADER
     )
     if settings.output == "json":
         output.print_json(output.as_json(response))
@@ -214,9 +214,9 @@ def _call_and_print_json(settings: Settings, method: Method[RequestT, ResponseT]
     """Send a write request and return the response. Also print the response if the output format is `json`."""
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
 
-    response = call_cluster(settings, method, request, Purpose.WRITE)
+    response = call_cluster(settings, method, request, RoutingPurpose.WRITE)
     if settings.output == "json":
         output.print_json(output.as_json(response))  # type: ignore[arg-type]  # always a protobuf message
     return response

@@ -17,7 +17,7 @@ from click.core import ParameterSource
 from raftkv.cli import environment
 from raftkv.cli.errors import explain_missing_package
 from raftkv.cli.options import Duration
-from raftkv.server.config import NodeConfig, check_https, closest, parse_initial_cluster
+from raftkv.server.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
 from raftkv.server.errors import ConfigError
 from raftkv.user_text import read_toml
 
@@ -89,7 +89,7 @@ def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | N
     for key, value in content.items():
         name = key.replace("-", "_")
         if name not in fields_by_name:
-            suggestion = closest(name, fields_by_name)  # a "did you mean" hint, or ""
+            suggestion = did_you_mean_hint(name, fields_by_name)  # a "did you mean" hint, or ""
             raise click.UsageError(f"{path}: unknown key {key!r}{suggestion}", ctx)
         if name == "initial_cluster" and isinstance(value, dict):
             value = ",".join(f"{member}={address}" for member, address in value.items())

@@ -20,9 +20,9 @@ from click.core import ParameterSource
 from raftkv.cli import environment, passwords
 from raftkv.cli.tls import OPTIONS as TLS_OPTIONS
 from raftkv.cli.tls import PARAMETERS as TLS_PARAMETERS  # "tls_cacert", "tls_cert" and "tls_key"
-from raftkv.cli.tls import TLSSettings, tls_from
+from raftkv.cli.tls import TLSSettings, resolve_tls_settings
 from raftkv.durations import parse_seconds
-from raftkv.user_text import split_list, variable
+from raftkv.user_text import read_env_variable, split_list
 
 if TYPE_CHECKING:
     from raftkv.client.connections.credentials import Credentials
@@ -91,12 +91,12 @@ class Duration(click.ParamType[float]):
 
     name = "duration"
 
-    def __init__(self, *, zero: bool = False) -> None:
+    def __init__(self, *, allow_zero: bool = False) -> None:
         """
         Args:
-            zero: whether 0 is allowed.
+            allow_zero: whether 0 is allowed.
         """
-        self._allows_zero = zero
+        self._allows_zero = allow_zero
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         """Convert the option's text to seconds."""
@@ -162,7 +162,7 @@ class Settings:
         """The TLS settings for the SDK. None means no TLS."""
         return None if self.tls_settings is None else self.tls_settings.tls
 
-    def environment(self, endpoints: Iterable[str]) -> dict[str, str]:
+    def child_environment(self, endpoints: Iterable[str]) -> dict[str, str]:
         """Return the environment variables that let a child process connect to the same cluster.
 
         Args:
@@ -175,25 +175,25 @@ class Settings:
         return variables if self.tls_settings is None else {**variables, **self.tls_settings.environment}
 
 
-def connection_from(options: Mapping[str, Any]) -> tuple[tuple[str, ...], TLSSettings | None]:
+def resolve_endpoints_and_tls(options: Mapping[str, Any]) -> tuple[tuple[str, ...], TLSSettings | None]:
     """Return the endpoints and TLS settings, given the values of the shared options.
 
     The order of precedence for endpoints is: --endpoints, RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS, a running local cluster
     started by `raftkv cluster up`, and finally `DEFAULT_ENDPOINT`.
     """
     if endpoints := _explicit_endpoints(options["endpoints"]):
-        return endpoints, tls_from(endpoints, options)
+        return endpoints, resolve_tls_settings(endpoints, options)
     endpoints, tls_files = _default_connection()
     flags = {name: options[name] or tls_files.get(name.removeprefix("tls_")) for name in TLS_PARAMETERS}
-    return endpoints, tls_from(endpoints, flags)
+    return endpoints, resolve_tls_settings(endpoints, flags)
 
 
 def _explicit_endpoints(flag_value: str | None) -> tuple[str, ...]:
     """Return the endpoints set by --endpoints or an environment variable, or () if there are none."""
     for source, text in (
         ("--endpoints", flag_value),
-        ("RAFTKV_ENDPOINTS", variable("RAFTKV_ENDPOINTS")),
-        ("ETCDCTL_ENDPOINTS", variable("ETCDCTL_ENDPOINTS")),
+        ("RAFTKV_ENDPOINTS", read_env_variable("RAFTKV_ENDPOINTS")),
+        ("ETCDCTL_ENDPOINTS", read_env_variable("ETCDCTL_ENDPOINTS")),
     ):
         if text is not None:
             endpoints = tuple(split_list(text))
@@ -240,7 +240,7 @@ output_option = click.option(
 )
 
 
-def output_from(command_value: str | None) -> str:
+def resolve_output_format(command_value: str | None) -> str:
     """Return the output format. `command_value` is the --output value that click parsed for the subcommand."""
     return _shared_option("output", command_value) or "simple"
 
@@ -309,7 +309,7 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
         options_with_values = [name.removeprefix("tls_").removesuffix("_s") for name, value in options.items() if value]
         for warning in environment.misspelling_warnings(options_with_values, os.environ):
             click.echo(f"Warning: {warning}", err=True)
-        endpoints, tls_settings = connection_from(options)
+        endpoints, tls_settings = resolve_endpoints_and_tls(options)
         settings = Settings(
             endpoints=endpoints,
             output=options["output"] or "simple",

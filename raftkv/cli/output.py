@@ -127,7 +127,7 @@ def plain_table(
     return ["  ".join(pad(i, cell) for i, cell in enumerate(line)).rstrip() for line in lines]
 
 
-def bytes_text(count: int | None) -> str:
+def format_size(count: int | None) -> str:
     """Format a size in decimal units like etcdctl, such as "20 kB" or "1.5 MB". Return "-" for None."""
     if count is None:
         return "-"
@@ -142,7 +142,7 @@ def bytes_text(count: int | None) -> str:
 # ---- simple ----
 
 
-def display_bytes(value: bytes, *, hex_: bool) -> bytes:
+def maybe_hex_escaped(value: bytes, *, hex_: bool) -> bytes:
     """Return `value` for display. With `hex_`, escape each byte as \\xNN, as etcdctl does."""
     return b"".join(b"\\x%02x" % byte for byte in value) if hex_ else value
 
@@ -150,8 +150,8 @@ def display_bytes(value: bytes, *, hex_: bool) -> bytes:
 def print_kv(kv: kv_pb2.KeyValue, *, hex_: bool, value_only: bool = False) -> None:
     """Print the key and the value, each followed by a newline."""
     if not value_only:
-        click.echo(display_bytes(kv.key, hex_=hex_))
-    click.echo(display_bytes(kv.value, hex_=hex_))
+        click.echo(maybe_hex_escaped(kv.key, hex_=hex_))
+    click.echo(maybe_hex_escaped(kv.value, hex_=hex_))
 
 
 def print_put(response: kv_pb2.PutResponse, *, hex_: bool) -> None:
@@ -192,7 +192,7 @@ def print_txn(response: kv_pb2.TxnResponse, *, hex_: bool) -> None:
 
 def printable_text(value: bytes, *, hex_: bool) -> str:
     """Format bytes as a single-line table cell, escaping unprintable characters."""
-    text = display_bytes(value, hex_=hex_).decode("utf-8", "backslashreplace")
+    text = maybe_hex_escaped(value, hex_=hex_).decode("utf-8", "backslashreplace")
     return text if text.isprintable() else repr(text)[1:-1]
 
 

@@ -11,7 +11,7 @@ import click
 
 from raftkv import process_title
 from raftkv.cli.user_input import stdin_bytes
-from raftkv.user_text import decoded
+from raftkv.user_text import decode_text
 
 if TYPE_CHECKING:
     from raftkv.client.connections.credentials import Credentials
@@ -62,9 +62,11 @@ def credentials_from(options: Mapping[str, str | None], *, may_prompt: bool = Tr
     Raises:
         click.UsageError: the user or the password is missing.
     """
-    from raftkv.client.connections.credentials import Credentials, from_environment
+    from raftkv.client.connections.credentials import Credentials, user_and_password_from_environment
 
-    user, password = from_environment(options["user"], options["password"])  # the flags take precedence
+    user, password = user_and_password_from_environment(
+        options["user"], options["password"]
+    )  # the flags take precedence
     if user is None:
         if options["password"]:
             raise click.UsageError("--password needs --user")
@@ -85,7 +87,7 @@ def read_new_password(name: str, *, interactive: bool) -> str:
     if stdin is not None and stdin.isatty():
         return str(click.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=interactive, err=True))
     try:
-        password = decoded(b"" if stdin is None else stdin.read(STDIN_BYTES_MAX)).partition("\n")[0]
+        password = decode_text(b"" if stdin is None else stdin.read(STDIN_BYTES_MAX)).partition("\n")[0]
     except ValueError:  # hide the original error, which would reveal a byte of the password
         raise click.UsageError("the password on stdin is not UTF-8") from None
     if not password:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 
 import click
 
-from raftkv.cli.output import bytes_text
+from raftkv.cli.output import format_size
 
 REDRAW_INTERVAL_S = 0.1
 CLEAR_LINE = "\r\x1b[K"  # moves the cursor to the start of the line, and clears the line
@@ -23,14 +23,14 @@ ShowProgress = Callable[[int, int | None], None]
 """A progress callback, called as `callback(done, total)`. `total` is None if it is unknown."""
 
 
-def on_terminal() -> bool:
+def stderr_is_terminal() -> bool:
     """Return whether stderr is a terminal on which a line can be redrawn."""
     return sys.stderr is not None and sys.stderr.isatty() and os.environ.get("TERM") != "dumb"
 
 
 @contextlib.contextmanager
 def progress(
-    task: str, *, format_amount: Callable[[int], str] = bytes_text, shown: bool = True
+    task: str, *, format_amount: Callable[[int], str] = format_size, shown: bool = True
 ) -> Iterator[ShowProgress]:
     """Show a progress line during the `with` block. Yield the callback that updates the line.
 
@@ -39,7 +39,7 @@ def progress(
         format_amount: converts an amount of work to text.
         shown: pass False to disable the indicator, for example when the output format is JSON.
     """
-    if not (shown and on_terminal()):
+    if not (shown and stderr_is_terminal()):
         yield lambda done, total: None
         return
     drawn_at = 0.0
@@ -58,7 +58,7 @@ def progress(
         click.echo(CLEAR_LINE, err=True, nl=False, color=True)
 
 
-def progress_text(done: int, total: int | None, format_amount: Callable[[int], str] = bytes_text) -> str:
+def progress_text(done: int, total: int | None, format_amount: Callable[[int], str] = format_size) -> str:
     """Return the progress as text, such as `1.2 GB of 3.4 GB, 35 %`."""
     if not total:
         return format_amount(done)

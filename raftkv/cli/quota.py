@@ -1,7 +1,7 @@
 """The commands `quota set`, `list` and `delete`.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `Purpose` argument of `call_cluster` determines how the request is routed and retried.
+The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkv.cli.calls import call_cluster
 from raftkv.cli.options import INT64_MAX, Settings, SuggestingGroup, client_command
 from raftkv.cli.ranges import argument_bytes
 from raftkv.cli.user_input import not_empty
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import QUOTA_DELETE, QUOTA_LIST, QUOTA_SET
 
 _UNITS = "KMGT"
@@ -61,7 +61,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
     if max_keys is None and max_bytes is None:
         raise click.UsageError("give --keys, --bytes or both; `raftkv quota delete` removes a quota")
     request = quota_pb2.QuotaSetRequest(prefix=argument_bytes(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0)
-    response = call_cluster(settings, QUOTA_SET, request, Purpose.WRITE)
+    response = call_cluster(settings, QUOTA_SET, request, RoutingPurpose.WRITE)
     _show_quotas(settings, response, [response.quota])
 
 
@@ -79,7 +79,7 @@ def quota_list(settings: Settings) -> None:
 def quota_delete(settings: Settings, prefix: str) -> None:
     """Remove the quota of PREFIX. Its keys are kept."""
     request = quota_pb2.QuotaDeleteRequest(prefix=argument_bytes(prefix))
-    response = call_cluster(settings, QUOTA_DELETE, request, Purpose.WRITE)
+    response = call_cluster(settings, QUOTA_DELETE, request, RoutingPurpose.WRITE)
     prefix_text = output.printable_text(request.prefix, hex_=settings.hex)
     if not response.deleted:
         raise click.ClickException(f"{prefix_text} has no quota; `raftkv quota list` shows the prefixes that have one")

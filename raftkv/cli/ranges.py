@@ -12,7 +12,7 @@ def argument_bytes(text: str) -> bytes:
     return os.fsencode(text)
 
 
-def range_of(key: str, range_end: str | None, *, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+def parse_key_range(key: str, range_end: str | None, *, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Convert a command's arguments to the request fields `key` and `range_end`.
 
     As in etcd's API, an empty `range_end` means one key, and b"\\0" means all keys from `key` onward.

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from raftkv.server.recovery.restore import Recovered, RestoreConfig
-    from raftkv.server.recovery.survivors import Found
+    from raftkv.server.recovery.survivors import OldClusterSummary
 
 
 def report(recovered: Recovered) -> str:
     """Return the text of the report."""
-    survivor = recovered.found  # a summary of the surviving node's data directory
+    survivor = recovered.old_cluster  # a summary of the surviving node's data directory
     config = recovered.config  # the settings of the new node
     member_count = len(config.initial_cluster)
     membership = (
@@ -44,7 +44,7 @@ def _indented(lines: Iterator[str]) -> Iterator[str]:
     return (f"  {line}" for line in lines)
 
 
-def _describe_survivor(survivor: Found) -> Iterator[str]:
+def _describe_survivor(survivor: OldClusterSummary) -> Iterator[str]:
     if survivor.name:
         yield f"node             {survivor.name}, of a cluster of {survivor.cluster_size}"
     yield f"revision         {survivor.revision}"
@@ -52,7 +52,7 @@ def _describe_survivor(survivor: Found) -> Iterator[str]:
     yield f"last log entry   index {survivor.last_index}, term {survivor.last_term}"
     uncommitted_note = "; they are kept because they may have been acknowledged" if survivor.uncommitted else ""
     yield f"uncommitted      {survivor.uncommitted} of the log entries, as far as this node knew{uncommitted_note}"
-    yield f"last written     {_format_time(survivor.written_s)}, according to the log files' timestamps"
+    yield f"last written     {_format_time(survivor.last_written_at)}, according to the log files' timestamps"
     # If the user supplies several directories, recovery uses only the most up-to-date one.
     for other in survivor.others:
         yield (
@@ -62,24 +62,24 @@ def _describe_survivor(survivor: Found) -> Iterator[str]:
     yield from (f"note             {note}" for note in survivor.notes)  # problems repaired without data loss
 
 
-def _describe_possible_loss(survivor: Found) -> Iterator[str]:
+def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
     for problem in survivor.damage:
         yield f"Unreadable data: {problem}"
-    if survivor.majority:  # the user supplied the directories of a majority of the old cluster's nodes
+    if survivor.has_majority:  # the user supplied the directories of a majority of the old cluster's nodes
         yield "Nothing, if these directories are exactly as the nodes left them. They are a majority of the old"
         yield "cluster, so every acknowledged write is in one of them. In that case you need no new cluster:"
         yield "you can simply restart the nodes, which preserves sessions, watches and revisions."
         return
     yield "Writes that were acknowledged after this node received its last log entry, which arrived no later than"
     yield (
-        f"{_format_time(survivor.written_s)}. This node cannot tell whether there were any such writes; "
+        f"{_format_time(survivor.last_written_at)}. This node cannot tell whether there were any such writes; "
         "a lost disk or a later backup would show them."
     )
 
 
 def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
     """Yield the lines that explain how the recovery affects clients."""
-    survivor = recovered.found
+    survivor = recovered.old_cluster
     yield f"leases     {survivor.leases}, kept with their keys; each gets its full TTL again when the cluster starts"
     yield "locks      still held, with the same fencing tokens; new tokens are greater than all earlier ones"
     # A session is the server-side state that lets a client retry a write without applying it twice.
@@ -95,7 +95,7 @@ def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
         yield f"alarms     {survivor.alarms}, still active; see `raftkv alarm list`, clear with `raftkv alarm disarm`"
 
 
-def _next_steps(survivor: Found, config: RestoreConfig) -> Iterator[str]:
+def _next_steps(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[str]:
     yield "1. Make sure that no other node of the old cluster is running or ever starts again with its old data."
     peers = [name for name in config.initial_cluster if name != config.name]
     if peers:
@@ -104,7 +104,7 @@ def _next_steps(survivor: Found, config: RestoreConfig) -> Iterator[str]:
     yield f"   {shlex.join(_start_command(survivor, config))}"
 
 
-def _start_command(survivor: Found, config: RestoreConfig) -> Iterator[str]:
+def _start_command(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[str]:
     """Yield the command-line arguments that start the new node."""
     yield from ("raftkv", "node", "--name", config.name, "--data-dir", str(config.data_dir.absolute()))
     members = ",".join(f"{name}={address}" for name, address in config.initial_cluster.items())

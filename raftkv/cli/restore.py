@@ -15,8 +15,8 @@ import click
 
 from raftkv.cli import fields  # etcdctl's "fields" output format
 from raftkv.cli.errors import explain_missing_package
-from raftkv.cli.options import output_from, output_option
-from raftkv.private_files import umask
+from raftkv.cli.options import output_option, resolve_output_format
+from raftkv.private_files import temporary_umask
 
 if TYPE_CHECKING:
     from raftkv.server.recovery.restore import RestoreConfig
@@ -52,14 +52,17 @@ def status(file: Path, output: str | None) -> None:
     with explain_missing_package("reading a snapshot"):
         from raftkv.server.recovery.restore import inspect
     from raftkv.cli.backup_input import seekable_backup
-    from raftkv.cli.output import bytes_text, print_json, print_table
+    from raftkv.cli.output import format_size, print_json, print_table
     from raftkv.cli.progress import progress
 
     # `seekable_backup` copies the backup to a temporary file if it comes from a pipe.
-    with seekable_backup(file) as backup, progress("reading", shown=output_from(output) != "json") as show_progress:
+    with (
+        seekable_backup(file) as backup,
+        progress("reading", shown=resolve_output_format(output) != "json") as show_progress,
+    ):
         info = inspect(backup, show_progress)
-    row = (f"{info.hash:x}", str(info.revision), str(info.keys), bytes_text(info.size))
-    match output_from(output):
+    row = (f"{info.hash:x}", str(info.revision), str(info.keys), format_size(info.size))
+    match resolve_output_format(output):
         case "json":
             print_json({"hash": info.hash, "revision": info.revision, "totalKey": info.keys, "totalSize": info.size})
         case "table":
@@ -110,7 +113,7 @@ def restore(
     config = _restore_config(name, data_dir, initial_cluster, initial_cluster_token, bump_revision)
     with (
         exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
-        umask(),  # only the owner may access the new files
+        temporary_umask(),  # only the owner may access the new files
         seekable_backup(file, data_dir.absolute().parent) as backup,  # a piped backup is copied next to `data_dir`
         progress("restoring") as show_progress,
     ):
@@ -178,7 +181,7 @@ def recover(
     from raftkv.cli.signals import exit_on_signals
     from raftkv.server.config import parse_initial_cluster
 
-    with _config_errors_as_usage(), exit_on_signals(), umask():
+    with _config_errors_as_usage(), exit_on_signals(), temporary_umask():
         config = RecoverConfig(
             name=name,
             data_dir=data_dir,

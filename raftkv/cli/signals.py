@@ -79,18 +79,18 @@ def _not_ignored(*signums: signal.Signals) -> list[signal.Signals]:
 
 
 class Interrupted(Exception):
-    """Raised when a signal interrupts a command. `code` is 128 + the signal number."""
+    """Raised when a signal interrupts a command. `exit_code` is 128 + the signal number."""
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
-        self.code = 128 + signum
+        self.exit_code = 128 + signum
 
 
 class Signals:
     """Catches `SIGNALS` in an event loop."""
 
     def __init__(self) -> None:
-        self.received: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self.first_signal: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         """Resolves to the number of the first signal. Signals that go to the callback `on_signal` do not count."""
         self.on_signal: Callable[[int], None] | None = None
         """If set, this callback receives each signal's number, for example to forward the signal to a child process."""
@@ -111,5 +111,5 @@ class Signals:
     def _handle(self, signum: int) -> None:
         if self.on_signal is not None:
             self.on_signal(signum)
-        elif not self.received.done():
-            self.received.set_result(signum)
+        elif not self.first_signal.done():
+            self.first_signal.set_result(signum)

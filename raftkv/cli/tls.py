@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.user_text import variable
+from raftkv.user_text import read_env_variable
 
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
@@ -59,7 +59,7 @@ class TLSSettings:
     """Environment variables that pass the same certificate files on to a child process."""
 
 
-def tls_from(endpoints: Sequence[str], flag_values: Mapping[str, str | None]) -> TLSSettings | None:
+def resolve_tls_settings(endpoints: Sequence[str], flag_values: Mapping[str, str | None]) -> TLSSettings | None:
     """Return the TLS settings, from flags, environment and endpoints, or None for no TLS.
 
     Args:
@@ -76,7 +76,7 @@ def tls_from(endpoints: Sequence[str], flag_values: Mapping[str, str | None]) ->
             paths[name], sources[name] = path, f"--{name}"
             continue
         for source in (f"RAFTKV_{name.upper()}", f"ETCDCTL_{name.upper()}"):
-            if value := variable(source):
+            if value := read_env_variable(source):
                 paths[name], sources[name] = value, source
                 break
     flags = [f"--{name}" for name in _FILE_OPTIONS if sources.get(name) == f"--{name}"]

@@ -1,7 +1,6 @@
 """The `trace` command, which shows a latency breakdown of a single request.
 
-`@client_command` passes the shared options, such as --endpoints, to a command as `settings`. A request's `Purpose`
-determines how the SDK routes and retries it.
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from raftkv.cli.calls import create_client, run_coroutine
 from raftkv.cli.completers import complete_keys
 from raftkv.cli.options import ClientCommand, Settings, SuggestingGroup, client_command
 from raftkv.cli.ranges import argument_bytes
-from raftkv.client.calls.tracing import arrival_us, traceparent
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.calls.tracing import estimate_request_delay_us, traceparent
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import PUT, RANGE, TXN, Method
 
 BAR_WIDTH: Final = 40
@@ -40,7 +39,7 @@ def trace() -> None:
 def put(settings: Settings, key: str, value: str) -> None:
     """Write a key, and show the steps of the write."""
     request = kv_pb2.PutRequest(key=argument_bytes(key), value=argument_bytes(value))
-    run_coroutine(_trace_request(settings, PUT, request, Purpose.WRITE))
+    run_coroutine(_trace_request(settings, PUT, request, RoutingPurpose.WRITE))
 
 
 @trace.command(cls=ClientCommand)
@@ -48,16 +47,16 @@ def put(settings: Settings, key: str, value: str) -> None:
 @client_command
 def get(settings: Settings, key: str) -> None:
     """Read a key linearizably, and show the steps of the read."""
-    run_coroutine(_trace_request(settings, RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), Purpose.READ))
+    run_coroutine(_trace_request(settings, RANGE, kv_pb2.RangeRequest(key=argument_bytes(key)), RoutingPurpose.READ))
 
 
-async def _trace_request(settings: Settings, method: Method[Any, Any], request: Any, purpose: Purpose) -> None:
+async def _trace_request(settings: Settings, method: Method[Any, Any], request: Any, purpose: RoutingPurpose) -> None:
     trace_id = secrets.token_hex(16)
     async with create_client(settings) as client:
         # Warm up with two empty transactions, so that the client's one-time setup is not measured. The first
         # transaction discovers the leader, and the second connects to it.
         for _ in range(2):
-            await client.call(TXN, kv_pb2.TxnRequest(), Purpose.WRITE)
+            await client.call(TXN, kv_pb2.TxnRequest(), RoutingPurpose.WRITE)
         # The SDK sends this context variable as the W3C `traceparent` header.
         token = traceparent.set(f"00-{trace_id}-{secrets.token_hex(8)}-01")
         started_at = time.perf_counter()
@@ -67,7 +66,7 @@ async def _trace_request(settings: Settings, method: Method[Any, Any], request: 
     # The server measures its steps from the request's arrival, but the chart starts with the client's call. So shift
     # the steps by the estimated time that the request took to reach the server.
     for step in header.steps:
-        step.start_us += arrival_us(header.steps, latency_us)
+        step.start_us += estimate_request_delay_us(header.steps, latency_us)
     steps = [TraceStep(name=method.name, node="client", duration_us=latency_us), *header.steps]
     if settings.output == "json":
         rows = [{field.name: getattr(step, field.name) for field in step.DESCRIPTOR.fields} for step in steps]

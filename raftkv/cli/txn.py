@@ -66,7 +66,7 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
     """
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import Purpose
+    from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import TXN
 
     source = stdin_bytes()  # None if stdin is closed
@@ -78,7 +78,7 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
         response = commit_guarded(settings, request, guards)
     else:
         read_only = all(op.HasField("request_range") for op in (*request.success, *request.failure))
-        response = call_cluster(settings, TXN, request, Purpose.READ if read_only else Purpose.WRITE)
+        response = call_cluster(settings, TXN, request, RoutingPurpose.READ if read_only else RoutingPurpose.WRITE)
     if settings.output == "json":
         output.print_json(output.as_json(response))
     elif settings.output == "fields":

@@ -6,7 +6,7 @@ import click
 
 from raftkv.cli.completers import complete_keys
 from raftkv.cli.options import ClientCommand, Settings, client_command
-from raftkv.cli.ranges import range_of
+from raftkv.cli.ranges import parse_key_range
 
 
 class WatchCommand(ClientCommand):
@@ -103,7 +103,7 @@ def watch(
         exit_code = check_command(command[0])
         if exit_code:
             return exit_code
-    start, end = range_of(key, range_end, prefix=prefix, from_key=from_key)
+    start, end = parse_key_range(key, range_end, prefix=prefix, from_key=from_key)
 
     from raftkv._pb import watch_pb2
 

@@ -41,9 +41,9 @@ def run_for_each_event(
 async def _run_for_each_event(
     settings: Settings, request: watch_pb2.WatchCreateRequest, command: Sequence[str], show_progress: bool
 ) -> int:
-    # While a child runs, signals go to the child. Otherwise a signal resolves the future `signals.received`.
+    # While a child runs, signals go to the child. Otherwise a signal resolves the future `signals.first_signal`.
     signals = Signals()
-    environment = settings.environment(endpoint_addresses(settings))  # the child uses the same cluster
+    environment = settings.child_environment(endpoint_addresses(settings))  # the child uses the same cluster
 
     async def run_command(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> None:
         await _run_for_event(event, command, {**environment, **_event_variables(event, header)}, signals)
@@ -51,17 +51,17 @@ async def _run_for_each_event(
     with signals.handlers_installed():
         # `show_events` calls `run_command` after printing each event.
         watch_task = asyncio.ensure_future(show_events(settings, request, show_progress, run_command))
-        futures: list[asyncio.Future[Any]] = [watch_task, signals.received]
+        futures: list[asyncio.Future[Any]] = [watch_task, signals.first_signal]
         await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
         if not watch_task.done():
             watch_task.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await watch_task
-            return Interrupted(signals.received.result()).code  # 128 + the signal number
+            return Interrupted(signals.first_signal.result()).exit_code  # 128 + the signal number
         try:
             await watch_task
         except Interrupted as interrupted:
-            return interrupted.code
+            return interrupted.exit_code
     raise AssertionError("unreachable: a watch ends with an error or a signal")
 
 

@@ -8,8 +8,8 @@ from typing import Final, Literal, TypeAlias
 from raftkv._pb import auth_pb2
 from raftkv.client import methods
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.connections.credentials import check_text
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.credentials import check_nonempty_text
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
@@ -84,79 +84,79 @@ class Auth:
         role.
         """
         request = auth_pb2.AuthEnableRequest()
-        await self._context.call(methods.AUTH_ENABLE, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.AUTH_ENABLE, request, RoutingPurpose.WRITE, timeout)
 
     async def disable(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Disable authentication. Users and roles are kept."""
         request = auth_pb2.AuthDisableRequest()
-        await self._context.call(methods.AUTH_DISABLE, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.AUTH_DISABLE, request, RoutingPurpose.WRITE, timeout)
 
     async def status(self, *, timeout: TimeoutArg = DEFAULT) -> AuthStatus:
         """Return whether authentication is on. With etcd, this requires version 3.5 or later."""
         request = auth_pb2.AuthStatusRequest()
-        response = await self._context.call(methods.AUTH_STATUS, request, Purpose.READ, timeout)
+        response = await self._context.call(methods.AUTH_STATUS, request, RoutingPurpose.READ, timeout)
         return AuthStatus(response.enabled, response.authRevision)
 
     async def add_user(self, name: str, password: str | None, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Add a user without roles. If `password` is None, the user can only authenticate with a client certificate."""
-        check_text("name", name)
+        check_nonempty_text("name", name)
         if password is not None:
-            check_text("password", password)
+            check_nonempty_text("password", password)
         options = auth_pb2.UserAddOptions(no_password=password is None)
         request = auth_pb2.AuthUserAddRequest(name=name, password=password or "", options=options)
-        await self._context.call(methods.USER_ADD, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.USER_ADD, request, RoutingPurpose.WRITE, timeout)
 
     async def user(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> User:
         """Return a user with its roles."""
-        check_text("name", name)
+        check_nonempty_text("name", name)
         request = auth_pb2.AuthUserGetRequest(name=name)
-        response = await self._context.call(methods.USER_GET, request, Purpose.READ, timeout)
+        response = await self._context.call(methods.USER_GET, request, RoutingPurpose.READ, timeout)
         return User(name, tuple(response.roles))
 
     async def users(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
         """Return the names of all users."""
         request = auth_pb2.AuthUserListRequest()
-        response = await self._context.call(methods.USER_LIST, request, Purpose.READ, timeout)
+        response = await self._context.call(methods.USER_LIST, request, RoutingPurpose.READ, timeout)
         return tuple(response.users)
 
     async def delete_user(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Delete a user. Deleting root while authentication is on fails with code INVALID_AUTH_MANAGEMENT."""
-        check_text("name", name)
+        check_nonempty_text("name", name)
         request = auth_pb2.AuthUserDeleteRequest(name=name)
-        await self._context.call(methods.USER_DELETE, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.USER_DELETE, request, RoutingPurpose.WRITE, timeout)
 
     async def change_password(self, name: str, password: str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Change a user's password. Any client that still uses the old password then raises Unauthenticated."""
-        check_text("name", name)
-        check_text("password", password)
+        check_nonempty_text("name", name)
+        check_nonempty_text("password", password)
         request = auth_pb2.AuthUserChangePasswordRequest(name=name, password=password)
-        await self._context.call(methods.USER_CHANGE_PASSWORD, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.USER_CHANGE_PASSWORD, request, RoutingPurpose.WRITE, timeout)
 
     async def grant_role(self, user: str, role: str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Give a user a role. The root role allows everything and does not have to be created first."""
-        check_text("user", user)
-        check_text("role", role)
+        check_nonempty_text("user", user)
+        check_nonempty_text("role", role)
         request = auth_pb2.AuthUserGrantRoleRequest(user=user, role=role)
-        await self._context.call(methods.USER_GRANT_ROLE, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.USER_GRANT_ROLE, request, RoutingPurpose.WRITE, timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Revoke a role from a user. Fails with code ROLE_NOT_GRANTED if the user does not have the role."""
-        check_text("user", user)
-        check_text("role", role)
+        check_nonempty_text("user", user)
+        check_nonempty_text("role", role)
         request = auth_pb2.AuthUserRevokeRoleRequest(name=user, role=role)
-        await self._context.call(methods.USER_REVOKE_ROLE, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.USER_REVOKE_ROLE, request, RoutingPurpose.WRITE, timeout)
 
     async def add_role(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Add a role without permissions."""
-        check_text("name", name)
+        check_nonempty_text("name", name)
         request = auth_pb2.AuthRoleAddRequest(name=name)
-        await self._context.call(methods.ROLE_ADD, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.ROLE_ADD, request, RoutingPurpose.WRITE, timeout)
 
     async def role(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> Role:
         """Return a role with its permissions."""
-        check_text("name", name)
+        check_nonempty_text("name", name)
         request = auth_pb2.AuthRoleGetRequest(role=name)
-        response = await self._context.call(methods.ROLE_GET, request, Purpose.READ, timeout)
+        response = await self._context.call(methods.ROLE_GET, request, RoutingPurpose.READ, timeout)
         permissions = (
             Permission(_ACCESS_BY_TYPE[perm.permType], perm.key, perm.range_end or None) for perm in response.perm
         )
@@ -165,14 +165,14 @@ class Auth:
     async def roles(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
         """Return the names of all roles."""
         request = auth_pb2.AuthRoleListRequest()
-        response = await self._context.call(methods.ROLE_LIST, request, Purpose.READ, timeout)
+        response = await self._context.call(methods.ROLE_LIST, request, RoutingPurpose.READ, timeout)
         return tuple(response.roles)
 
     async def delete_role(self, name: str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Delete a role, and revoke it from all users."""
-        check_text("name", name)
+        check_nonempty_text("name", name)
         request = auth_pb2.AuthRoleDeleteRequest(role=name)
-        await self._context.call(methods.ROLE_DELETE, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.ROLE_DELETE, request, RoutingPurpose.WRITE, timeout)
 
     async def grant_permission(
         self,
@@ -190,13 +190,13 @@ class Auth:
 
         If the role already has a permission for exactly the same keys, that permission is replaced.
         """
-        check_text("role", role)
+        check_nonempty_text("role", role)
         if access not in PERMISSION_TYPES:
             raise ConfigError("access", f"{access!r} is not one of {', '.join(PERMISSION_TYPES)}")
-        start, range_end = self._context.namespace.span(key, end, prefix)
+        start, range_end = self._context.namespace.key_range(key, end, prefix)
         permission = auth_pb2.Permission(permType=PERMISSION_TYPES[access], key=start, range_end=range_end)
         request = auth_pb2.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-        await self._context.call(methods.ROLE_GRANT_PERMISSION, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.ROLE_GRANT_PERMISSION, request, RoutingPurpose.WRITE, timeout)
 
     async def revoke_permission(
         self, role: str, key: Text, end: Text | None = None, *, prefix: bool = False, timeout: TimeoutArg = DEFAULT
@@ -205,7 +205,7 @@ class Auth:
 
         Fails with code PERMISSION_NOT_GRANTED if the role has no such permission.
         """
-        check_text("role", role)
-        start, range_end = self._context.namespace.span(key, end, prefix)
+        check_nonempty_text("role", role)
+        start, range_end = self._context.namespace.key_range(key, end, prefix)
         request = auth_pb2.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
-        await self._context.call(methods.ROLE_REVOKE_PERMISSION, request, Purpose.WRITE, timeout)
+        await self._context.call(methods.ROLE_REVOKE_PERMISSION, request, RoutingPurpose.WRITE, timeout)

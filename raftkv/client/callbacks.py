@@ -35,10 +35,10 @@ class Callbacks:
         """Call and remove all callbacks."""
         callbacks, self._callbacks = self._callbacks, {}
         for callback in callbacks.values():
-            call(callback)
+            call_and_log_errors(callback)
 
 
-def call(callback: Callable[[], None]) -> None:
+def call_and_log_errors(callback: Callable[[], None]) -> None:
     """Call `callback` and log its exception, if any."""
     try:
         callback()

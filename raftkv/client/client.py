@@ -32,16 +32,16 @@ from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.cluster import Cluster
 from raftkv.client.connections.addresses import parse_url, resolve_endpoints
 from raftkv.client.connections.breaker import BreakerConfig
-from raftkv.client.connections.credentials import credentials_from, from_environment
+from raftkv.client.connections.credentials import credentials_from, user_and_password_from_environment
 from raftkv.client.connections.events import Hook, Hooks
 from raftkv.client.connections.pool import ClientStats, ConnectionState, Pool
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tls import TLS, tls_from_environment
 from raftkv.client.coordination.election import ElectionCalls
 from raftkv.client.coordination.lease import LeaseCalls
 from raftkv.client.coordination.lock import LockCalls
 from raftkv.client.coordination.watch import WatchCalls
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.kv import KV
@@ -150,7 +150,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         credentials = credentials_from(user, password)
         if endpoints is None:  # never send the environment's credentials to explicitly given endpoints
             tls = tls or tls_from_environment()
-            if credentials is None and all(env_credentials := from_environment()):
+            if credentials is None and all(env_credentials := user_and_password_from_environment()):
                 credentials = credentials_from(*env_credentials)
         self._credentials = credentials
         self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
@@ -302,7 +302,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         """Return statistics, such as the number of calls since the client was created. Clones share them."""
         return self._context.pool.stats()
 
-    @bounded_by_enclosing_deadline  # the time limit of a surrounding `deadline(...)` block also applies
+    @cancel_on_caller_deadline  # the time limit of a surrounding `deadline(...)` block also applies
     async def connect(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Connect and log in now instead of with the first call.
 
@@ -316,7 +316,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         self,
         method: Method[RequestT, ResponseT],
         request: RequestT,
-        purpose: Purpose = Purpose.READ,
+        purpose: RoutingPurpose = RoutingPurpose.READ,
         *,
         timeout: TimeoutArg = DEFAULT,
     ) -> ResponseT:

@@ -9,7 +9,7 @@ from raftkv._pb import cluster_pb2, maintenance_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import call_endpoint
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest, RaftkvError
 from raftkv.client.methods import (
     MEMBER_ADD,
@@ -47,7 +47,7 @@ class Cluster:
         response = await self._context.call(
             MEMBER_LIST,
             cluster_pb2.MemberListRequest(linearizable=linearizable),
-            Purpose.READ if linearizable else Purpose.STALE_READ,
+            RoutingPurpose.READ if linearizable else RoutingPurpose.STALE_READ,
             timeout,
         )
         return _members_from_pb(response.members)
@@ -75,7 +75,7 @@ class Cluster:
         Same as etcd v3 `MemberAdd`, except that etcd makes the member a voter immediately.
         """
         request = cluster_pb2.MemberAddRequest(peerURLs=_urls(peer), isLearner=learner, name=name)
-        response = await self._context.call(MEMBER_ADD, request, Purpose.WRITE, timeout)
+        response = await self._context.call(MEMBER_ADD, request, RoutingPurpose.WRITE, timeout)
         return _members_from_pb([response.member])[0]
 
     async def remove(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
@@ -84,7 +84,9 @@ class Cluster:
         Same as etcd v3 `MemberRemove`.
         """
         request = cluster_pb2.MemberRemoveRequest(ID=await self._id_of(member, timeout))
-        return _members_from_pb((await self._context.call(MEMBER_REMOVE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb(
+            (await self._context.call(MEMBER_REMOVE, request, RoutingPurpose.WRITE, timeout)).members
+        )
 
     async def update(
         self, member: int | str, peer: str | Sequence[str], *, timeout: TimeoutArg = DEFAULT
@@ -96,7 +98,9 @@ class Cluster:
         Same as etcd v3 `MemberUpdate`.
         """
         request = cluster_pb2.MemberUpdateRequest(ID=await self._id_of(member, timeout), peerURLs=_urls(peer))
-        return _members_from_pb((await self._context.call(MEMBER_UPDATE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb(
+            (await self._context.call(MEMBER_UPDATE, request, RoutingPurpose.WRITE, timeout)).members
+        )
 
     async def promote(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Turn a learner that has caught up into a voter. Raises the same errors as `add`.
@@ -104,7 +108,9 @@ class Cluster:
         Same as etcd v3 `MemberPromote`.
         """
         request = cluster_pb2.MemberPromoteRequest(ID=await self._id_of(member, timeout))
-        return _members_from_pb((await self._context.call(MEMBER_PROMOTE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb(
+            (await self._context.call(MEMBER_PROMOTE, request, RoutingPurpose.WRITE, timeout)).members
+        )
 
     async def replace(self, member: int | str, *, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Readmit a member whose disk was lost or replaced. Raises the same errors as `add`.
@@ -113,7 +119,9 @@ class Cluster:
         towards the quorum. etcd has no such call; there you must remove the member and add it again.
         """
         request = cluster_pb2.MemberReplaceRequest(ID=await self._id_of(member, timeout))
-        return _members_from_pb((await self._context.call(MEMBER_REPLACE, request, Purpose.WRITE, timeout)).members)
+        return _members_from_pb(
+            (await self._context.call(MEMBER_REPLACE, request, RoutingPurpose.WRITE, timeout)).members
+        )
 
     async def status(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
         """Return the status of the node behind each endpoint, in the order of the endpoints. No quorum is needed.
@@ -171,7 +179,7 @@ class Cluster:
             request = maintenance_pb2.MoveLeaderRequest(targetID=target_id)
         except ValueError as error:
             raise InvalidRequest(f"target: {error}", code="INVALID_ARGUMENT") from None
-        await self._context.call(MOVE_LEADER, request, Purpose.LEADER, timeout)
+        await self._context.call(MOVE_LEADER, request, RoutingPurpose.LEADER, timeout)
         self._context.pool.find_leader()  # refreshes the client's cached leader in the background
 
     async def _id_of(self, member: int | str, timeout: TimeoutArg) -> int:

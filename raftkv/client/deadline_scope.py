@@ -107,7 +107,7 @@ async def enforce_deadline() -> AsyncIterator[None]:
             timer.cancel()
 
 
-def bounded_by_enclosing_deadline(function: AsyncFunctionT) -> AsyncFunctionT:
+def cancel_on_caller_deadline(function: AsyncFunctionT) -> AsyncFunctionT:
     """Decorate an async function so that it is cancelled when its caller's deadline passes; see `enforce_deadline`."""
 
     @functools.wraps(function)
@@ -120,7 +120,7 @@ def bounded_by_enclosing_deadline(function: AsyncFunctionT) -> AsyncFunctionT:
     return cast("AsyncFunctionT", wrapper)
 
 
-@bounded_by_enclosing_deadline
+@cancel_on_caller_deadline
 async def next_within_deadline(iterator: AsyncIterator[Any]) -> Any:
     """Return the next item of `iterator`, or None if it is exhausted."""
     return await anext(iterator, None)

@@ -55,7 +55,7 @@ class Namespace:
     def __init__(self, prefix: bytes) -> None:
         self.prefix: Final = prefix
 
-    def key(self, key: Text) -> bytes:
+    def prefixed_key(self, key: Text) -> bytes:
         """Return `key` with the namespace prefix.
 
         An empty key must be rejected here. The server would see only the prefixed key, which is not empty.
@@ -65,7 +65,7 @@ class Namespace:
             raise InvalidRequest("etcdserver: key is not provided", code="KEY_NOT_PROVIDED")
         return self.prefix + user_key
 
-    def span(self, key: Text, end: Text | None, prefix: bool) -> tuple[bytes, bytes]:
+    def key_range(self, key: Text, end: Text | None, prefix: bool) -> tuple[bytes, bytes]:
         """Return etcd's (key, range_end), with the namespace added.
 
         By default, the result selects only `key`. With `end`, it selects [key, end). With `prefix`, it selects all keys
@@ -79,7 +79,7 @@ class Namespace:
             # A start key cannot be empty. FROM_KEY (b"\0") is the smallest valid key, so it is used instead.
             return full_prefix or FROM_KEY, prefix_end(full_prefix)
         if end is None:
-            return self.key(key), b""
+            return self.prefixed_key(key), b""
         user_end = to_bytes(end, "end")
         if not user_end:
             raise InvalidRequest("the end of a range must not be empty", code="INVALID_RANGE")
@@ -88,7 +88,7 @@ class Namespace:
             return start or FROM_KEY, user_end
         return start, prefix_end(self.prefix) if user_end == FROM_KEY else self.prefix + user_end
 
-    def item(self, kv: common_pb2.KeyValue) -> KeyValue:
+    def unprefixed_item(self, kv: common_pb2.KeyValue) -> KeyValue:
         """Convert a key-value pair from the server, removing the namespace prefix."""
         key = kv.key
         return KeyValue(

@@ -8,7 +8,7 @@ from typing import Final, Literal, TypeAlias
 from raftkv._pb import kv_pb2
 from raftkv.client.calls.bounded_reads import read_with_bounded_staleness, staleness_of
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConditionFailed, FutureRevision, InvalidRequest, LockLost
 from raftkv.client.keys import Text, encoding_error, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, TXN
@@ -83,10 +83,10 @@ class KV:
         purpose = context.read_purpose(serializable)
         request = RangeRequest()  # assigning fields is twice as fast as passing constructor arguments
         try:
-            request.key = context.namespace.key(key)
+            request.key = context.namespace.prefixed_key(key)
             if revision:
                 request.revision = revision
-            if purpose is Purpose.STALE_READ:
+            if purpose is RoutingPurpose.STALE_READ:
                 request.serializable = True
         except ValueError as error:  # a number does not fit its field, or text cannot be encoded
             raise encoding_error(error) from None
@@ -94,12 +94,12 @@ class KV:
             response = await read_with_bounded_staleness(
                 context, request, serializable, max_staleness, min_revision, timeout
             )
-            items = tuple(map(context.namespace.item, response.kvs))
+            items = tuple(map(context.namespace.unprefixed_item, response.kvs))
             set_age(items, staleness_of(request, response))
             return items[0] if items else None
         response = await context.call(RANGE, request, purpose, timeout)
         kvs = response.kvs
-        return context.namespace.item(kvs[0]) if kvs else None
+        return context.namespace.unprefixed_item(kvs[0]) if kvs else None
 
     async def range(
         self,
@@ -144,7 +144,7 @@ class KV:
         purpose = context.read_purpose(serializable)
         order, target = _parse_sort(sort)
         try:
-            start_key, range_end = context.namespace.span(key, end, prefix)
+            start_key, range_end = context.namespace.key_range(key, end, prefix)
             request = RangeRequest(
                 key=start_key,
                 range_end=range_end,
@@ -152,7 +152,7 @@ class KV:
                 revision=revision,
                 sort_order=order,
                 sort_target=target,
-                serializable=purpose is Purpose.STALE_READ,
+                serializable=purpose is RoutingPurpose.STALE_READ,
                 keys_only=keys_only,
                 count_only=count_only,
                 min_mod_revision=min_mod_revision,
@@ -230,13 +230,13 @@ class KV:
         context = self._context
         purpose = context.read_purpose(serializable)
         try:
-            start_key, range_end = context.namespace.span(prefix, end=None, prefix=True)
+            start_key, range_end = context.namespace.key_range(prefix, end=None, prefix=True)
             request = RangeRequest(
                 key=start_key,
                 range_end=range_end,
                 limit=page_size,
                 revision=revision,
-                serializable=purpose is Purpose.STALE_READ,
+                serializable=purpose is RoutingPurpose.STALE_READ,
                 keys_only=keys_only,
             )
         except ValueError as error:
@@ -251,20 +251,20 @@ class KV:
                     )
                     age_s = staleness_of(request, response)
                     # Later pages are pinned to a revision, so any node that has this revision can serve them.
-                    purpose, request.serializable = Purpose.STALE_READ, True
+                    purpose, request.serializable = RoutingPurpose.STALE_READ, True
                     request.max_staleness_us = request.min_revision = 0
                 else:
                     response = await context.call(RANGE, request, purpose, timeout)
             except FutureRevision:
-                if is_first_page or purpose is Purpose.READ:
+                if is_first_page or purpose is RoutingPurpose.READ:
                     raise
                 # This request reached a node that has not yet applied the revision of the first page. Retry with a
                 # linearizable read, which makes the node catch up first.
-                purpose, request.serializable = Purpose.READ, False
+                purpose, request.serializable = RoutingPurpose.READ, False
                 continue
             is_first_page = False
             if response.kvs:
-                page = tuple(map(context.namespace.item, response.kvs))
+                page = tuple(map(context.namespace.unprefixed_item, response.kvs))
                 if age_s is not None:
                     set_age(page, age_s)
                 yield page
@@ -324,14 +324,14 @@ class KV:
             return op_result
         request = kv_pb2.PutRequest()  # assigning fields is over twice as fast as constructor arguments
         try:
-            request.key = context.namespace.key(key)
+            request.key = context.namespace.prefixed_key(key)
             request.value = value if type(value) is bytes else to_bytes(value, "value")
             if lease or prev or ignore_value or ignore_lease:
                 request.lease, request.prev_kv = lease, prev
                 request.ignore_value, request.ignore_lease = ignore_value, ignore_lease
         except ValueError as error:
             raise encoding_error(error) from None
-        response = await context.call(PUT, request, Purpose.WRITE, timeout)
+        response = await context.call(PUT, request, RoutingPurpose.WRITE, timeout)
         revision = response.header.revision
         return put_result(response, context.namespace, revision) if prev else PutResult(revision)
 
@@ -391,9 +391,9 @@ class KV:
             op_result = result.results[0]
             assert isinstance(op_result, DeleteResult), "a Delete must return a DeleteResult"
             return op_result
-        start_key, range_end = context.namespace.span(key, end, prefix)
+        start_key, range_end = context.namespace.key_range(key, end, prefix)
         request = kv_pb2.DeleteRangeRequest(key=start_key, range_end=range_end, prev_kv=prev)
-        response = await context.call(DELETE_RANGE, request, Purpose.WRITE, timeout)
+        response = await context.call(DELETE_RANGE, request, RoutingPurpose.WRITE, timeout)
         return delete_result(response, context.namespace, response.header.revision)
 
     async def _delete_if(
@@ -430,7 +430,7 @@ class KV:
             request = branches.to_pb(context.namespace)
         except ValueError as error:
             raise encoding_error(error) from None
-        purpose = Purpose.WRITE if branches.writes() or guards else Purpose.READ
+        purpose = RoutingPurpose.WRITE if branches.writes() or guards else RoutingPurpose.READ
         if guards and not context.pool.is_raftkv_cluster:
             return await self._commit_with_guards_as_comparisons(request, guards, timeout)
         request.guards.extend(guard.to_pb() for guard in guards)
@@ -442,7 +442,7 @@ class KV:
     ) -> TxnResult:
         """Commit a guarded transaction on a cluster that may be etcd, which does not support guards."""
         context = self._context
-        response = await context.call(TXN, wrap_in_guards(request, guards), Purpose.WRITE, timeout)
+        response = await context.call(TXN, wrap_in_guards(request, guards), RoutingPurpose.WRITE, timeout)
         if not response.succeeded:
             raise LockLost("the lock is no longer held, so nothing was written", code="LOCK_LOST")
         return txn_result(unwrap_guarded(request, response), context.namespace, response.header.revision)
@@ -509,7 +509,7 @@ class KV:
             request = kv_pb2.CompactionRequest(revision=revision, physical=physical)
         except ValueError as error:
             raise encoding_error(error) from None
-        response = await self._context.call(COMPACT, request, Purpose.WRITE, timeout)
+        response = await self._context.call(COMPACT, request, RoutingPurpose.WRITE, timeout)
         return CompactResult(response.header.revision)
 
 

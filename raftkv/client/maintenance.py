@@ -14,7 +14,7 @@ from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import call_endpoint, prepare_stream
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError, RaftkvError
 from raftkv.client.keys import encoding_error
 from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
@@ -97,7 +97,7 @@ class Maintenance:
         Same as etcd v3 `Alarm` with GET.
         """
         request = maintenance_pb2.AlarmRequest(action=maintenance_pb2.AlarmRequest.GET)
-        response = await self._context.call(ALARM, request, Purpose.READ, timeout)
+        response = await self._context.call(ALARM, request, RoutingPurpose.READ, timeout)
         return tuple(map(_alarm_from_pb, response.alarms))
 
     async def disarm(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
@@ -115,7 +115,7 @@ class Maintenance:
                 memberID=alarm.member_id,
                 alarm=maintenance_pb2.AlarmType.Value(alarm.name),
             )
-            await self._context.call(ALARM, request, Purpose.WRITE, timeout)
+            await self._context.call(ALARM, request, RoutingPurpose.WRITE, timeout)
         return alarms
 
     async def snapshot(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> AsyncIterator[bytes]:

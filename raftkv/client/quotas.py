@@ -7,7 +7,7 @@ from typing import Final
 
 from raftkv._pb import quota_pb2
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import QUOTA_DELETE, QUOTA_LIST, QUOTA_SET
@@ -59,19 +59,19 @@ class Quotas:
         request = quota_pb2.QuotaSetRequest(
             prefix=self._with_namespace(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0
         )
-        return self._quota_from_pb((await self._context.call(QUOTA_SET, request, Purpose.WRITE, timeout)).quota)
+        return self._quota_from_pb((await self._context.call(QUOTA_SET, request, RoutingPurpose.WRITE, timeout)).quota)
 
     async def delete(self, prefix: Text, *, timeout: TimeoutArg = DEFAULT) -> bool:
         """Remove the quota of a prefix; its keys stay. Returns whether it had a quota."""
         request = quota_pb2.QuotaDeleteRequest(prefix=self._with_namespace(prefix))
-        return (await self._context.call(QUOTA_DELETE, request, Purpose.WRITE, timeout)).deleted
+        return (await self._context.call(QUOTA_DELETE, request, RoutingPurpose.WRITE, timeout)).deleted
 
     async def list(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Quota, ...]:
         """Return the quotas, sorted by prefix.
 
         A quota is only listed if the user may read or write all keys under its prefix.
         """
-        response = await self._context.call(QUOTA_LIST, quota_pb2.QuotaListRequest(), Purpose.READ, timeout)
+        response = await self._context.call(QUOTA_LIST, quota_pb2.QuotaListRequest(), RoutingPurpose.READ, timeout)
         namespace = self._context.namespace.prefix
         return tuple(self._quota_from_pb(quota) for quota in response.quotas if quota.prefix.startswith(namespace))
 

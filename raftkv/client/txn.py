@@ -39,7 +39,7 @@ class Comparison:
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.Compare:
         """Convert to a protobuf message."""
-        key, range_end = namespace.span(self.key, self.end, self.prefix)
+        key, range_end = namespace.key_range(self.key, self.end, self.prefix)
         message = Compare(result=_OPERATORS[self.operator], key=key, range_end=range_end)
         operand = self.operand
         if isinstance(operand, bytes):
@@ -162,7 +162,7 @@ class Put:
     def to_pb(self, namespace: Namespace) -> kv_pb2.PutRequest:
         """Convert to a protobuf message."""
         return kv_pb2.PutRequest(
-            key=namespace.key(self.key),
+            key=namespace.prefixed_key(self.key),
             value=to_bytes(self.value, "value"),
             lease=self.lease,
             prev_kv=self.prev,
@@ -185,7 +185,7 @@ class Get:
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.RangeRequest:
         """Convert to a protobuf message."""
-        key, range_end = namespace.span(self.key, self.end, self.prefix)
+        key, range_end = namespace.key_range(self.key, self.end, self.prefix)
         return kv_pb2.RangeRequest(
             key=key,
             range_end=range_end,
@@ -207,7 +207,7 @@ class Delete:
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.DeleteRangeRequest:
         """Convert to a protobuf message."""
-        key, range_end = namespace.span(self.key, self.end, self.prefix)
+        key, range_end = namespace.key_range(self.key, self.end, self.prefix)
         return kv_pb2.DeleteRangeRequest(key=key, range_end=range_end, prev_kv=self.prev)
 
 
@@ -346,17 +346,19 @@ def _needs_nested_txn(request: kv_pb2.TxnRequest) -> bool:
 
 def range_result(response: kv_pb2.RangeResponse, namespace: Namespace, revision: int, age: float = 0.0) -> RangeResult:
     """Convert a RangeResponse. `age` is an upper bound on the staleness of its data, in seconds."""
-    return RangeResult(tuple(map(namespace.item, response.kvs)), response.count, response.more, revision, age)
+    return RangeResult(
+        tuple(map(namespace.unprefixed_item, response.kvs)), response.count, response.more, revision, age
+    )
 
 
 def put_result(response: kv_pb2.PutResponse, namespace: Namespace, revision: int) -> PutResult:
     """Convert a PutResponse."""
-    return PutResult(revision, namespace.item(response.prev_kv) if response.HasField("prev_kv") else None)
+    return PutResult(revision, namespace.unprefixed_item(response.prev_kv) if response.HasField("prev_kv") else None)
 
 
 def delete_result(response: kv_pb2.DeleteRangeResponse, namespace: Namespace, revision: int) -> DeleteResult:
     """Convert a DeleteRangeResponse."""
-    return DeleteResult(response.deleted, revision, tuple(map(namespace.item, response.prev_kvs)))
+    return DeleteResult(response.deleted, revision, tuple(map(namespace.unprefixed_item, response.prev_kvs)))
 
 
 def txn_result(response: kv_pb2.TxnResponse, namespace: Namespace, revision: int) -> TxnResult:

@@ -16,9 +16,9 @@ from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.event_descriptions import NodeEvent
 from raftkv.dashboard.node_feed import now
 from raftkv.dashboard.recording import RecordedFault
-from raftkv.local.control import ask
+from raftkv.local.control import ask_cluster
 from raftkv.local.errors import LocalClusterError
-from raftkv.local.faults.kinds import KINDS
+from raftkv.local.faults.kinds import INJECTED_FAULTS
 
 POLL_S = 0.15
 # Process action -> (kind, text) of the event that the page shows.
@@ -55,7 +55,7 @@ class LocalFaults:
 
     def _apply_overview(self, overview: dict[str, Any]) -> None:
         view = self._view
-        self.actions = (*_PROCESS_EVENTS, *KINDS, "heal") if overview["nodes"] and self.is_allowed() else ()
+        self.actions = (*_PROCESS_EVENTS, *INJECTED_FAULTS, "heal") if overview["nodes"] and self.is_allowed() else ()
         view.processes = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
         view.faults = overview["faults"]
         if not overview["nodes"]:
@@ -81,7 +81,7 @@ class LocalFaults:
             raise LocalClusterError("faults work only on a cluster that `raftkv cluster up` runs on this machine")
         if action not in self.actions:
             raise LocalClusterError(f"action: {action!r} is not one of {', '.join(self.actions)}")
-        if action in KINDS:
+        if action in INJECTED_FAULTS:
             await self._call_supervisor("inject", kind=action, target=target)
         elif action == "heal":
             await self._call_supervisor("heal", id=int(target) if target else None)
@@ -91,4 +91,4 @@ class LocalFaults:
                 self._view.add_event(NodeEvent(requested_at, name, kind, detail=text.format(name)))
 
     async def _call_supervisor(self, operation: str, **arguments: Any) -> Any:
-        return await asyncio.to_thread(ask, self._directory, operation, **arguments)
+        return await asyncio.to_thread(ask_cluster, self._directory, operation, **arguments)

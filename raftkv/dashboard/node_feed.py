@@ -14,7 +14,7 @@ from collections.abc import Callable
 from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest
 from raftkv.client import AsyncClient, PermissionDenied, RaftkvError, Unauthenticated
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import STATUS, Method
 from raftkv.dashboard.access import is_loopback
 
@@ -110,7 +110,7 @@ class NodeFeed:
 
 async def _report_from_status(client: AsyncClient) -> ActivityReport:
     """Return a partial report built from etcd's Status call. Its `incarnation` is 0, which marks it as partial."""
-    status = await client.with_options(retry=None).call(STATUS, StatusRequest(), Purpose.STALE_READ)
+    status = await client.with_options(retry=None).call(STATUS, StatusRequest(), RoutingPurpose.STALE_READ)
     status.header.raft_term = status.raftTerm
     return ActivityReport(
         header=status.header,

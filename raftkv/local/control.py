@@ -143,10 +143,10 @@ class ControlServer:
                 f"an upgrade is in progress; wait for it to finish or cancel it with Ctrl-C, then retry `{operation}`"
             )
         async with self._operation_lock:
-            return await operate(cluster, request)
+            return await execute_operation(cluster, request)
 
 
-async def operate(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
+async def execute_operation(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
     """Execute a request that controls node processes or faults, and return a JSON-serializable result."""
     operation, target = request["op"], str(request.get("target", ""))
     match operation:
@@ -169,7 +169,7 @@ async def operate(cluster: AsyncLocalCluster, request: dict[str, Any]) -> Any:
     raise ValueError(f"op {operation!r}")
 
 
-def ask(directory: Path, operation: str, *, timeout_s: float = 60.0, **arguments: Any) -> Any:
+def ask_cluster(directory: Path, operation: str, *, timeout_s: float = 60.0, **arguments: Any) -> Any:
     """Run an operation, such as "kill", on the cluster in `directory`, and return the supervisor's result.
 
     During an upgrade, there are two supervisors. The request goes to the new supervisor, or to the old supervisor if
@@ -180,7 +180,7 @@ def ask(directory: Path, operation: str, *, timeout_s: float = 60.0, **arguments
         ClusterUnreachable: the supervisor runs, but does not listen on a control socket.
         LocalClusterError: the supervisor rejected the request.
     """
-    for supervisor in supervisors(directory):
+    for supervisor in supervisor_records(directory):
         try:
             return ask_supervisor(supervisor, operation, timeout_s=timeout_s, **arguments)
         except ConnectionError:
@@ -191,7 +191,7 @@ def ask(directory: Path, operation: str, *, timeout_s: float = 60.0, **arguments
     raise ClusterNotRunning(directory)
 
 
-def supervisors(directory: Path) -> list[dict[str, Any]]:
+def supervisor_records(directory: Path) -> list[dict[str, Any]]:
     """Return the supervisor records from the state file, newest first. Skip records without a socket."""
     _, supervisor = layouts.read_state_file(directory)
     records: list[dict[str, Any]] = []
@@ -233,8 +233,8 @@ def ask_supervisor(supervisor: dict[str, Any], operation: str, *, timeout_s: flo
 
 
 def fetch_status(directory: Path) -> list[NodeRow]:
-    """Return the status of each node of the cluster in `directory`. Raise the same errors as `ask`."""
-    return [NodeRow.from_dict(row) for row in ask(directory, "status")]
+    """Return the status of each node of the cluster in `directory`. Raise the same errors as `ask_cluster`."""
+    return [NodeRow.from_dict(row) for row in ask_cluster(directory, "status")]
 
 
 def running_endpoints() -> list[str]:

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftkv.local.errors import LocalClusterError
-from raftkv.private_files import opener
-from raftkv.user_text import read_toml, variable
+from raftkv.private_files import owner_only_opener
+from raftkv.user_text import read_env_variable, read_toml
 
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
@@ -144,7 +144,9 @@ class Layout:
         }
         target = self.directory / STATE_FILE
         temporary = target.with_suffix(".json.new")
-        with open(temporary, "w", opener=opener) as file:  # `opener` restricts the file to its owner
+        with open(
+            temporary, "w", opener=owner_only_opener
+        ) as file:  # `owner_only_opener` restricts the file to its owner
             file.write(json.dumps(content, indent=2) + "\n")
             file.flush()
             os.fsync(file.fileno())  # otherwise a power failure could leave an empty file
@@ -278,9 +280,9 @@ def default_directory() -> Path:
         LocalClusterError: the user has no home directory.
     """
     try:
-        if configured_directory := variable("RAFTKV_CLUSTER_DIR"):
+        if configured_directory := read_env_variable("RAFTKV_CLUSTER_DIR"):
             return Path(configured_directory).expanduser()
-        state_home = variable("XDG_STATE_HOME") or Path.home() / ".local" / "state"
+        state_home = read_env_variable("XDG_STATE_HOME") or Path.home() / ".local" / "state"
         return Path(state_home).expanduser() / "raftkv" / "cluster"
     except RuntimeError:
         raise LocalClusterError(f"this user has no home directory: {_CHOOSE_DIRECTORY_HINT}") from None

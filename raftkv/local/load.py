@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 class Gap:
     """An interval in which no write was acknowledged. Both bounds are time.monotonic() timestamps.
 
-    `Load.gap` searches a given period, the *window*, for the longest such interval.
+    `Load.longest_gap` searches a given period, the *window*, for the longest such interval.
     """
 
-    before: float
+    start: float
     """The time of the last acknowledgement before the gap, or the start of the window if there is none."""
-    after: float
+    end: float
     """The time of the first acknowledgement after the gap, or the end of the window if there is none."""
 
     @property
     def length_ms(self) -> float:
         """The length of the gap in milliseconds."""
-        return (self.after - self.before) * 1000
+        return (self.end - self.start) * 1000
 
 
 @dataclasses.dataclass(slots=True)
@@ -50,7 +50,7 @@ class LoadVerdict:
     """The number of writes with an unknown outcome. Their keys may or may not exist."""
 
     @property
-    def kept(self) -> bool:
+    def is_intact(self) -> bool:
         """Whether every acknowledged write was found, and no unexpected key exists."""
         return not self.lost and self.found == self.acknowledged
 
@@ -131,7 +131,7 @@ class Load:
                 self._write_acknowledged.clear()
                 await self._write_acknowledged.wait()
 
-    def gap(self, since: float, until: float) -> Gap:
+    def longest_gap(self, since: float, until: float) -> Gap:
         """Return the longest gap that overlaps the time window from `since` to `until`."""
         longest = Gap(since, since)
         previous_ack_at = since
@@ -139,13 +139,13 @@ class Load:
             if ack_at <= since:
                 previous_ack_at = ack_at
                 continue
-            if ack_at - previous_ack_at > longest.after - longest.before:
+            if ack_at - previous_ack_at > longest.end - longest.start:
                 longest = Gap(previous_ack_at, ack_at)
             previous_ack_at = ack_at
             if ack_at >= until:
                 return longest
         # No later write was acknowledged: the gap lasts until the end of the window.
-        return Gap(previous_ack_at, until) if until - previous_ack_at > longest.after - longest.before else longest
+        return Gap(previous_ack_at, until) if until - previous_ack_at > longest.end - longest.start else longest
 
     async def verify(self, client: AsyncClient) -> LoadVerdict:
         """Read all keys back, linearizably, and compare them with what was acknowledged. Call it after `stop`."""

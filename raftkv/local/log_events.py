@@ -10,9 +10,12 @@ from pathlib import Path
 from typing import Any
 
 # The log event names that indicate each phase of an election.
-SUSPECTED = ("leader_suspected", "pre_campaign")  # the node suspects that the leader is gone, or asks for pre-votes
-CAMPAIGNED = ("campaign",)  # the node requests votes
-ELECTED = ("became_leader",)
+SUSPICION_EVENTS = (
+    "leader_suspected",
+    "pre_campaign",
+)  # the node suspects that the leader is gone, or asks for pre-votes
+CAMPAIGN_EVENTS = ("campaign",)  # the node requests votes
+ELECTION_WON_EVENTS = ("became_leader",)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -28,7 +31,7 @@ class NodeLogEvent:
     """The whole line, decoded."""
 
 
-class LogMarks:
+class NodeLogReader:
     """Marks the end of each log, and later reads the events after the marks."""
 
     def __init__(self, logs: Mapping[str, Path]) -> None:

@@ -24,7 +24,7 @@ from pathlib import Path
 from raftkv.local import lifeline
 from raftkv.local.errors import NodeExited
 from raftkv.local.faults.channel import FaultChannel
-from raftkv.private_files import make_directory, opener
+from raftkv.private_files import make_private_directory, owner_only_opener
 
 _POLL_S = 0.005  # polling interval while waiting for a process to exit or pause
 _PROC = Path("/proc")
@@ -73,7 +73,7 @@ class NodeProcess:
     def start(self) -> None:
         """Start the process. It must not be running."""
         assert not self.alive, f"cannot start {self.name}: it is already running"
-        make_directory(self.log.parent)
+        make_private_directory(self.log.parent)
         read_end: int | None = None
         if sys.platform != "linux":
             self._close_descriptors()
@@ -87,8 +87,8 @@ class NodeProcess:
             lifeline.ENVIRONMENT_VARIABLE: lifeline.variable_value(os.getpid(), read_end, fault_socket.fileno()),
         }
         try:
-            # `opener` makes the log accessible only to its owner.
-            with fault_socket, open(self.log, "ab", opener=opener) as log:
+            # `owner_only_opener` makes the log accessible only to its owner.
+            with fault_socket, open(self.log, "ab", opener=owner_only_opener) as log:
                 self._log_offset = log.tell()
                 self._popen = subprocess.Popen(
                     self.command,
@@ -113,34 +113,34 @@ class NodeProcess:
         """
         self.start()
 
-    def send_signal(self, signal_number: int) -> bool:
+    def send(self, number: int) -> bool:
         """Send a signal. Return False if the process has already exited."""
         if not self.alive:
             return False
         assert self._popen is not None
-        self._popen.send_signal(signal_number)
+        self._popen.send_signal(number)
         return True
 
     def kill(self) -> bool:
         """Send SIGKILL, which also works on a paused process. Return False if the process has already exited."""
-        return self.send_signal(signal.SIGKILL)
+        return self.send(signal.SIGKILL)
 
     def terminate(self) -> bool:
         """Send SIGTERM, and resume the process if it is paused. Return False if the process has already exited."""
-        was_sent = self.send_signal(signal.SIGTERM)
+        was_sent = self.send(signal.SIGTERM)
         if self.paused:
             self.resume()
         return was_sent
 
     def pause(self) -> bool:
         """Send SIGSTOP. Return False if the process has already exited."""
-        self.paused = self.send_signal(signal.SIGSTOP) or self.paused
+        self.paused = self.send(signal.SIGSTOP) or self.paused
         return self.alive
 
     def resume(self) -> bool:
         """Send SIGCONT. Return False if the process has already exited."""
         self.paused = False
-        return self.send_signal(signal.SIGCONT)
+        return self.send(signal.SIGCONT)
 
     async def wait_exit(self, timeout_s: float) -> bool:
         """Wait for the process to exit. Return False on timeout."""
@@ -157,7 +157,7 @@ class NodeProcess:
         if not self.alive:
             code = self.exit_code
             assert code is not None, f"{self.name} was never started"
-            raise NodeExited(self.name, code, self.last_log_line(), self.log)
+            raise NodeExited(self.name, code, self.last_line(), self.log)
 
     async def end(self, grace_s: float = 10.0) -> None:
         """Shut down the process and wait for it to exit.
@@ -214,7 +214,7 @@ class NodeProcess:
         except (OSError, ValueError, IndexError, subprocess.SubprocessError):
             return None
 
-    def last_log_line(self, length_max: int = 400) -> str:
+    def last_line(self, length_max: int = 400) -> str:
         """Return the last line logged since the most recent start. After a crash, this usually gives the reason."""
         try:
             with self.log.open("rb") as log:

@@ -27,7 +27,7 @@ import psutil
 
 from raftkv.local import layout as layouts
 from raftkv.local import ports, supervisor_record
-from raftkv.local.control import ask_supervisor, supervisors
+from raftkv.local.control import ask_supervisor, supervisor_records
 from raftkv.local.errors import ClusterNotRunning, ClusterRunning, FaultsActive, LocalClusterError
 from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
@@ -114,7 +114,7 @@ class AdoptedProcess(NodeProcess):
     def check_alive(self) -> None:
         """If the process has exited, raise LocalClusterError with the last line of its log."""
         if not self.alive:
-            raise LocalClusterError(f"node {self.name} has exited: {self.last_log_line()} (log: {self.log})")
+            raise LocalClusterError(f"node {self.name} has exited: {self.last_line()} (log: {self.log})")
 
     def start(self) -> None:
         """Always raise LocalClusterError. Use `start_again`, which goes through the former supervisor."""
@@ -134,16 +134,16 @@ class AdoptedProcess(NodeProcess):
         pid = await self._former.pid_of(self.name)
         if pid is None:
             raise restart_error or LocalClusterError(
-                f"node {self.name} exited immediately: {self.last_log_line()} (log: {self.log})"
+                f"node {self.name} exited immediately: {self.last_line()} (log: {self.log})"
             )
         self._process = psutil.Process(pid)
 
-    def send_signal(self, signal_number: int) -> bool:
+    def send(self, number: int) -> bool:
         """Send a signal. Return False if the process has already exited."""
         if self._process is None or not self.alive:
             return False
         with contextlib.suppress(psutil.NoSuchProcess):
-            self._process.send_signal(signal_number)
+            self._process.send_signal(number)
             return True
         return False
 
@@ -208,7 +208,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
 
     async def _find_supervisor(self) -> tuple[list[dict[str, Any]], FormerSupervisor]:
         """Return the status of each node, and the supervisor that reported it."""
-        for supervisor in supervisors(self._cluster_directory):
+        for supervisor in supervisor_records(self._cluster_directory):
             with contextlib.suppress(ConnectionError, psutil.NoSuchProcess):
                 rows = await asyncio.to_thread(ask_supervisor, supervisor, "status")
                 return rows, FormerSupervisor(supervisor)

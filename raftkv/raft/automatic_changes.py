@@ -26,12 +26,12 @@ two members are later promoted together. Until then, an entry commits only when 
    its store. Older versions report no store, so this proves that all members support store records.
 2. The leader was elected in a *reunion*: a unanimous election after the cluster was copied to new disks.
    See `raftkv.raft.stores`.
-3. The commit index has advanced by `config.record_entries` since the records were last updated.
+3. The commit index has advanced by `config.store_record_interval_entries` since the records were last updated.
    Each record includes the store's last log index, which lets any later leader detect that the store has lost entries.
 
 *Promotion.* The learners listed in `ConfState.joining` become voters once they have caught up.
 
-`raft.now` is the current time in ticks. `raft.term_start` is the index of this term's first entry.
+`raft.now` is the current time in ticks. `raft.term_start_index` is the index of this term's first entry.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def tick(raft: Raft) -> None:
     """Propose a conf change if one is needed. The leader calls this at each heartbeat."""
     conf = raft.conf
     previous_commit, raft.commit_at_last_heartbeat = raft.commit_at_last_heartbeat, raft.log.commit
-    if raft.pending_conf_index > raft.log.applied or raft.log.commit < raft.term_start or raft.lead_transferee:
+    if raft.pending_conf_index > raft.log.applied or raft.log.commit < raft.term_start_index or raft.lead_transferee:
         # An earlier conf change is not applied yet, this term has committed nothing yet, or leadership is being
         # transferred. So no conf change can be proposed now.
         return
@@ -73,7 +73,7 @@ def leave_joint_conf(raft: Raft) -> None:
     if (
         raft.conf.auto_leave
         and raft.pending_conf_index <= raft.log.applied
-        and raft.log.commit >= raft.term_start
+        and raft.log.commit >= raft.term_start_index
         and not raft.lead_transferee
     ):
         membership.append(raft, ConfChange())  # an empty change means "leave"
@@ -81,7 +81,7 @@ def leave_joint_conf(raft: Raft) -> None:
 
 def _is_active(raft: Raft, peer: NodeId) -> bool:
     """Return whether `peer` is the leader itself or has responded within the last `election_ticks`."""
-    return peer == raft.node_id or raft.now - raft.progress[peer].active_tick < raft.config.election_ticks
+    return peer == raft.node_id or raft.now - raft.progress[peer].last_reply_tick < raft.config.election_ticks
 
 
 def _propose_founding(raft: Raft) -> None:
@@ -124,7 +124,9 @@ def _refresh_store_records(raft: Raft) -> None:
     """Propose updating the last log index in each store record, if the records are stale. Store ids do not change."""
     # All records are updated together, so only the age of the leader's own record is checked.
     leader_record = raft.store_records.get(raft.node_id)
-    is_stale = leader_record is not None and raft.log.commit - leader_record.last >= raft.config.record_entries
+    is_stale = (
+        leader_record is not None and raft.log.commit - leader_record.last >= raft.config.store_record_interval_entries
+    )
     if not is_stale or raft.pending_conf_index > raft.log.applied:
         return
     current_records = {voter: stores.current_record(raft, voter) for voter in raft.conf.voters}
@@ -150,7 +152,7 @@ def _promote_learners(raft: Raft, previous_commit: int) -> None:
         for peer in joining
         if (progress := raft.progress.get(peer)) is not None
         and progress.state is ProgressState.REPLICATE
-        and progress.match >= max(previous_commit, raft.term_start)
+        and progress.match >= max(previous_commit, raft.term_start_index)
         and _is_active(raft, peer)
         # Skip a learner whose store is unknown. Otherwise `membership.propose` would reject the whole change.
         and (not raft.conf.stores or stores.current_record(raft, peer))

@@ -7,7 +7,7 @@ from dataclasses import dataclass, fields
 from raftkv.raft.errors import ConfigError
 
 # Numeric fields that are not listed here must be at least 1.
-_MAY_BE_ZERO = ("evidence_random_ticks", "evidence_rank_ticks", "cache_bytes_max", "thrifty_bytes_max")
+_MAY_BE_ZERO = ("campaign_jitter_ticks", "campaign_stagger_ticks", "cache_bytes_max", "thrifty_bytes_max")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,13 +35,13 @@ class RaftConfig:
     """Make a leader step down if no quorum has responded for `election_ticks`, and make voters ignore candidates while
     they have a live leader (Ongaro 6.2, 4.2.3)."""
 
-    evidence_rank_ticks: int = 1
+    campaign_stagger_ticks: int = 1
     """The delay between one voter's campaign and the next voter's, after the leader has crashed. A refused connection
     to the leader proves a crash. The voters then skip the election timeout and campaign one after another, in a fixed
     order. The default is about the duration of one election on a local network."""
 
-    evidence_random_ticks: int = 1
-    """The maximum random jitter added to the delay from `evidence_rank_ticks`, so that two voters rarely campaign
+    campaign_jitter_ticks: int = 1
+    """The maximum random jitter added to the delay from `campaign_stagger_ticks`, so that two voters rarely campaign
     simultaneously. After a proven crash, the first voter in the order gets no jitter."""
 
     pre_vote_resend_ticks: int = 3
@@ -97,7 +97,7 @@ class RaftConfig:
     founding_ticks: int = 100
     """How long the first leader of a new cluster waits for missing members before it forms the cluster without them."""
 
-    record_entries: int = 10_000
+    store_record_interval_entries: int = 10_000
     """Each time this many entries have been committed, the leader writes a record of every voter's *store* (its data
     directory) into the cluster's membership. The record holds the voter's last log index, so a later leader can detect
     that entries have disappeared from the voter's log."""

@@ -147,8 +147,8 @@ class Raft:
 
         # Used only by a leader.
         self.progress: dict[NodeId, Progress] = {}  # replication state of each peer; empty in other roles
-        self.term_start: Index = 0  # the index of the first entry of this term
-        self.token = 0  # the sequence number of the latest heartbeat round; the replies echo it
+        self.term_start_index: Index = 0  # the index of the first entry of this term
+        self.heartbeat_token = 0  # the sequence number of the latest heartbeat round; the replies echo it
         self.leader_since = 0  # the tick at which this node became leader
         self.commit_at_last_heartbeat: Index = 0
         self.pending_conf_index: Index = 0  # no conf change may be appended until this entry is applied (C2)
@@ -631,7 +631,7 @@ class Raft:
         self.set_leader(self.node_id)
         self.candidacy.clear()
         log = self.log
-        self.token = 0
+        self.heartbeat_token = 0
         self.heartbeat_elapsed = 0
         self.heartbeat_due = False
         self.lead_transferee = 0
@@ -642,12 +642,12 @@ class Raft:
         # Only one conf change may be pending (C2), and the inherited log may already contain one. Instead of searching
         # the log, allow no new conf change until all inherited entries are applied.
         self.pending_conf_index = log.last
-        self.term_start = log.last + 1
+        self.term_start_index = log.last + 1
         self.thrifty.reset()
         self.event("became_leader")
         # Append an empty entry. Inherited entries commit only together with an entry of this term (Ongaro 3.6.2). Until
         # such an entry is committed, the leader does not know the true commit index (Ongaro 6.4).
-        self.append_as_leader([Entry(self.term_start, self.term, EntryKind.NORMAL, b"")])
+        self.append_as_leader([Entry(self.term_start_index, self.term, EntryKind.NORMAL, b"")])
 
     def _reset_election_timer(self) -> None:
         self.election_elapsed = 0

@@ -139,8 +139,8 @@ def event(value: RaftEvent) -> str:
     parts = [value.kind]
     if value.kind in ("leader_changed", "leader_doubted"):
         parts.append(f"leader={value.leader or 'none'}")
-    if value.by:
-        parts.append(f"by={value.by}")
+    if value.peer:
+        parts.append(f"by={value.peer}")
     if value.detail:
         parts.append(f"({value.detail})")
     return " ".join(parts)

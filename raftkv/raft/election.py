@@ -369,7 +369,7 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
         return
     config = raft.config
     rank = _rank(raft, raft.node_id, lost_leader)
-    delay = rank * config.evidence_rank_ticks + raft.random.randint(0, config.evidence_random_ticks)
+    delay = rank * config.campaign_stagger_ticks + raft.random.randint(0, config.campaign_jitter_ticks)
     if rank == 0 and raft.candidacy.leader_is_dead:
         delay = 0  # jitter would only move the first voter's campaign closer to the second voter's
     if delay:

@@ -48,6 +48,6 @@ def _quorum_active(raft: Raft) -> bool:
         return True  # a majority has just elected this node; with slow disks, the first replies take a while
     # Give each active node the value 1, and each other node 0. A quorum reaches 1 only if the active nodes form one.
     # `stores` leaves out any voter whose data directory was replaced.
-    active_flags = {peer: int(progress.active_tick > cutoff_tick) for peer, progress in raft.progress.items()}
+    active_flags = {peer: int(progress.last_reply_tick > cutoff_tick) for peer, progress in raft.progress.items()}
     own_flag = 1
-    return stores.agreed_value(raft, own_flag, active_flags) == 1
+    return stores.value_reached_by_quorum(raft, own_flag, active_flags) == 1

@@ -38,7 +38,7 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
     """
     if raft.pending_conf_index > raft.log.applied:
         raise ConfChangePending(f"the change at index {raft.pending_conf_index} is not applied yet")
-    if raft.log.commit < raft.term_start:
+    if raft.log.commit < raft.term_start_index:
         raise ConfChangePending("no entry has been committed in this term yet")
     if raft.conf.founders:  # the members that must agree to form a new cluster; empty once it is formed
         raise ConfChangePending("the cluster is still being formed")
@@ -53,7 +53,7 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
 def append(raft: Raft, change: ConfChange) -> tuple[int, int]:
     """Append a CONF_CHANGE entry without the checks of `propose`. Return its term and index."""
     assert raft.pending_conf_index <= raft.log.applied  # C2
-    assert raft.log.commit >= raft.term_start  # C2
+    assert raft.log.commit >= raft.term_start_index  # C2
     entry = Entry(raft.log.last + 1, raft.term, EntryKind.CONF_CHANGE, change.encode())
     raft.pending_conf_index = entry.index
     raft.append_as_leader([entry])
@@ -72,11 +72,11 @@ def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
     """
     is_healthy = {raft.node_id: True}
     for peer, progress in raft.progress.items():
-        active = raft.now - progress.active_tick < raft.config.election_ticks
+        active = raft.now - progress.last_reply_tick < raft.config.election_ticks
         # A voter counts only if it is on record. A learner is exempt, because its store is not recorded until the
         # learner is promoted.
         vote_counts = progress.on_record or peer not in raft.conf.voters
-        is_healthy[peer] = active and vote_counts and progress.match >= raft.term_start
+        is_healthy[peer] = active and vote_counts and progress.match >= raft.term_start_index
     if not quorum.has_quorum(ConfState(new_conf.voters), is_healthy):
         unhealthy_ids = [voter for voter in new_conf.voters if not is_healthy.get(voter)]
         raise InvalidConfChange(

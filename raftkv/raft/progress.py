@@ -74,10 +74,10 @@ class Progress:
     __slots__ = (
         "acked_since_heartbeat",
         "acked_token",
-        "active_tick",
         "commit_sent",
         "commit_to_announce",
         "inflights",
+        "last_reply_tick",
         "match",
         "next",
         "on_record",
@@ -96,7 +96,7 @@ class Progress:
         self.paused = False  # send nothing until the follower answers
         self.pending_snapshot: Index = 0  # the snapshot being sent reaches at least this index; 0 if none
         self.inflights = inflights
-        self.active_tick = tick  # the tick of the follower's latest reply in this term
+        self.last_reply_tick = tick  # the tick of the follower's latest reply in this term
         self.acked_since_heartbeat = False  # whether the follower acknowledged entries since its last heartbeat reply
         self.commit_sent: Index = 0  # the greatest commit index sent to the follower
         self.commit_to_announce: Index = 0  # a commit index to send once the follower has that entry; 0 if none
@@ -133,7 +133,7 @@ class Progress:
         self.commit_sent = 0
         self.inflights.clear()
 
-    def sent(self, last: Index, size: int) -> None:
+    def record_sent(self, last: Index, size: int) -> None:
         """Record that an append was sent.
 
         Args:
@@ -148,7 +148,7 @@ class Progress:
             self.inflights.add(last, size)
             self.paused = self.inflights.full
 
-    def accepted(self, index: Index) -> bool:
+    def record_accepted(self, index: Index) -> bool:
         """Record an acknowledgement of all entries up to `index`. Return whether `match` advanced."""
         self.rejections_of_acked = 0
         if index <= self.match:
@@ -159,7 +159,7 @@ class Progress:
         self.paused = False
         return True
 
-    def rejected(self, index: Index, match_hint: Index) -> bool:
+    def record_rejected(self, index: Index, match_hint: Index) -> bool:
         """Handle the rejection of an append. Return whether to probe again immediately.
 
         `match` never decreases, because acknowledged entries are on the follower's disk. (If a follower has lost its

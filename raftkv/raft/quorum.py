@@ -28,7 +28,7 @@ def quorum_size(voters: int) -> int:
     return voters // 2 + 1
 
 
-def agreed_value(conf: ConfState, values: Mapping[NodeId, int]) -> int:
+def value_reached_by_quorum(conf: ConfState, values: Mapping[NodeId, int]) -> int:
     """Return the greatest value that a quorum has reached. A missing value counts as 0.
 
     For example, if three voters have the values 5, 7 and 9, the result is 7.

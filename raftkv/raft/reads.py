@@ -79,7 +79,7 @@ class ReadIndexQueue:
             bool(self._waiting)
             and len(self._rounds) < raft.config.read_rounds_max
             # A new leader's commit index may be out of date until it commits an entry of its own term (Ongaro 6.4).
-            and raft.log.commit >= raft.term_start  # the index of this term's first entry
+            and raft.log.commit >= raft.term_start_index  # the index of this term's first entry
         )
 
     @property
@@ -95,7 +95,7 @@ class ReadIndexQueue:
     def begin_round(self, token: int) -> None:
         """Attach all waiting reads to the new heartbeat round `token`, if an entry of this term is committed."""
         raft = self._raft
-        if self._waiting and raft.log.commit >= raft.term_start:
+        if self._waiting and raft.log.commit >= raft.term_start_index:
             self._rounds.append(_Round(token, raft.log.commit, self._waiting))
             self._waiting = {}
             self.confirm_rounds()
@@ -117,7 +117,7 @@ class ReadIndexQueue:
         tokens = {peer: progress.acked_token for peer, progress in raft.progress.items()}
         # Find the greatest token that a quorum has echoed. The leader counts as having echoed its own latest token.
         # `stores` leaves out any voter whose data directory was replaced.
-        quorum_token = stores.agreed_value(raft, raft.token, tokens)
+        quorum_token = stores.value_reached_by_quorum(raft, raft.heartbeat_token, tokens)
         while self._rounds and self._rounds[0].token <= quorum_token:
             confirmed_round = self._rounds.popleft()
             for origin, context in confirmed_round.reads:

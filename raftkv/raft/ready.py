@@ -35,7 +35,7 @@ class RaftEvent:
     term: Term
     leader: NodeId = 0
     """The known leader at the time of the event, or 0 if none."""
-    by: NodeId = 0
+    peer: NodeId = 0
     """The other node involved. EVENT_KINDS describes its role in each kind of event."""
     detail: str = ""
 
@@ -44,25 +44,25 @@ EVENT_KINDS = frozenset(
     {
         "pre_campaign",  # this node requests pre-votes; `detail` is the reason
         "campaign",  # this node requests votes; `detail` is the reason
-        "vote_granted",  # this node voted for node `by`
+        "vote_granted",  # this node voted for node `peer`
         "became_leader",
         "stepped_down",  # a leader or candidate became a follower; `detail` is the reason
         "leader_changed",  # `leader` is the new leader, or 0 if the leader was lost
-        # Node `by` suspects that `leader` has failed, but this node still hears from the leader.
+        # Node `peer` suspects that `leader` has failed, but this node still hears from the leader.
         # The driver should probe the leader.
         "leader_doubted",
         "quorum_lost",  # the leader has lost contact with a majority
         "disk_stalled",  # a local disk write is stuck; `detail` gives the duration
-        "transfer_started",  # a leadership transfer to node `by` started
-        "transfer_aborted",  # a leadership transfer to node `by` was aborted
+        "transfer_started",  # a leadership transfer to node `peer` started
+        "transfer_aborted",  # a leadership transfer to node `peer` was aborted
         "conf_changed",  # `detail` is the new membership
-        "snapshot_needed",  # node `by` needs entries that this node has already compacted
+        "snapshot_needed",  # node `peer` needs entries that this node has already compacted
         "snapshot_accepted",  # a received snapshot replaces log and state
         "snapshot_ignored",  # the log already covers a received snapshot
-        # The data directory (store) of node `by` lost entries that it had acknowledged (see `detail`). The node's
+        # The data directory (store) of node `peer` lost entries that it had acknowledged (see `detail`). The node's
         # votes no longer count.
         "store_lost",
-        "message_ignored",  # node `by` sent an invalid message; `detail` describes the problem
+        "message_ignored",  # node `peer` sent an invalid message; `detail` describes the problem
     }
 )
 
@@ -76,7 +76,7 @@ class Ready:
     hard_state: HardState | None
     """None if there is nothing to persist."""
     entries: tuple[Entry, ...]
-    install: SnapshotMeta | None
+    snapshot_to_install: SnapshotMeta | None
     """A received snapshot that replaces log and state."""
     messages: tuple[tuple[NodeId, Message], ...]
     """(recipient, message) pairs."""

@@ -94,7 +94,7 @@ def send_append(
         if shared is not None:
             shared[progress.next, bytes_max] = (append, size)
     last = append.prev_index + len(append.entries)
-    progress.sent(last, size)
+    progress.record_sent(last, size)
     if progress.state is ProgressState.REPLICATE:
         progress.commit_sent = max(progress.commit_sent, min(append.commit, last))
     raft.send(peer, append)
@@ -103,7 +103,7 @@ def send_append(
 
 def _send_snapshot(raft: Raft, peer: NodeId, progress: Progress) -> bool:
     """Request a snapshot transfer to `peer` in the next Ready. Return whether the transfer was requested."""
-    if raft.now - progress.active_tick >= raft.config.election_ticks:
+    if raft.now - progress.last_reply_tick >= raft.config.election_ticks:
         return False  # the follower is unresponsive
     # The snapshot must include the latest conf change. An older snapshot might not list this follower as a member.
     index = max(raft.log.first - 1, raft.conf_history.latest_index)
@@ -120,7 +120,7 @@ def broadcast_heartbeat(raft: Raft, *, to_all: bool) -> None:
         to_all: send to all followers, to keep them from campaigning. If False, the round only confirms reads, so it
             goes only to the voters that `raft.thrifty` selects.
     """
-    raft.token += 1
+    raft.heartbeat_token += 1
     target_peers = None if to_all else raft.thrifty.heartbeat_targets()
     for peer, progress in raft.progress.items():
         if target_peers is not None and peer not in target_peers:
@@ -129,8 +129,8 @@ def broadcast_heartbeat(raft: Raft, *, to_all: bool) -> None:
             # Cap the commit index at `match`, because the follower's log is known to equal ours only up to there (R9).
             commit = min(progress.match, raft.log.commit)
             progress.commit_sent = max(progress.commit_sent, commit)
-            raft.send(peer, Heartbeat(raft.term, commit, raft.token))
-    raft.reads.begin_round(raft.token)
+            raft.send(peer, Heartbeat(raft.term, commit, raft.heartbeat_token))
+    raft.reads.begin_round(raft.heartbeat_token)
 
 
 def notify_commit(raft: Raft, peers: Iterable[NodeId]) -> None:
@@ -160,7 +160,7 @@ def maybe_commit(raft: Raft) -> bool:
     log = raft.log
     matches = {peer: progress.match for peer, progress in raft.progress.items()}
     # The leader's own match index is `log.stable`, the last entry that is durable on its disk.
-    index = stores.agreed_value(raft, log.stable, matches)
+    index = stores.value_reached_by_quorum(raft, log.stable, matches)
     # `copies_needed` is set only in a new cluster that has a single voter so far. An entry then commits only when that
     # many nodes have it. Learners count too.
     if raft.conf.copies_needed:
@@ -168,7 +168,7 @@ def maybe_commit(raft: Raft) -> bool:
         index = min(index, highest_matches[-1]) if len(highest_matches) == raft.conf.copies_needed else 0
     # An entry of an earlier term can be overwritten even though a majority has it (Ongaro 3.6.2). So the leader commits
     # only up to an entry of its own term, which commits all earlier entries too.
-    if index <= log.commit or index < raft.term_start:
+    if index <= log.commit or index < raft.term_start_index:
         return False
     assert log.term(index) == raft.term, (
         f"cannot commit entry {index} of term {log.term(index)} in term {raft.term}"
@@ -188,14 +188,14 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
     if progress is None:
         return
     log = raft.log
-    progress.active_tick = raft.now
+    progress.last_reply_tick = raft.now
     if message.rejected:
         match_hint = message.hint_index
         if message.hint_term > 0:
             # None of the follower's entries up to `hint_index` has a term above `hint_term`. So our entries with higher
             # terms cannot match, and we skip them (fast backtracking).
             match_hint, _ = log.find_conflict_by_term(match_hint, message.hint_term)
-        if progress.rejected(message.index, match_hint):
+        if progress.record_rejected(message.index, match_hint):
             send_append(raft, sender, progress, even_empty=True)
         elif progress.rejections_of_acked >= REJECTIONS_OF_ACKED_MAX:
             # Acknowledged entries are gone, perhaps because the follower was restored from an old copy. Resend them.
@@ -204,7 +204,7 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
     if not 0 <= message.index <= log.last:
         raft.report_ignored(sender, f"acknowledges index {message.index}, but the log ends at {log.last}")
         return
-    match_advanced = progress.accepted(message.index)
+    match_advanced = progress.record_accepted(message.index)
     if match_advanced or (progress.match == message.index and progress.state is ProgressState.PROBE):
         progress.acked_since_heartbeat = True
         if progress.state is ProgressState.PROBE or (
@@ -226,7 +226,7 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
     progress = stores.progress_of_sender(raft, sender)
     if progress is None:
         return
-    progress.active_tick = raft.now
+    progress.last_reply_tick = raft.now
     progress.wants_commit_notice = message.wants_commit_notice
     if message.wants_commit_notice and not message.token:
         # An unsolicited reply: a client of the follower has just started waiting for commits.
@@ -234,7 +234,7 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
         notify_commit(raft, (sender,))
         return
     raft.disk_latencies.record_peer(sender, message.disk_ticks)  # how long the follower's disk writes take
-    if progress.acked_token < message.token <= raft.token:
+    if progress.acked_token < message.token <= raft.heartbeat_token:
         progress.acked_token = message.token
         raft.reads.confirm_rounds()
     if progress.state is ProgressState.SNAPSHOT:

@@ -71,7 +71,7 @@ def status_of(raft: Raft) -> RaftStatus:
             inflight_appends=len(follower.inflights),
             inflight_bytes=follower.inflights.bytes,
             pending_snapshot=follower.pending_snapshot,
-            active=raft.now - follower.active_tick < raft.config.election_ticks,
+            active=raft.now - follower.last_reply_tick < raft.config.election_ticks,
             learner=not raft.conf.is_voter(peer),
             store=follower.store,
             on_record=follower.on_record,

@@ -117,7 +117,7 @@ def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
     return progress
 
 
-def agreed_value(raft: Raft, own: int, values: Mapping[NodeId, int]) -> int:
+def value_reached_by_quorum(raft: Raft, own: int, values: Mapping[NodeId, int]) -> int:
     """Return the greatest value that a quorum has reached, counting only stores that are on record.
 
     In a reunion, copied stores count too, but only for a value that every voter has reached.
@@ -131,7 +131,7 @@ def agreed_value(raft: Raft, own: int, values: Mapping[NodeId, int]) -> int:
     counted_values = {peer: value for peer, value in values.items() if raft.progress[peer].on_record}
     if raft.on_record:
         counted_values[raft.node_id] = own
-    quorum_value = quorum.agreed_value(raft.conf, counted_values)
+    quorum_value = quorum.value_reached_by_quorum(raft.conf, counted_values)
     if raft.reunion:
         voter_values = [
             value if is_recorded_or_copy(raft, peer, raft.progress[peer].store) else 0

@@ -13,7 +13,7 @@ until `open`.
 from __future__ import annotations
 
 from raftkv.client import DEFAULT, AsyncClient, ConditionFailed, DeadlineExceeded
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
 from raftkv.recipes.names import recipe_key_prefix
@@ -63,7 +63,7 @@ class Barrier:
         """Return whether the barrier is closed now."""
         return await self._client.get(self._key, serializable=False, timeout=timeout) is not None
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def wait(self, *, timeout: float | None = None) -> None:
         """Wait until the barrier is open. Even a brief opening ends the wait.
 

@@ -26,7 +26,7 @@ from time import monotonic
 from typing import Any, Final, Generic, Self, TypedDict
 
 from raftkv.client import AsyncClient, Closed, Compacted, ConfigError, Event, InvalidRequest, RaftkvError
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.background import BackgroundTasks, wait_until_set
@@ -187,7 +187,7 @@ class BaseCache(abc.ABC, Generic[V]):
         self._hits += 1
         return entry
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def _get_after_miss(self, raw_key: Text) -> V | None:
         self._validate_key(raw_key)
         await self._ensure_watch()
@@ -290,7 +290,7 @@ class BaseCache(abc.ABC, Generic[V]):
             # Raise Closed if the cache was closed while `add` waited, because the write may then never be flushed.
             self._validate_key(raw_key)
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def flush(self) -> None:
         """Wait until all buffered `write_behind` writes have reached the source. If a write fails, raise its error."""
         if self._write_behind is not None:

@@ -27,7 +27,7 @@ from raftkv.client import (
     Put,
     RangeResult,
 )
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
@@ -62,7 +62,7 @@ class Counter:
         """
         return self._parse_number(await self._client.get(self._key, serializable=False, timeout=timeout))
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def add(
         self,
         amount: int = 1,

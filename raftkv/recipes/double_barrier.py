@@ -113,7 +113,7 @@ class DoubleBarrier(RecipeLock):
             LockLost: the lease was lost before or while waiting.
             Unavailable: the cluster was unreachable.
         """
-        acquisition = self._current()  # raises LockLost if this party has not entered
+        acquisition = self._current_acquisition()  # raises LockLost if this party has not entered
         self._acquisition = None
         try:
             acquisition.check()  # raises LockLost if our place in the barrier may be lost

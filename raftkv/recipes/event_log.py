@@ -38,13 +38,13 @@ from raftkv.client import (
     RequestTooLarge,
     Unavailable,
 )
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Branches, Comparison  # `Branches` is an etcd transaction
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
 from raftkv.recipes.event_snapshots import LogState, SnapshotStore
-from raftkv.recipes.following import PAUSE_S
+from raftkv.recipes.following import RETRY_DELAY_S
 from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.transactions import commit_with_retries, items_from_gets, pause_after_conflict
@@ -112,7 +112,7 @@ class EventLog:
 
     # --- writing ----------------------------------------------------------------------------------------------------
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def append(self, *events: object, expected_version: int | None = None, guards: Sequence[Guard] = ()) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
 
@@ -321,7 +321,7 @@ class EventLog:
                     raise
                 if isinstance(error, Closed):
                     return
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(RETRY_DELAY_S)
 
     # --- states -----------------------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from typing import Final
 from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Unavailable
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 
-PAUSE_S: Final = 0.5  # delay before retrying a failed read
+RETRY_DELAY_S: Final = 0.5  # delay before retrying a failed read
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,4 +103,4 @@ async def _read_until_success(client: AsyncClient, key: Text, prefix: bool) -> R
         try:
             return await client.range(key, prefix=prefix, serializable=False, timeout=None)
         except Unavailable:  # the client may run out of retries
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)

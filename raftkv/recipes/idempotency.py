@@ -29,7 +29,7 @@ from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, InvalidRequest, LockTimeout
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import TimeIsUp, bounded_by_enclosing_deadline, enforce_deadline
+from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline, enforce_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.attempt import Attempt
@@ -171,7 +171,7 @@ class Request:
             data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True)
             self._fingerprint = hashlib.sha256(data.encode()).hexdigest()[:32]
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def begin(self) -> bytes | None:
         """Return the stored record, or claim the id and return None. Wait while another call owns the id."""
         config, id = self._config, self._id.encode()

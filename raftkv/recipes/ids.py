@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, Self
 
 from raftkv.client import AsyncClient, ConfigError, LockLost, OutcomeUnknown, Overloaded, RaftkvError
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.forks import register_for_fork
 from raftkv.recipes.names import recipe_key_prefix, store_or_check_setting
@@ -35,7 +35,7 @@ from raftkv.recipes.sync_async_checks import check_client
 TIME_BITS: Final = 41
 WORKER_BITS: Final = 10
 SEQUENCE_BITS: Final = 12
-WORKERS: Final = 1 << WORKER_BITS
+WORKER_NUMBER_COUNT: Final = 1 << WORKER_BITS
 EPOCH: Final = datetime(2025, 1, 1, tzinfo=UTC)
 
 
@@ -152,7 +152,7 @@ class Ids:
         self._next_check_at = perf_counter() + 0.001
         return True
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def _reserve(self) -> None:
         """Reserve the next `ttl` seconds, claiming a worker number if necessary. Concurrent callers share one task."""
         if self._reserve_task is None or self._reserve_task.done():
@@ -185,10 +185,13 @@ class Ids:
         owners_prefix = self._prefix + b"owners/"
         while True:
             owner_keys = await self._client.range(owners_prefix, prefix=True, keys_only=True, serializable=False)
-            free_numbers = set(range(WORKERS)) - {int(item.key[len(owners_prefix) :]) for item in owner_keys}
+            free_numbers = set(range(WORKER_NUMBER_COUNT)) - {
+                int(item.key[len(owners_prefix) :]) for item in owner_keys
+            }
             if not free_numbers:
                 raise Overloaded(
-                    f"all {WORKERS} worker numbers under {owners_prefix!r} are taken", code="NO_WORKER_NUMBER"
+                    f"all {WORKER_NUMBER_COUNT} worker numbers under {owners_prefix!r} are taken",
+                    code="NO_WORKER_NUMBER",
                 )
             worker = random.choice(list(free_numbers))  # random, so that processes starting together rarely collide
             owner_key = owners_prefix + b"%04d" % worker

@@ -52,7 +52,7 @@ from raftkv.client import (
     RaftkvError,
     RangeResult,
 )
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
 from raftkv.client.txn import Branches, Op  # `Branches` is an etcd transaction
@@ -126,7 +126,7 @@ class Queue:
         )
         return read_result.count
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def get(self, *, timeout: float | None = None) -> Item:
         """Remove the first item and return it.
 
@@ -330,7 +330,7 @@ class Claim(RecipeLock):
     @property
     def item(self) -> Item:
         """The item that was taken. Raises LockLost if there is none."""
-        self._current()  # raises LockLost if the claim was not acquired
+        self._current_acquisition()  # raises LockLost if the claim was not acquired
         assert self._item is not None, "a held claim must have an item"
         return self._item
 
@@ -376,7 +376,7 @@ class Claim(RecipeLock):
                 respond for a long time.
             Unavailable: nothing was done.
         """
-        acquisition = self._current()
+        acquisition = self._current_acquisition()
         await self._finish(acquisition, ops)
         self._acquisition = None
         acquisition.abandon()  # revokes the claim's lease in the background
@@ -405,7 +405,7 @@ class Claim(RecipeLock):
             if result.succeeded:
                 return
             if unknown_outcome is None:
-                acquisition.lose("its claim is gone")
+                acquisition.mark_lost("its claim is gone")
                 raise acquisition.not_held_error()
             break
         # An earlier attempt with an unknown outcome may have committed. While our lease is valid, no other consumer can

@@ -35,7 +35,7 @@ from raftkv.client import (
     clock,  # `clock.now()` is the monotonic time in seconds
 )
 from raftkv.client.calls.retry import backoff_s
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.background import BackgroundTasks, wait_until_set
@@ -130,7 +130,7 @@ class RateLimit:
         local_decision = self._decide_locally(cost)
         return await self._decide_by_exchange(cost) if local_decision is None else local_decision
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def acquire(self, cost: int = 1, *, timeout: float | None = None) -> None:
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
@@ -180,7 +180,7 @@ class RateLimit:
                 return True
             return False if now < self._available_at(cost) else None
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def _decide_by_exchange(self, cost: int) -> bool:
         if not self._is_exchanging:
             self._is_exchanging = True
@@ -272,7 +272,7 @@ class RateLimit:
         bucket = self._decode_bucket(now)
         self._clock_offset_s = max(self._clock_offset_s, bucket.time - now)
         bucket.advance(now + self._clock_offset_s)  # refills the bucket
-        bucket.settle(holder_id, unused_tokens)  # returns the rest of our previous batch
+        bucket.close_batch(holder_id, unused_tokens)  # returns the rest of our previous batch
         decisions = [(waiter, bucket.take(cost)) for cost, waiter in self._waiters if not waiter.done()]
         # Borrow nothing if a caller was denied, so that the bucket can fill up enough for that caller's cost.
         size = bucket.lend(holder_id, requested_tokens, BATCH_TTL_S) if all(allowed for _, allowed in decisions) else 0

@@ -42,7 +42,7 @@ from raftkv.client import (
 )
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg  # the value `DEFAULT` selects the client's own timeout
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
@@ -182,7 +182,7 @@ class Registration:
         """The instance, with its newest address and metadata."""
         return self._instance
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def update(self, *, address: str | None = None, metadata: Mapping[str, str] | None = None) -> None:
         """Change the address or the metadata, or both.
 
@@ -214,10 +214,10 @@ class Registration:
                 self._instance = old_instance  # keeping the rejected value would make every re-registration fail
                 raise
             if not result.succeeded:
-                acquisition.lose(KEY_GONE_REASON)  # `_stay_registered` will register again
+                acquisition.mark_lost(KEY_GONE_REASON)  # `_stay_registered` will register again
                 raise acquisition.not_held_error()
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def __aenter__(self) -> Self:
         if self._task is not None:
             raise ConfigError("registration", "this object is already registered")

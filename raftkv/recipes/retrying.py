@@ -25,7 +25,7 @@ from typing import Final, Self
 
 from raftkv.client import ConfigError, OutcomeUnknown, Retry, Unavailable
 from raftkv.client.calls.faults import Fault, FaultKind
-from raftkv.client.calls.retry import Action, decide
+from raftkv.client.calls.retry import Action, decide_retry
 from raftkv.client.options import check_seconds
 from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.deadlines import DeadlineBlock, TimeIsUp, remaining_s
@@ -129,11 +129,11 @@ class Retrying:
                 result = await call()
         return result
 
-    def to_fault(self, error: Exception) -> Fault:
-        """Describe `error` as a `Fault`, the input of the SDK's retry logic (`decide`).
+    def fault_of(self, error: Exception) -> Fault:
+        """Describe `error` as a `Fault`, the input of the SDK's retry logic (`decide_retry`).
 
-        The fault's kind only tells `decide` whether to retry: TIMEOUT stands for every retryable error, and INVALID
-        for all other errors.
+        The fault's kind only tells `decide_retry` whether to retry: TIMEOUT stands for every retryable error, and
+        INVALID for all other errors.
         """
         retryable_classes = NOT_EXECUTED_ERRORS + AMBIGUOUS_ERRORS if self.idempotent else NOT_EXECUTED_ERRORS
         is_retryable = isinstance(error, retryable_classes) or self.matches_on(error)
@@ -178,18 +178,18 @@ class RetryAttempt:
         """Return whether to retry after `error`. If so, record the backoff for `advance`."""
         if not isinstance(error, Exception):
             return False
-        decision = decide(
-            self._config.to_fault(error),
-            mutation=not self._config.idempotent,  # treat the call like a write, which must not run twice
+        decision = decide_retry(
+            self._config.fault_of(error),
+            is_mutation=not self._config.idempotent,  # treat the call like a write, which must not run twice
             attempts=self.number,
-            waits=self.number - 1,  # backoffs so far
+            backoff_count=self.number - 1,  # backoffs so far
             # There is no other endpoint to fail over to.
-            other_ready=False,
+            can_fail_over=False,
             remaining_s=self._deadline - time.monotonic(),
             policy=self._config.policy,
-            uniform=random.random,  # for the backoff's jitter
+            random_fraction=random.random,  # for the backoff's jitter
         )
-        if decision.action is not Action.AGAIN:
+        if decision.action is not Action.RETRY:
             return False
         self._wait_s = decision.delay_s
         LOG.debug("raftkv retry: attempt %d failed with %r; retrying in %.3f s", self.number, error, self._wait_s)

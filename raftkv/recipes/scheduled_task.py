@@ -45,7 +45,7 @@ LOG: Final = logging.getLogger("raftkv")
 UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # scheduled times are counted from here
 WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule: the work for %s failed"
 EVERY_MIN_S: Final = 0.01
-PAUSE_S: Final = 0.5  # delay before retrying a call that got no response
+RETRY_DELAY_S: Final = 0.5  # delay before retrying a call that got no response
 SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
 
 
@@ -204,7 +204,7 @@ async def _retry_until_response(call: Callable[[], Awaitable[T]]) -> T:
         try:
             return await call()
         except (OutcomeUnknown, Unavailable):
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.sleep(RETRY_DELAY_S)
 
 
 def now() -> datetime:

@@ -69,7 +69,7 @@ class TokenBucket:
             self.batches[holder] = (size, self.time + seconds)
         return size
 
-    def settle(self, holder: str, unused_tokens: int) -> None:
+    def close_batch(self, holder: str, unused_tokens: int) -> None:
         """Close the batch of `holder`, and return its unused tokens to the bucket."""
         size, _ = self.batches.pop(holder, (0, 0.0))
         self.tokens += min(size, unused_tokens)

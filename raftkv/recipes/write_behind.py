@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, Generic
 
 from raftkv.client import Closed, InvalidRequest, QuotaExceeded, Unauthenticated
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.recipes.background import BackgroundTasks
 from raftkv.recipes.cache_entries import CacheEntry, EntryTable, V  # `V` is the type of the cached values
 
@@ -77,7 +77,7 @@ class WriteBehind(Generic[V]):
             if error is not None:
                 LOG.warning("raftkv cache: %d writes are still pending: %r", len(self.pending.by_key), error)
 
-    @bounded_by_enclosing_deadline  # raises TimeIsUp when the caller's deadline passes
+    @cancel_on_caller_deadline  # raises TimeIsUp when the caller's deadline passes
     async def _write_all(self) -> Exception | None:
         """Try to apply the buffered writes once, and return an error if any failed.
 

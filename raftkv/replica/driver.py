@@ -184,10 +184,10 @@ class Driver:
         """Execute `effects`. Return whether this changed the replica's state, which may produce more effects."""
         host, persist, replica_changed = self._host, effects.persist, False
         if persist is not None:
-            if persist.install is not None:
+            if persist.snapshot_to_install is not None:
                 self._apply_buffered()  # apply the buffered entries to the old state before the snapshot replaces it
                 replica_changed = True
-                self._installing[persist.number] = persist.install
+                self._installing[persist.number] = persist.snapshot_to_install
             if host.begin_write(persist):
                 self._pending_write_number = persist.number
                 persist = None

@@ -47,7 +47,7 @@ class Persist:
     """None leaves the hard state on disk as it is."""
     entries: tuple[Entry, ...]
     """These entries replace any existing entries from `entries[0].index` on."""
-    install: SnapshotMeta | None
+    snapshot_to_install: SnapshotMeta | None
     """A received snapshot that replaces the log and the state."""
 
 
@@ -84,7 +84,7 @@ class Answers:
     """Waiters of applied commands, each with the result of the state machine."""
     reads: list[object]
     """Waiters of reads that may be served now."""
-    unknown: list[object]
+    unknown_outcome_waiters: list[object]
     """Waiters of commands whose outcome is unknown. There are two causes:
     - The node installed a snapshot that may include the command.
     - The node lost leadership, and the command (such as a lease expiry) was valid only in that term.

@@ -165,7 +165,7 @@ class Proposals:
             if not pending.abandoned:
                 out.append((pending.waiter, result))
 
-    def term_applied(self, term: int) -> list[object]:
+    def requeue_lost(self, term: int) -> list[object]:
         """Requeue the commands that were sent before `term`. Call this when the first entry of `term` is applied.
 
         At that point, any pending command of an earlier term is known to be lost.
@@ -188,7 +188,7 @@ class Proposals:
             self.queue.append(seq)
         return leader_only_waiters
 
-    def drop_unknown(self, term: int) -> list[object]:
+    def drop_possibly_in_snapshot(self, term: int) -> list[object]:
         """Drop the commands that a received snapshot may include. Their results cannot be recovered from a snapshot.
 
         Args:

@@ -56,7 +56,7 @@ class PendingReads:
         self.waiting.append(read)
         return read
 
-    def ask(self, tick: int, read_index: Callable[[int], None]) -> None:
+    def start_round(self, tick: int, read_index: Callable[[int], None]) -> None:
         """Start a round for all waiting reads. Do nothing if a round is in flight and has not timed out.
 
         Args:

@@ -124,7 +124,7 @@ class Replica:
         pending.abandoned = True
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """The number of pending commands and reads.
 
         The count includes abandoned requests that are not purged yet. An abandoned read or unsent command is purged
@@ -188,7 +188,7 @@ class Replica:
         """Handle a broken stream to `peer`."""
         self.raft.peer_unreachable(peer)
 
-    def gone(self, peer: NodeId) -> None:
+    def peer_died(self, peer: NodeId) -> None:
         """Handle proof that the process of `peer` is dead: its port refuses connections."""
         self.raft.leader_unreachable(peer)
 
@@ -208,7 +208,7 @@ class Replica:
             if entry.term > self._applied_term:
                 self._applied_term = entry.term
                 # Requeue the lost commands of earlier terms. Lost leader-only commands are reported as unknown instead.
-                answers.unknown.extend(self._proposals.term_applied(entry.term))
+                answers.unknown_outcome_waiters.extend(self._proposals.requeue_lost(entry.term))
             for group, group_results in zip(apply.groups, results_by_group, strict=True):
                 self._proposals.applied(group, group_results, answers.results)
         if applies:
@@ -225,7 +225,7 @@ class Replica:
     def installed(self, meta: SnapshotMeta) -> None:
         """Record that a received snapshot has durably replaced the log and the state of this node."""
         # The snapshot may include pending commands, but it does not contain their results.
-        self._unknown_outcome_waiters.extend(self._proposals.drop_unknown(meta.term))
+        self._unknown_outcome_waiters.extend(self._proposals.drop_possibly_in_snapshot(meta.term))
         self._applied = max(self._applied, meta.index)
         self._applied_term = max(self._applied_term, meta.term)
         for index in [index for index in self._proposed if index <= meta.index]:
@@ -246,7 +246,7 @@ class Replica:
             self._send_proposals()
         # Request a read index for new reads (`waiting`), or retry the in-flight request (`in_round`) if it timed out.
         if (reads.waiting or reads.in_round) and raft.leader:
-            reads.ask(self._ticks, self._read_index)
+            reads.start_round(self._ticks, self._read_index)
         if raft.has_ready():
             return self._handle_ready(raft.ready())
         if self._outbox:
@@ -262,8 +262,8 @@ class Replica:
         for context in ready.dropped_reads:
             self._reads.dropped(context)
         persist = None
-        if ready.hard_state is not None or ready.entries or ready.install is not None:
-            persist = Persist(ready.number, ready.hard_state, ready.entries, ready.install)
+        if ready.hard_state is not None or ready.entries or ready.snapshot_to_install is not None:
+            persist = Persist(ready.number, ready.hard_state, ready.entries, ready.snapshot_to_install)
             self._held_messages.append((ready.number, ready.messages_when_durable))
         else:
             # This Ready writes nothing, so its `messages_when_durable` wait for the last in-flight write.

@@ -97,7 +97,7 @@ class Activity:
 
     def on_event(self, event: RaftEvent) -> None:
         """Record an event of Raft. For `leader_changed`, the recorded `peer` is the previous leader."""
-        peer = event.by  # the other node that is involved, if any
+        peer = event.peer  # the other node that is involved, if any
         if event.kind == "leader_changed":
             if self._leader and self.written_at:
                 self._add("last_write", self._leader_term, at=self.written_at, revision=self._revision)

@@ -491,7 +491,7 @@ def parse_initial_cluster(text: str) -> dict[str, str]:
     return _parse_members(members, "initial_cluster")
 
 
-def closest(word: str, known: Iterable[str]) -> str:
+def did_you_mean_hint(word: str, known: Iterable[str]) -> str:
     """Return the hint `; did you mean 'x'?` for the closest match in `known`, or "" if nothing is similar."""
     matches = difflib.get_close_matches(word, list(known), n=1, cutoff=0.5)
     return f"; did you mean {matches[0]!r}?" if matches else ""
@@ -598,7 +598,7 @@ def _parse_initial_members(config: NodeConfig) -> dict[str, str]:
             )
         return {config.name: own_address}
     if config.name not in members:
-        hint = closest(config.name, members)
+        hint = did_you_mean_hint(config.name, members)
         raise ConfigError(
             "initial_cluster", f"this node, {config.name}, is not among the members: {', '.join(members)}{hint}"
         )

@@ -114,7 +114,7 @@ class Finding:
 
     index: int
     """The index at which the hashes were compared."""
-    correct: int | None
+    majority_hash: int | None
     """The hash that a majority of the voters has; None if there is none."""
     hashes: Mapping[NodeId, int]
     """The hash of each member that has replied."""
@@ -127,9 +127,9 @@ class Finding:
     @property
     def diverged_members(self) -> tuple[NodeId, ...]:
         """The members whose hash is not the correct one; empty if no hash is known to be correct."""
-        if self.correct is None:
+        if self.majority_hash is None:
             return ()
-        return tuple(sorted(node for node, rolling_hash in self.hashes.items() if rolling_hash != self.correct))
+        return tuple(sorted(node for node, rolling_hash in self.hashes.items() if rolling_hash != self.majority_hash))
 
 
 class Round:
@@ -185,7 +185,7 @@ class CorruptionCheckHost(Protocol):
     def term(self) -> int: ...
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node is the leader and the cluster has finished bootstrapping."""
         ...
 
@@ -193,7 +193,7 @@ class CorruptionCheckHost(Protocol):
 
     def voters(self) -> Collection[NodeId]: ...
 
-    def joining(self) -> Collection[NodeId]:
+    def joining_learners(self) -> Collection[NodeId]:
         """Return the learners that are promoted once they have caught up."""
         ...
 
@@ -205,13 +205,13 @@ class CorruptionCheckHost(Protocol):
         """Return whether the membership records stores. If so, all members support per-replica alarms."""
         ...
 
-    def active(self) -> Collection[NodeId]:
+    def active_members(self) -> Collection[NodeId]:
         """Return the members that are up, this node included."""
         ...
 
     def send(self, peer: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None: ...
 
-    def alarm(self, request: AlarmRequest) -> None:
+    def propose_alarm(self, request: AlarmRequest) -> None:
         """Propose the alarm, as the leader."""
         ...
 
@@ -287,7 +287,7 @@ class CorruptionCheck:
     def work(self) -> None:
         """Start or conclude a round if that is due. Call this several times a second."""
         host, now = self._host, self._clock()
-        if not host.leads:
+        if not host.is_leader:
             self._round, self._was_leading = None, False
             return
         if not self._was_leading:
@@ -308,11 +308,11 @@ class CorruptionCheck:
         host, machine = self._host, self._host.machine
         self._round_number = (self._round_number + 1) % (1 << 63)
         request = StateHashRequest(host.term, self._round_number, machine.applied_index)
-        self._round = Round(request, host.active())
+        self._round = Round(request, host.active_members())
         self._round_deadline = now + REPLY_MAX_S
         local_reply = StateHashReply(request.term, request.round, request.index, machine.rolling_hash)
         self._round.add(host.node_id, local_reply)
-        for peer in host.active():
+        for peer in host.active_members():
             if peer != host.node_id:
                 host.send(peer, request)
 
@@ -322,7 +322,7 @@ class CorruptionCheck:
         voters_on_record = host.voters_on_record()
         finding = finished_round.judge(host.voters(), voters_on_record)
         alarms_supported = host.has_store_records()
-        if finding.correct is None:
+        if finding.majority_hash is None:
             if not finding.all_equal:
                 host.on_no_majority(finding)
             return
@@ -331,15 +331,15 @@ class CorruptionCheck:
             if alarms_supported and member not in alarmed_members:
                 # The action REPLICA_DIFFERS activates the alarm for this member only. The action ACTIVATE, which
                 # operators use, affects the whole cluster.
-                host.alarm(AlarmRequest(action=REPLICA_DIFFERS, memberID=member, alarm=CORRUPT))  # type: ignore[arg-type]
+                host.propose_alarm(AlarmRequest(action=REPLICA_DIFFERS, memberID=member, alarm=CORRUPT))  # type: ignore[arg-type]
         for member in alarmed_members:
-            if member in host.members() and finding.hashes.get(member) != finding.correct:
+            if member in host.members() and finding.hashes.get(member) != finding.majority_hash:
                 continue  # the member has not reported the correct hash yet
             if member in host.voters() and member not in voters_on_record:
                 host.readmit(member)
-            elif member not in host.joining():
-                host.alarm(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT))
-        verdict = StateHashVerdict(finished_round.request.term, finding.index, finding.correct)
+            elif member not in host.joining_learners():
+                host.propose_alarm(AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT))
+        verdict = StateHashVerdict(finished_round.request.term, finding.index, finding.majority_hash)
         for member in finding.diverged_members:
             if member == host.node_id and alarms_supported and member not in alarmed_members:
                 # Stepping down now could lose the alarm that the leader has just proposed for itself. So reject

@@ -66,7 +66,7 @@ class NodeCorruptionHost:
         return self._raft.term
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this node is the leader and the cluster has finished bootstrapping."""
         # `conf.founders` is non-empty only while a new cluster is bootstrapping.
         return self._raft.role is Role.LEADER and not self._raft.conf.founders
@@ -77,7 +77,7 @@ class NodeCorruptionHost:
     def voters(self) -> Collection[NodeId]:
         return self._raft.conf.voters
 
-    def joining(self) -> Collection[NodeId]:
+    def joining_learners(self) -> Collection[NodeId]:
         """Return the learners that are promoted once they have caught up."""
         return self._raft.conf.joining
 
@@ -94,20 +94,20 @@ class NodeCorruptionHost:
         """Return whether the membership records stores. Older versions created clusters without these records."""
         return bool(self._raft.store_records)
 
-    def active(self) -> Collection[NodeId]:
+    def active_members(self) -> Collection[NodeId]:
         """Return this node and the peers that have been active within the last election timeout."""
         raft = self._raft
         active_peers = [
             peer
             for peer, progress in raft.progress.items()
-            if raft.now - progress.active_tick < raft.config.election_ticks  # `now` is the current tick
+            if raft.now - progress.last_reply_tick < raft.config.election_ticks  # `now` is the current tick
         ]
         return [self.node_id, *active_peers]
 
     def send(self, peer: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None:
         self._peers.send(peer, message)
 
-    def alarm(self, request: AlarmRequest) -> None:
+    def propose_alarm(self, request: AlarmRequest) -> None:
         future = self._submit_as_leader(CommandKind.ALARM, request.SerializeToString())
         # A failed proposal is retried by a later check. Retrieve the exception so that asyncio does not log it.
         future.add_done_callback(lambda done: done.cancelled() or done.exception())

@@ -49,7 +49,7 @@ class Freshness:
             self._pending_refresh_started_at = self._clock()
             self._start_read(self)
 
-    def resolve(self, request: RangeRequest, revision: int) -> None:
+    def choose_read_mode(self, request: RangeRequest, revision: int) -> None:
         """Set `request.serializable` to True if the local state is fresh enough, and to False otherwise.
 
         `revision` is the local state's revision. This method also overwrites `request.max_staleness_us` with the age

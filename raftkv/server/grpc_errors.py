@@ -290,12 +290,12 @@ class ErrorStatus:
 _RELAYED_TRAILERS: Final = (FIELD_TRAILER, LIMIT_TRAILER, REASON_TRAILER, RETRY_AFTER_TRAILER)
 
 
-class Relayed(Exception):
+class RelayedError(Exception):
     """The leader's error for a request that was forwarded to it; the client gets it unchanged."""
 
     def __init__(self, status: ErrorStatus) -> None:
         super().__init__(status.text)
-        self.answer = status
+        self.status = status
 
 
 def status_for_error(error: Exception, *, method: str, mutates: bool, request_bytes: int | None = None) -> ErrorStatus:
@@ -321,8 +321,8 @@ def status_for_error(error: Exception, *, method: str, mutates: bool, request_by
 
 def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None:
     """Return the status for `error`, or None if the tables do not cover it."""
-    if isinstance(error, Relayed):
-        return error.answer
+    if isinstance(error, RelayedError):
+        return error.status
     if isinstance(error, Refused):  # rejected by the state machine
         return _status_for_refusal(error.refusal)
     if isinstance(error, InvalidRequest):

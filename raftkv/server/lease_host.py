@@ -76,7 +76,7 @@ class NodeLeaseHost:
         try:
             callback()
         except Exception as error:  # noqa: BLE001 - any error here is fatal
-            self._node.fatal(error)
+            self._node.exit_fatal(error)
 
 
 def _succeeded(future: asyncio.Future[Any]) -> bool:

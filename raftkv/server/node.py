@@ -137,7 +137,7 @@ def _raft_config(config: NodeConfig) -> RaftConfig:
 
 async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -> int:
     """Run the node until it stops. Return 0 or `RESTART`."""
-    log_writer.watch_loop(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
+    log_writer.log_loop_errors(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
     log = structlog.get_logger().bind(node=config.name)
     # This list collects external reasons to stop, such as signals. If it stays empty, the node restarts after stopping.
     stop_requests: list[str] = []

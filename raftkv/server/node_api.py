@@ -60,7 +60,7 @@ class AppendMark(NamedTuple):
     has been applied, the state contains every write that the read must see.
     """
 
-    term: int  # 0 if this node was not the leader, in which case `NodeApi.is_after` is always false
+    term: int  # 0 if this node was not the leader, in which case `NodeApi.has_applied_past` is always false
     last: int  # the index of the last entry in the log
 
 
@@ -130,11 +130,11 @@ class NodeApi(Protocol):
         """Propose a command, and return its result once this node has applied it."""
         ...
 
-    def submit_for(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
+    def submit_with_waiter(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
         """Like `propose`, but deliver the result to the future-like `waiter`. Use `abandon` to cancel."""
         ...
 
-    def submit_read_for(self, waiter: Waiter, deadline: float | None) -> None:
+    def submit_read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
         """Like `read_barrier`, but notify `waiter`. Call `abandon` if the read is no longer needed."""
         ...
 
@@ -155,11 +155,11 @@ class NodeApi(Protocol):
         """The tracker that bounds how stale this node's state can be."""
         ...
 
-    def mark(self) -> AppendMark:
-        """Return a mark for the current end of the log, to be passed to `is_after`."""
+    def mark_log_end(self) -> AppendMark:
+        """Return a mark for the current end of the log, to be passed to `has_applied_past`."""
         ...
 
-    def is_after(self, mark: AppendMark) -> bool:
+    def has_applied_past(self, mark: AppendMark) -> bool:
         """Return whether this node has applied an entry that was appended after `mark`, in the same term."""
         ...
 
@@ -199,7 +199,7 @@ class NodeApi(Protocol):
     def feature_level(self) -> int:
         """The newest version of the log entry format that all members are known to support.
 
-        This node's own version is `raftkv.server.peers.greeting.LEVEL`.
+        This node's own version is `raftkv.server.peers.greeting.FEATURE_LEVEL`.
         """
         ...
 
@@ -215,7 +215,7 @@ class NodeApi(Protocol):
         """Forward a membership RPC, such as "MemberAdd", to the leader, and return the serialized response."""
         ...
 
-    async def cluster_at(self, address: str) -> int:
+    async def cluster_id_at(self, address: str) -> int:
         """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
         ...
 
@@ -235,7 +235,7 @@ class NodeApi(Protocol):
         """Return a copy of the current state in a file, for a backup."""
         ...
 
-    def fatal(self, error: BaseException) -> None:
+    def exit_fatal(self, error: BaseException) -> None:
         """Exit the process and send no more responses. Call this when the disk or the state cannot be trusted.
 
         docs/invariants.md describes this fail-stop behaviour as invariant Z1.

@@ -86,10 +86,10 @@ class PendingRequests:
     ) -> asyncio.Future[Result]:
         """Propose a command, and return a future for its result. A `leader_only` command is never forwarded."""
         future: asyncio.Future[Result] = self._loop.create_future()
-        self.submit_for(future, kind, payload, deadline, leader_only=leader_only)
+        self.submit_with_waiter(future, kind, payload, deadline, leader_only=leader_only)
         return future
 
-    def submit_for(
+    def submit_with_waiter(
         self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
     ) -> None:
         """Like `submit`, but pass the result to `waiter`."""
@@ -99,10 +99,10 @@ class PendingRequests:
     def read(self, deadline: float | None) -> asyncio.Future[object]:
         """Return a future that resolves when a linearizable read may be served."""
         future: asyncio.Future[object] = self._loop.create_future()
-        self.read_for(future, deadline)
+        self.read_with_waiter(future, deadline)
         return future
 
-    def read_for(self, waiter: Waiter, deadline: float | None) -> None:
+    def read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
         """Notify `waiter` when a linearizable read may be served."""
         self._waiting[waiter] = (self.effective_deadline(deadline), self._replica.read(waiter), monotonic())
 
@@ -133,7 +133,7 @@ class PendingRequests:
             self._resolve_all([(waiter, None) for waiter in answers.reads], self._measures.reads)
         waiter: Any
         # These commands may or may not have been executed: this node caught up from a snapshot, and saw no results.
-        for waiter in answers.unknown:
+        for waiter in answers.unknown_outcome_waiters:
             self._measures.writes_failed += 1
             self._waiting.pop(waiter, None)
             if not waiter.done():

@@ -99,12 +99,12 @@ class AutoCompaction:
         self._next_compaction_at = now + self._amount  # in "periodic" mode
         self._compacted_revision = 0  # the revision of the last compaction
 
-    def work(self, now: float, revision: int, *, leads: bool) -> int | None:
+    def due_revision(self, now: float, revision: int, *, is_leader: bool) -> int | None:
         """Sample the revision and check whether a compaction is due. Call this several times a second.
 
         Args:
             revision: the current revision.
-            leads: whether this node is the leader.
+            is_leader: whether this node is the leader.
         Returns:
             The revision to compact to, or None if no compaction is due or this node is not the leader.
         """
@@ -116,7 +116,7 @@ class AutoCompaction:
             if now < self._next_compaction_at:
                 return None
         target = self.compactable(now, revision)
-        return target if leads and 0 < target != self._compacted_revision else None
+        return target if is_leader and 0 < target != self._compacted_revision else None
 
     def compactable(self, now: float, revision: int) -> int:
         """Return the revision up to which history may be compacted now, or 0 if all history must be kept."""
@@ -129,7 +129,7 @@ class AutoCompaction:
             samples.popleft()
         return samples[0].revision if samples and samples[0].taken_at <= now - self._amount else 0
 
-    def done(self, now: float, revision: int) -> None:
-        """Record a successful compaction to `revision`. Until then, `work` keeps reporting one as due."""
+    def record_compaction(self, now: float, revision: int) -> None:
+        """Record a successful compaction to `revision`. Until then, `due_revision` keeps reporting one as due."""
         self._compacted_revision = revision
         self._next_compaction_at = now + self._interval_s

@@ -11,7 +11,7 @@ ticks between heartbeats, and processes them when it wakes.
 
 A put passes through these methods:
 
-1. `submit_for`: a gRPC service submits the request's bytes, and a turn is scheduled.
+1. `submit_with_waiter`: a gRPC service submits the request's bytes, and a turn is scheduled.
 2. `_turn`: a leader combines all waiting commands into one log entry; a follower forwards them to the leader.
 3. `begin_write`: the entry is written to disk.
 4. `send`: meanwhile, the entry is sent to the other nodes.
@@ -71,7 +71,7 @@ from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.idleness import Idleness
 from raftkv.server.lease_host import NodeLeaseHost, is_waiter_done
-from raftkv.server.logs.repeated import Repeated
+from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
 from raftkv.server.measures import Measures
 from raftkv.server.members import relay
@@ -209,7 +209,7 @@ class Runtime:
         )
         self._slow_log = SlowLog(self._log)
         self._repeated_event_logs = {
-            kind: Repeated(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
+            kind: RateLimitedLog(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
             for kind in REPEATED_EVENTS
         }
         self._conf_changes: list[tuple[int, int, asyncio.Future[bool]]] = []
@@ -267,7 +267,7 @@ class Runtime:
             Stopping: the node is stopping. The other exceptions of `propose` come from the future.
         """
         future: asyncio.Future[Result] = self._loop.create_future()
-        self.submit_for(future, kind, payload, deadline)
+        self.submit_with_waiter(future, kind, payload, deadline)
         return future
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes) -> asyncio.Future[Result]:
@@ -279,7 +279,7 @@ class Runtime:
         self._schedule_turn()
         return future
 
-    def submit_for(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
+    def submit_with_waiter(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
         """Like `submit`, but pass the result directly to `waiter`, an object with the methods of a future.
 
         The waiter is called as soon as the result is known.
@@ -287,7 +287,7 @@ class Runtime:
         # A stopping node accepts a command only if it can forward the command to a leader. 0 means no leader.
         if self.stopping and self.leader in (0, self.node_id):
             raise Stopping
-        self.requests.submit_for(waiter, kind, payload, deadline)
+        self.requests.submit_with_waiter(waiter, kind, payload, deadline)
         if (trace := current_trace.get()) is not None:
             self._tracer.submitted(trace, payload)
         if not self._is_turn_scheduled:
@@ -315,23 +315,23 @@ class Runtime:
         self._schedule_turn()
         return future
 
-    def submit_read_for(self, waiter: Waiter, deadline: float | None) -> None:
+    def submit_read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
         """Like `submit_read`, but notify `waiter` directly, and do not record the wait in the request's trace."""
-        self.requests.read_for(waiter, deadline)
+        self.requests.read_with_waiter(waiter, deadline)
         if not self._is_turn_scheduled:
-            self._commit_notices.client_is_active()
+            self._commit_notices.on_linearizable_read()
             self._schedule_turn()
 
     def _read_without_timeout(self, waiter: Waiter) -> None:
-        """Like `submit_read_for`, but without a timeout."""
+        """Like `submit_read_with_waiter`, but without a timeout."""
         self.replica.read(waiter)
         self._schedule_turn()
 
-    def mark(self) -> AppendMark:
-        """Return a marker for the current end of the log, for use with `is_after`."""
+    def mark_log_end(self) -> AppendMark:
+        """Return a marker for the current end of the log, for use with `has_applied_past`."""
         return AppendMark(self._raft.term if self._raft.role is Role.LEADER else 0, self._raft.log.last)
 
-    def is_after(self, mark: AppendMark) -> bool:
+    def has_applied_past(self, mark: AppendMark) -> bool:
         """Return whether this node has applied an entry that it appended after `mark` was taken.
 
         If so, the state contains every write that was committed before the mark. The result can only be True if this
@@ -346,7 +346,7 @@ class Runtime:
         raises RequestTimeout. The lease may have been renewed even then.
         """
         future = self.requests.create_future(deadline)
-        self._leases.ask(lease, future, renew=renew)
+        self._leases.submit_request(lease, future, renew=renew)
         self._schedule_turn()
         return future  # type: ignore[return-value]  # a Future is not covariant
 
@@ -414,9 +414,9 @@ class Runtime:
         """Forward a membership request to the leader, and return the leader's response."""
         return await relay.ask_leader(self.peers, self.leader, method, request, deadline)
 
-    async def cluster_at(self, address: str) -> int:
+    async def cluster_id_at(self, address: str) -> int:
         """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
-        return await relay.cluster_at(self.peers.dial, address)
+        return await relay.cluster_id_at(self.peers.dial, address)
 
     def _answer_conf_changes(self, entry: Entry) -> None:
         """Resolve the waiting membership requests, now that `entry` has been applied.
@@ -489,7 +489,7 @@ class Runtime:
         """Return a snapshot file of the current state, for a client's backup."""
         return await self._snapshot_sender.backup()
 
-    def fatal(self, error: BaseException) -> None:
+    def exit_fatal(self, error: BaseException) -> None:
         """Exit the process, because its disk or its state can no longer be trusted."""
         self.storage.exit_fatal(error)
 
@@ -571,7 +571,7 @@ class Runtime:
         """Record the address that a peer announced. The peer may be a new member that this node does not know yet."""
         if not has_port(address):
             return  # empty, or malformed
-        if not self.peers.knows(peer):
+        if not self.peers.has_link(peer):
             self._newcomer_addresses[peer] = (address,)
             self._update_links(self._raft.conf)
         else:
@@ -622,10 +622,10 @@ class Runtime:
         self._corruption_check.connected()
         self._schedule_turn()
 
-    def on_broken(self, peer: NodeId) -> None:
+    def on_stream_lost(self, peer: NodeId) -> None:
         """Handle a broken stream to or from a peer, which may mean that the peer has crashed."""
         self.replica.disconnected(peer)
-        self._leader_probe.suspect(peer)
+        self._leader_probe.probe_if_leader(peer)
         self._schedule_turn()
 
     def on_refused(self, peer: NodeId, reason: str) -> None:
@@ -636,7 +636,7 @@ class Runtime:
         """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
         self._deliver_skipped_ticks()
         self.activity.on_gone(peer)
-        self.replica.gone(peer)
+        self.replica.peer_died(peer)
         self._turn()
 
     def on_snapshot(self, sender: NodeId, term: int, meta: SnapshotMeta, state_name: str) -> None:
@@ -681,7 +681,7 @@ class Runtime:
             elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._has_background_work():
                 self._ticker.sleep(ticks)
         except Exception as error:  # noqa: BLE001 - continuing after a partial turn could send wrong replies
-            self.fatal(error)
+            self.exit_fatal(error)
 
     def _on_persisted(self, number: int) -> None:
         """Handle the disk thread's report that all writes up to the sequence number `number` are durable."""
@@ -703,10 +703,10 @@ class Runtime:
                 self._tracer.proposed(persist.entries)
         if self._log_writer.can_write_now(persist):
             return False
-        if persist.install is None:  # `install` is a received snapshot that replaces the log
+        if persist.snapshot_to_install is None:
             self._log_writer.persist(persist)
         else:
-            self._log_writer.install(persist, self._received_snapshots.pop(persist.install.index))
+            self._log_writer.install(persist, self._received_snapshots.pop(persist.snapshot_to_install.index))
         return True
 
     def write(self, persist: Persist) -> None:
@@ -761,7 +761,7 @@ class Runtime:
         try:
             self.machine = self.storage.switch_state()
         except (StoreUnusable, StateDamaged) as error:
-            self.fatal(error)
+            self.exit_fatal(error)
         self.on_applied()
         self._compaction.installed(meta.index)
         self._update_links(meta.conf)
@@ -852,7 +852,7 @@ class Runtime:
                 self._next_timeout_check_tick = self._raft.now + TIMEOUT_CHECK_TICKS
                 self.requests.expire()
         except Exception as error:  # noqa: BLE001 - as in `_turn`
-            self.fatal(error)
+            self.exit_fatal(error)
         self._turn()
 
     def _deliver_skipped_ticks(self) -> None:
@@ -866,12 +866,12 @@ class Runtime:
 
     def _do_periodic_work(self) -> None:
         self._next_periodic_work_tick = self._raft.now - self._raft.now % PERIODIC_WORK_TICKS + PERIODIC_WORK_TICKS
-        self.local_readers.work()
-        self._leases.work()
+        self.local_readers.deactivate_if_idle()
+        self._leases.propose_due_work()
         self._corruption_check.work()
         self.space.work()
         self._tracer.drop_expired_timings()
-        self.incoming.cancel_removed_members(lambda peer: self.peers.knows(peer) or self._raft.may_be_member(peer))
+        self.incoming.cancel_removed_members(lambda peer: self.peers.has_link(peer) or self._raft.may_be_member(peer))
         self._update_health()
 
     def _has_background_work(self) -> bool:
@@ -913,8 +913,8 @@ class Runtime:
             self._log_writer.late_since,  # the time at which the current disk write counts as overdue
             stopping=self.stopping,
             restoring=restoring,
-            not_counted=reason,
-            unanswered=self._read_probe.reason,  # why the health check's read is failing, or ""
+            replica_problem=reason,
+            read_probe_problem=self._read_probe.reason,  # why the health check's read is failing, or ""
         )
 
     def report(self, event: RaftEvent) -> None:
@@ -924,8 +924,8 @@ class Runtime:
         fields: dict[str, object] = {"term": event.term}
         if event.leader:
             fields["leader"] = f"{event.leader:x}"
-        if event.by:  # the other node involved
-            fields["peer"] = f"{event.by:x}"
+        if event.peer:  # the other node involved
+            fields["peer"] = f"{event.peer:x}"
         if event.detail:
             fields["detail"] = event.detail
         if event.kind in REPEATED_EVENTS:
@@ -933,7 +933,7 @@ class Runtime:
         else:
             self._log.info(event.kind, **fields)
         if event.kind == "leader_doubted":  # another node suspects that the leader has failed
-            self._leader_probe.suspect(self._raft.leader)
+            self._leader_probe.probe_if_leader(self._raft.leader)
         if self._raft.leader != self._last_seen_leader:
             if self._last_seen_leader == self.node_id:  # this node has stepped down, so the failover starts now
                 self.measures.leader_heard_at = time.monotonic()

@@ -112,7 +112,7 @@ class Invariants:
 
     # Start and disks.
 
-    def started(self, node: Node) -> None:
+    def check_start(self, node: Node) -> None:
         """Check that a restarted node has kept its term and vote, and start tracking its log."""
         self._nodes[node.id] = node
         log = node.durable
@@ -132,17 +132,17 @@ class Invariants:
         self._extend(node, log.entries(log.first_index(), log.last_index() + 1, _NO_LIMIT))
         self._tracked_logs[node.id].commit = node.raft.commit
 
-    def disk_lost(self, node_id: NodeId, store: StoreId, durable: SimLog) -> None:
+    def record_lost_disk(self, node_id: NodeId, store: StoreId, durable: SimLog) -> None:
         """Save the log of a disk that is about to be replaced."""
         self._replaced_disk_logs[node_id, store] = durable
 
     # Steps of a node.
 
-    def persisting(self, node: Node, persist: Persist) -> None:
+    def check_persist(self, node: Node, persist: Persist) -> None:
         """Check and track a write that a node is about to submit to its disk."""
         tracked = self._tracked_logs[node.id]
-        if persist.install is not None:  # the write installs a received snapshot
-            meta = persist.install
+        if persist.snapshot_to_install is not None:
+            meta = persist.snapshot_to_install
             prefix_id = self._prefix_ids.get((meta.index, meta.term))
             if prefix_id is None or self._committed_prefix_ids.get(meta.index, prefix_id) != prefix_id:
                 raise InvariantViolation(
@@ -186,7 +186,7 @@ class Invariants:
             tracked.prefix_ids.append(prefix_id)
             tracked.terms.append(entry.term)
 
-    def sending(self, node: Node, receiver: NodeId, message: PeerMessage) -> None:
+    def check_send(self, node: Node, receiver: NodeId, message: PeerMessage) -> None:
         """Check that an outgoing message is backed by durable state."""
         if isinstance(message, Forward):
             return  # a forwarded command says nothing about the sender's log or vote
@@ -226,7 +226,7 @@ class Invariants:
                 "D1", f"node {node.id} acknowledges {index}, but its entry has term {log.term(index)}"
             )
 
-    def applying(self, node: Node, entry: Entry) -> bool:
+    def check_apply(self, node: Node, entry: Entry) -> bool:
         """Check that all nodes apply the same entry at this index. Return whether `node` is the first to apply it."""
         position = entry.index - 1
         if position < len(self.applied_entries):
@@ -241,7 +241,7 @@ class Invariants:
         self.applied_entries.append(entry)
         return True
 
-    def applied(self, node: Node) -> None:
+    def check_state(self, node: Node) -> None:
         """After a node has applied entries or a snapshot, check its state and conf state against other nodes."""
         machine = node.machine
         expected = self._state_hashes.setdefault(machine.applied_index, machine.rolling_hash)
@@ -265,7 +265,7 @@ class Invariants:
                 "C3", f"node {node.id} has {node_conf} at {machine.applied_index}, another node has {conf}"
             )
 
-    def effects_done(self, node: Node) -> None:
+    def check_step(self, node: Node) -> None:
         """Check a finished step. The term must not decrease, and a leader must be unique and have a complete log."""
         raft, tracked = node.raft, self._tracked_logs[node.id]
         voter = node.id, node.store.id

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.raft.types import NodeId
-from raftkv.sim.clock import TICK
+from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.coordination import CoordinationChecker, HeldLock
 from raftkv.sim.history import Answer, InvariantViolation, OperationKind, Outcome, SimOperation, StoredItem
 from raftkv.sim.requests import (
@@ -181,7 +181,7 @@ class CoordinatingClients:
 
     def after(self, ticks: float, callback: Callable[[], None]) -> None:
         """Run `callback` after this many ticks."""
-        self.cluster.scheduler.after(int(ticks * TICK), callback)
+        self.cluster.scheduler.after(int(ticks * UNITS_PER_TICK), callback)
 
     def random_node(self) -> NodeId:
         """Return a random node. After `stop`, choose only among members, because removed nodes do not answer."""
@@ -309,7 +309,7 @@ class _Client:
             raise InvariantViolation(
                 "K1", f"a client had seen revision {call.min_revision} before this call: {operation}"
             )
-        shared.checker.acknowledged(call.session.id, call.seq, answer)
+        shared.checker.check_client_answer(call.session.id, call.seq, answer)
         self._complete(call, answer)
 
     def _complete(self, call: _PendingCall, answer: Answer | None) -> None:
@@ -381,7 +381,7 @@ class _Client:
         answer = yield GrantLease(lease.id, lease.ttl_ms)
         if answer is None:
             return
-        shared.checker.granted(lease.id, sent_s, ttl_s)
+        shared.checker.record_grant(lease.id, sent_s, ttl_s)
         lease.extend(sent_s, ttl_s)
         self._resume(session, self._keep_alive(lease))
         key = prefix + b"%x" % lease.id
@@ -391,7 +391,7 @@ class _Client:
             is_oldest = yield from self._wait_for_lock(prefix, key, lease)
             if is_oldest and cluster.now_s < lease.deadline_s:
                 lease.lock = HeldLock(name=prefix, owner=self.number, token=token)
-                shared.checker.lock_held(lease.lock, lease.deadline_s, cluster.now_s)
+                shared.checker.record_lock_holder(lease.lock, lease.deadline_s, cluster.now_s)
                 yield from self._write_guarded(prefix, key, token, lease)
                 lease.lock.deadline_s, lease.lock = 0.0, None  # the client stops relying on the lock
                 if random.random() < 0.5:
@@ -441,10 +441,10 @@ class _Client:
             if remaining_ms is None:
                 lease.node = 0
                 continue
-            shared.checker.renewed(lease.id, sent_s, remaining_ms / 1000, cluster.now_s)
+            shared.checker.check_renewal(lease.id, sent_s, remaining_ms / 1000, cluster.now_s)
             if not remaining_ms:
                 lease.keeps_alive = False
                 return
             lease.extend(sent_s, remaining_ms / 1000)
             if lease.lock is not None:
-                shared.checker.lock_held(lease.lock, lease.deadline_s, cluster.now_s)
+                shared.checker.record_lock_holder(lease.lock, lease.deadline_s, cluster.now_s)

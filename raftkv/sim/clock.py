@@ -1,6 +1,6 @@
 """Simulated time: one queue of events for the whole cluster, and a clock for each node.
 
-Time is a whole number of *units*. A node's clock ticks every `TICK` units, unless it runs fast or slow.
+Time is a whole number of *units*. A node's clock ticks every `UNITS_PER_TICK` units, unless it runs fast or slow.
 Events with the same time run in the order in which they were scheduled, so a run depends only on its seed.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable
 
-TICK = 100
+UNITS_PER_TICK = 100
 """Scheduler time units per tick. With 10 ms ticks, as on a real node, one unit is 0.1 ms."""
 
 
@@ -58,7 +58,7 @@ class NodeClock:
         self._generation += 1
 
     def _schedule_tick(self, generation: int) -> None:
-        self._scheduler.after(max(1, int(TICK / self.rate)), lambda: self._on_tick(generation))
+        self._scheduler.after(max(1, int(UNITS_PER_TICK / self.rate)), lambda: self._on_tick(generation))
 
     def _on_tick(self, generation: int) -> None:
         if generation == self._generation:

@@ -33,10 +33,10 @@ from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.sim import operations
 from raftkv.sim.checkers import Invariants
 from raftkv.sim.clients import CoordinatingClients, CoordinationConfig
-from raftkv.sim.clock import TICK, Scheduler
+from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.sim.coordination import CoordinationChecker, CoordinationModel
 from raftkv.sim.faults import FaultMix, Faults
-from raftkv.sim.history import READS, Answer, InvariantViolation, OperationKind, Outcome, SimHistory, SimOperation
+from raftkv.sim.history import READ_KINDS, Answer, InvariantViolation, OperationKind, Outcome, SimHistory, SimOperation
 from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.network import SNAPSHOT_TICKS, Network
 from raftkv.sim.node import NodeOptions, SimNode
@@ -83,7 +83,7 @@ class SimConfig:
             election_ticks=10,
             disk_stall_ticks=10,
             pre_vote=random.random() < 0.9,
-            evidence_rank_ticks=random.choice((0, 1)),  # delay between the voters' campaigns after a leader crash
+            campaign_stagger_ticks=random.choice((0, 1)),  # delay between the voters' campaigns after a leader crash
             append_bytes_max=random.choice((100, 1000, 1 << 20)),
             inflight_appends_max=random.choice((1, 4, 256)),
             inflight_bytes_max=random.choice((200, 1 << 20)),
@@ -97,7 +97,7 @@ class SimConfig:
             read_retry_ticks=5,
             founding_ticks=30,  # how long the first leader waits for missing members
             # How many entries pass before the leader again records each voter's last index in the conf state.
-            record_entries=Random(f"{seed}/record").choice((5, 50, 10_000)),
+            store_record_interval_entries=Random(f"{seed}/record").choice((5, 50, 10_000)),
         )
         # Half of the seeds choose (0, 0.0), which disables batched applies and synchronous writes.
         driver_random = Random(f"{seed}/driver")
@@ -204,7 +204,7 @@ class SimCluster:
     @property
     def now_ticks(self) -> float:
         """Simulated time in ticks."""
-        return self.scheduler.now / TICK
+        return self.scheduler.now / UNITS_PER_TICK
 
     @property
     def now_s(self) -> float:
@@ -218,13 +218,13 @@ class SimCluster:
 
     def run(self, ticks: float) -> None:
         """Run the cluster for this many ticks."""
-        until = self.scheduler.now + int(ticks * TICK)
+        until = self.scheduler.now + int(ticks * UNITS_PER_TICK)
         while self.scheduler.step(until):
             pass
 
     def run_until(self, condition: Callable[[], bool], ticks: float) -> bool:
         """Run the cluster until `condition` is true. Returns False if it is still false after this many ticks."""
-        until = self.scheduler.now + int(ticks * TICK)
+        until = self.scheduler.now + int(ticks * UNITS_PER_TICK)
         while not condition():
             if not self.scheduler.step(until):
                 return condition()
@@ -265,8 +265,8 @@ class SimCluster:
         node = self.nodes[node_id]
         node.start()
         self.add_to_trace(f"{node_id} starts, {describe_node(node)}")
-        self.invariants.started(node)
-        self.invariants.applied(node)
+        self.invariants.check_start(node)
+        self.invariants.check_state(node)
         self.network.node_up(node_id)
         node.schedule_turn()
 
@@ -283,7 +283,7 @@ class SimCluster:
         if self._tracing:
             self.add_to_trace(f"{node.id} -> {receiver}  {describe_any_message(message)}")
         if not isinstance(message, LeaseRequest | LeaseReply):  # lease messages say nothing about the log
-            self.invariants.sending(node, receiver, message)
+            self.invariants.check_send(node, receiver, message)
         self.transmit(node, receiver, message)
 
     def transmit(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
@@ -328,26 +328,26 @@ class SimCluster:
                     node.post_event(lambda: node.raft.snapshot_sent(receiver, meta.index, ok))
 
             if node.start_count == sender_start_count:
-                self.scheduler.after(self._random.randint(0, 2 * TICK), notify_sender)
+                self.scheduler.after(self._random.randint(0, 2 * UNITS_PER_TICK), notify_sender)
 
         conditions = self.network.conditions
-        max_delay = conditions.snapshot_ticks * TICK
+        max_delay = conditions.snapshot_ticks * UNITS_PER_TICK
         self.scheduler.after(self._random.randint(1, max_delay), on_transfer_done)
 
     def before_persist(self, node: SimNode, persist: Persist) -> None:
         """Check a disk write that the node is about to start."""
         if self._tracing:
             entries = f"{persist.entries[0].index}..{persist.entries[-1].index}" if persist.entries else "no entries"
-            install = f" install {persist.install.index}" if persist.install else ""
+            install = f" install {persist.snapshot_to_install.index}" if persist.snapshot_to_install else ""
             self.add_to_trace(f"{node.id} persist #{persist.number} {persist.hard_state} {entries}{install}")
-        self.invariants.persisting(node, persist)
+        self.invariants.check_persist(node, persist)
 
     def check_commit(self, node: SimNode) -> None:
         self.invariants.check_commit(node)
 
     def before_apply(self, node: SimNode, apply: Apply) -> None:
         """Check an entry that the node is about to apply, and record the model's answers to its commands."""
-        is_first_to_apply = self.invariants.applying(node, apply.entry)
+        is_first_to_apply = self.invariants.check_apply(node, apply.entry)
         if not is_first_to_apply:
             return
         entry, expected = apply.entry, list[_ExpectedAnswer]()
@@ -363,15 +363,15 @@ class SimCluster:
                 else:
                     if isinstance(operation.request, SessionCall):
                         session_alive = operation.request.session in self.model.sessions
-                    self.history.applied(entry.index, [operation])
+                    self.history.record_applied(entry.index, [operation])
                     assert operation.model_answer is not None, "the model must answer every write"
                     answer = operation.model_answer
                 expected.append(_ExpectedAnswer(operation, answer, session_alive))
         self._expected_answers[entry.index] = expected
-        ended_leases, self.model.ended = self.model.ended, []
+        ended_leases, self.model.ended_leases = self.model.ended_leases, []
         for lease, expired in ended_leases:
             self.add_to_trace(f"lease    {lease} {'expires' if expired else 'is revoked'} in entry {entry.index}")
-            self.coordination_checker.lease_ended(lease, expired, self.now_s)
+            self.coordination_checker.record_lease_end(lease, expired, self.now_s)
 
     def check_results(self, node: SimNode, apply: Apply, results: Sequence[Sequence[object]]) -> None:
         """Compare the node's results for an entry with the model's answers."""
@@ -381,7 +381,7 @@ class SimCluster:
         answers = [operations.to_answer(result) for group in results for result in group]
         for (operation, expected_answer, session_alive), answer in zip(expected, answers, strict=True):
             if operation is not None and operation.request is not None:
-                self.coordination_checker.executed(operation.request, answer, session_alive)
+                self.coordination_checker.check_execution(operation.request, answer, session_alive)
             if answer != expected_answer:
                 description = operation or f"a leader's internal command in entry {apply.entry.index}"
                 raise InvariantViolation(
@@ -389,10 +389,10 @@ class SimCluster:
                 )
 
     def after_apply(self, node: SimNode) -> None:
-        self.invariants.applied(node)
+        self.invariants.check_state(node)
 
     def after_effects(self, node: SimNode) -> None:
-        self.invariants.effects_done(node)
+        self.invariants.check_step(node)
         self._effects_count += 1
         if self._effects_count % 16 == 0 and leads(node):
             self.invariants.check_progress(node)  # the leader must not overestimate its followers' logs
@@ -408,7 +408,7 @@ class SimCluster:
                 raise InvariantViolation(
                     "D1", f"answered before a leader committed its entry {operation.entry_index}: {operation}"
                 )
-            self.history.returned(operation, outcome, answer)
+            self.history.record_return(operation, outcome, answer)
             self.workload.remember_version(operation)
         self.add_to_trace(f"client   {operation}")
         if operation.on_return is not None:
@@ -419,20 +419,20 @@ class SimCluster:
     def record_call(self, operation: SimOperation) -> None:
         """Record that a client has sent an operation to a node."""
         if operation.kind is not OperationKind.RENEW:
-            if operation.kind not in READS:
+            if operation.kind not in READ_KINDS:
                 _, payload = operations.encode_command(operation)
                 self._operation_of_payload[payload] = operation
-            self.history.called(operation)
+            self.history.record_call(operation)
         self.add_to_trace(f"client   {operation}")
 
     def on_raft_event(self, node: SimNode, event: RaftEvent) -> None:
         self.add_to_trace(f"{node.id} event   {describe_event(event)}")
-        if event.kind == "store_lost":  # `event.by` is the node that is said to have lost entries
+        if event.kind == "store_lost":  # `event.peer` is the node that is said to have lost entries
             raise InvariantViolation(
-                "D8", f"node {node.id} wrongly reports that node {event.by} has lost entries: {event.detail}"
+                "D8", f"node {node.id} wrongly reports that node {event.peer} has lost entries: {event.detail}"
             )
         if event.kind == "leader_doubted":  # Raft asks the node to check whether its leader is still running
-            self.refused(node.id, node.raft.leader)
+            self.on_connection_refused(node.id, node.raft.leader)
 
     def on_power_cut(self, node: SimNode) -> None:
         self.crash_node(node.id)
@@ -442,11 +442,11 @@ class SimCluster:
     def is_up(self, node: NodeId) -> bool:
         return self.nodes[node].up
 
-    def arrived(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
+    def on_message(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
         node = self.nodes[receiver]
         node.post_event(lambda: node.receive(sender, message, store))
 
-    def connected(self, node: NodeId, peer: NodeId) -> None:
+    def on_connected(self, node: NodeId, peer: NodeId) -> None:
         self.add_to_trace(f"{node} connected to {peer}")
         dialer, peer_node = self.nodes[node], self.nodes[peer]
         raft, store = dialer.raft, dialer.store
@@ -464,12 +464,12 @@ class SimCluster:
         peer_node.post_event(accept)
         dialer.post_event(lambda: dialer.connected(peer))
 
-    def broken(self, node: NodeId, peer: NodeId) -> None:
+    def on_stream_broken(self, node: NodeId, peer: NodeId) -> None:
         """Notify `node` that its connection with `peer` has broken."""
         self.nodes[node].post_event(lambda: self.nodes[node].replica.disconnected(peer))
-        self.refused(node, peer)
+        self.on_connection_refused(node, peer)
 
-    def refused(self, node: NodeId, peer: NodeId) -> None:
+    def on_connection_refused(self, node: NodeId, peer: NodeId) -> None:
         """Handle a connection that `peer` has refused. This may convince `node` that its leader's process is gone."""
         observer, network = self.nodes[node], self.network
         if peer == 0 or not observer.up or peer != observer.raft.leader:
@@ -477,10 +477,10 @@ class SimCluster:
         # A running peer looks dead only if its firewall refuses new connections and no connection is still open.
         if self.nodes[peer].up and (peer not in network.firewalled or network.is_connected(node, peer)):
             return
-        if self._random.random() < self.config.faults.evidence:
-            delay = self._random.randint(1, TICK)  # sometimes long enough for the peer to come back
+        if self._random.random() < self.config.faults.crash_detection_chance:
+            delay = self._random.randint(1, UNITS_PER_TICK)  # sometimes long enough for the peer to come back
             # Tell the node that its leader's process is dead.
-            self.scheduler.after(delay, lambda: observer.post_event(lambda: observer.replica.gone(peer)))
+            self.scheduler.after(delay, lambda: observer.post_event(lambda: observer.replica.peer_died(peer)))
 
 
 def leads(node: SimNode) -> bool:

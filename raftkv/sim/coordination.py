@@ -54,7 +54,7 @@ class CoordinationModel(ReferenceModel):
         self.leases: dict[int, dict[bytes, None]] = {}
         """Lease id -> the keys attached to that lease. The inner dict serves as an ordered set."""
         self.sessions: dict[int, _ModelSession] = {}
-        self.ended: list[tuple[int, bool]] = []
+        self.ended_leases: list[tuple[int, bool]] = []
         """(lease id, expired) for each removed lease; `expired` is False if it was revoked. The simulated cluster
         reads and empties this list."""
         self._last_opened_sessions = (0, 0)  # (log index, session count) of the last entry that opened sessions
@@ -154,7 +154,7 @@ class CoordinationModel(ReferenceModel):
         keys = self.leases.pop(lease)
         if keys:
             self.delete(keys)
-        self.ended.append((lease, expired))
+        self.ended_leases.append((lease, expired))
 
 
 @dataclass(slots=True, eq=False)
@@ -198,7 +198,7 @@ class CoordinationChecker:
 
     # Sessions.
 
-    def executed(self, request: Request, answer: Answer, alive: bool) -> None:
+    def check_execution(self, request: Request, answer: Answer, alive: bool) -> None:
         """Check a request's answer. Call this in log order, when the first node applies the request.
 
         Args:
@@ -246,7 +246,7 @@ class CoordinationChecker:
             raise InvariantViolation("L7", f"{mutation} comes after a write with the newer token {previous_token}")
         self._write_tokens[mutation.key] = token
 
-    def acknowledged(self, session: int, seq: int, answer: Answer) -> None:
+    def check_client_answer(self, session: int, seq: int, answer: Answer) -> None:
         """Check that the answer a client received matches the call's first execution."""
         expected_answer = self._answers.get((session, seq))
         if answer != expected_answer:
@@ -256,12 +256,12 @@ class CoordinationChecker:
 
     # Leases.
 
-    def granted(self, lease: int, sent_s: float, ttl_s: float) -> None:
+    def record_grant(self, lease: int, sent_s: float, ttl_s: float) -> None:
         """Record an acknowledged lease grant, whose first attempt was sent at `sent_s`."""
         self.count_event("leases granted")
         self._record_guarantee(lease, sent_s + ttl_s)
 
-    def renewed(self, lease: int, sent_s: float, remaining_s: float, now_s: float) -> None:
+    def check_renewal(self, lease: int, sent_s: float, remaining_s: float, now_s: float) -> None:
         """Check the answer to a renewal sent at `sent_s`. `remaining_s` is 0 if the lease was not found."""
         lease_end, valid_until_s = self._lease_ends.get(lease), self._valid_until_s[lease]
         if not remaining_s:
@@ -283,7 +283,7 @@ class CoordinationChecker:
         self._valid_until_s[lease] = max(self._valid_until_s.get(lease, 0.0), until_s)
         self._check_not_early(lease)
 
-    def lease_ended(self, lease: int, expired: bool, now_s: float) -> None:
+    def record_lease_end(self, lease: int, expired: bool, now_s: float) -> None:
         """Record that a lease has expired or was revoked. Call this when the first node applies that command."""
         self.count_event("leases expired" if expired else "leases revoked")
         self._lease_ends[lease] = _LeaseEnd(now_s, expired)
@@ -299,7 +299,7 @@ class CoordinationChecker:
 
     # Locks.
 
-    def lock_held(self, lock: HeldLock, deadline_s: float, now_s: float) -> None:
+    def record_lock_holder(self, lock: HeldLock, deadline_s: float, now_s: float) -> None:
         """Record that a client relies on holding `lock` until `deadline_s`, and check mutual exclusion."""
         name = lock.name
         other_holders = [

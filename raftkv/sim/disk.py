@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from random import Random
 
 from raftkv.raft.types import Compacted, ConfState, Entry, HardState, Index, SnapshotMeta, Term
-from raftkv.sim.clock import TICK, Scheduler
+from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.state.store import MemoryStore
 
 
@@ -223,7 +223,7 @@ class SimDisk:
         if self._queue and not self._completion_scheduled and not self.stalled:
             self._completion_scheduled = True
             crash_count, write_count = self._crash_count, self._random.randint(1, len(self._queue))
-            delay = int(self._random.expovariate(1 / (self.delay_ticks * TICK)))
+            delay = int(self._random.expovariate(1 / (self.delay_ticks * UNITS_PER_TICK)))
             self._scheduler.after(delay, lambda: self._complete(crash_count, write_count))
 
     def _complete(self, crash_count: int, write_count: int) -> None:
@@ -258,17 +258,17 @@ class SimState:
         self._synced = store.copy()
         self._unsynced: list[MemoryStore] = []  # copies taken since the last sync
 
-    def written(self) -> None:
+    def after_write(self) -> None:
         """Call this after each write to `store`. It randomly saves a rollback point for `crash`."""
         if self._random.random() < 0.2:
             self._unsynced.append(self.store.copy())
             del self._unsynced[: -self.COPIES_MAX]
 
     def begin_sync(self) -> MemoryStore:
-        """Begin a sync. Return a copy of the state, to be passed to `synced` when the sync is complete."""
+        """Begin a sync. Return a copy of the state, to be passed to `finish_sync` when the sync is complete."""
         return self.store.copy()
 
-    def synced(self, store: MemoryStore) -> None:
+    def finish_sync(self, store: MemoryStore) -> None:
         """Mark `store`, the copy returned by `begin_sync`, as durable."""
         self._synced = store
         self._unsynced.clear()

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
-from raftkv.sim.clock import TICK
+from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.network import Link, NetworkConditions  # a `Link` is a (sender, receiver) pair
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class FaultMix:
     """How the network treats messages while faults happen."""
     clock_spread: float = 0.0
     """Each node's clock runs at a rate between 1 / (1 + clock_spread) and 1 + clock_spread."""
-    evidence: float = 1.0
+    crash_detection_chance: float = 1.0
     """The probability that a node concludes from a refused connection that its leader's process is dead."""
 
     @classmethod
@@ -90,13 +90,15 @@ class FaultMix:
         conditions = mix.conditions
         if random.random() < 0.5:
             # Some messages travel outside their ordered stream, and may be lost or late.
-            conditions.outside_stream = random.choice((0.05, 0.3, 1.0))
-            conditions.lost = random.choice((0.0, 0.05, 0.3))
-            conditions.late_ticks = random.choice((1, 5, 30))
-        conditions.duplicated = random.choice((0.0, 0.1, 0.5))
-        conditions.delay = random.choice((TICK // 20, TICK // 5, TICK, 2 * TICK))
+            conditions.outside_stream_chance = random.choice((0.05, 0.3, 1.0))
+            conditions.loss_chance = random.choice((0.0, 0.05, 0.3))
+            conditions.outside_stream_delay_ticks = random.choice((1, 5, 30))
+        conditions.duplicate_chance = random.choice((0.0, 0.1, 0.5))
+        conditions.delay = random.choice(
+            (UNITS_PER_TICK // 20, UNITS_PER_TICK // 5, UNITS_PER_TICK, 2 * UNITS_PER_TICK)
+        )
         mix.clock_spread = random.choice((0.0, 0.0, 0.2, 1.0))
-        mix.evidence = random.choice((0.0, 0.5, 1.0))
+        mix.crash_detection_chance = random.choice((0.0, 0.5, 1.0))
         return mix
 
     def draw_newer_kinds(self, random: Random) -> None:
@@ -112,7 +114,7 @@ class FaultMix:
                 setattr(self, kind, random.choice((0.2, 1.0, 3.0)))
 
 
-_SETTINGS = {"interval_ticks", "conditions", "clock_spread", "evidence"}
+_SETTINGS = {"interval_ticks", "conditions", "clock_spread", "crash_detection_chance"}
 _NEWER_KINDS = ("slow_disks", "limited_link", "firewall")
 
 
@@ -166,14 +168,14 @@ class Faults:
         """Have the leader accept the new disks of its members, one after another, as an operator would."""
         self._readmission()
         if not self._cluster.stable_members():  # there is no leader, or the membership is changing
-            self._cluster.scheduler.after(10 * TICK, self._readmit_all)
+            self._cluster.scheduler.after(10 * UNITS_PER_TICK, self._readmit_all)
 
     def _schedule_next(self) -> None:
         self._after(self._random.expovariate(1 / self.mix.interval_ticks), self._inject)
 
     def _after(self, ticks: float, callback: Callable[[], None]) -> None:
         """Run `callback` after this many ticks, unless the faults have ended by then."""
-        self._cluster.scheduler.after(int(ticks * TICK), lambda: callback() if self._active else None)
+        self._cluster.scheduler.after(int(ticks * UNITS_PER_TICK), lambda: callback() if self._active else None)
 
     def _inject(self) -> None:
         """Inject a random fault, and schedule the next one."""
@@ -307,7 +309,7 @@ class Faults:
         links = [(leader, other) for other in self._cluster.nodes if other != leader and self._random.random() < 0.7]
         ticks = self._random.choice((0.5, 3.0, 12.0))
         self._trace(f"entries take {ticks:g} ticks on {', '.join(f'{a}->{b}' for a, b in links) or 'no link'}")
-        append_delays.update({link: int(ticks * TICK) for link in links})
+        append_delays.update({link: int(ticks * UNITS_PER_TICK) for link in links})
 
         def heal() -> None:
             for link in links:
@@ -421,7 +423,7 @@ class Faults:
         content = f"a copy up to {image.log.last_index()}" if image else "nothing"
         self._trace(f"node {node.id} has a new disk with {content} on it")
         # The checker keeps the old disk's synced log, to verify acknowledgements that were sent before the loss.
-        self._cluster.invariants.disk_lost(node.id, node.store.id, node.disk.durable)
+        self._cluster.invariants.record_lost_disk(node.id, node.store.id, node.disk.durable)
         node.replace_disk(image)
         return True
 
@@ -523,6 +525,6 @@ class Faults:
         def report_leader_dead() -> None:
             if node.raft.leader and node.raft.role is not Role.LEADER:
                 self._trace(f"{node.id} is told that leader {node.raft.leader} is dead")
-                node.replica.gone(node.raft.leader)
+                node.replica.peer_died(node.raft.leader)
 
         node.post_event(report_leader_dead)

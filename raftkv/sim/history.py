@@ -50,7 +50,7 @@ class OperationKind(enum.Enum):
     """Renews a lease."""
 
 
-READS = (OperationKind.READ, OperationKind.SCAN)
+READ_KINDS = (OperationKind.READ, OperationKind.SCAN)
 
 
 class Outcome(enum.Enum):
@@ -187,14 +187,14 @@ class SimHistory:
         self.highest_seen_revision = 1
         """The newest revision that any client has seen in an answer."""
 
-    def called(self, operation: SimOperation) -> None:
+    def record_call(self, operation: SimOperation) -> None:
         """Record the start of an operation."""
         # A COMMAND gets no lower bound here, because a retry may receive the cached answer to an earlier attempt.
         # Instead, the client compares the answer with the highest revision seen before its first attempt.
         operation.min_revision = 0 if operation.kind is OperationKind.COMMAND else self.highest_seen_revision
         self.operations.append(operation)
 
-    def applied(self, index: int, operations: Sequence[SimOperation]) -> None:
+    def record_applied(self, index: int, operations: Sequence[SimOperation]) -> None:
         """Execute the operations of the next log entry on the model."""
         for operation in operations:
             if operation.model_answer is not None:
@@ -206,7 +206,7 @@ class SimHistory:
             operation.model_answer = self.model.apply(operation, index)
             operation.entry_index = index
 
-    def returned(self, operation: SimOperation, outcome: Outcome, answer: Answer | None = None) -> None:
+    def record_return(self, operation: SimOperation, outcome: Outcome, answer: Answer | None = None) -> None:
         """Record and check the outcome that a client received. `answer` is set only for OK."""
         if operation.outcome is not Outcome.PENDING:
             raise InvariantViolation("K3", f"answered twice, now {outcome.value} {answer}: {operation}")
@@ -218,7 +218,7 @@ class SimHistory:
         if outcome is not Outcome.OK:
             return
         assert answer is not None, "a successful operation must have an answer"
-        if operation.kind in READS:
+        if operation.kind in READ_KINDS:
             self._check_read(operation, answer)
         elif operation.model_answer is None:
             raise InvariantViolation("D1", f"acknowledged, but no node has applied it: {operation}")

@@ -15,7 +15,7 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.reads import PendingRead
-from raftkv.sim.clock import TICK
+from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.history import SimOperation
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
@@ -103,4 +103,4 @@ class SimLeaseHost:
                 node.replica.abandon(pending)  # if the request is still queued, it is not sent
                 call.complete(None)
 
-        node.after(self.TIMEOUT_TICKS * TICK, on_timeout)
+        node.after(self.TIMEOUT_TICKS * UNITS_PER_TICK, on_timeout)

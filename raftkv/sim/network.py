@@ -24,7 +24,7 @@ from raftkv.raft.messages import Append
 from raftkv.raft.types import UNKNOWN_STORE, NodeId, Store
 from raftkv.replica.effects import Forward
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
-from raftkv.sim.clock import TICK, Scheduler
+from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.sim.lease_host import NodeMessage
 
 # A `Forward` carries client commands from a follower to the leader.
@@ -50,16 +50,16 @@ class NetworkHost(Protocol):
     def is_up(self, node: NodeId) -> bool:
         """Return whether the node's process accepts connections."""
 
-    def arrived(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
+    def on_message(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
         """Deliver a message. `store` is the identity of the sender's disk."""
 
-    def connected(self, node: NodeId, peer: NodeId) -> None:
+    def on_connected(self, node: NodeId, peer: NodeId) -> None:
         """Notify `node` that its new stream to `peer` is open."""
 
-    def broken(self, node: NodeId, peer: NodeId) -> None:
+    def on_stream_broken(self, node: NodeId, peer: NodeId) -> None:
         """Notify `node` that a stream to or from `peer` has broken."""
 
-    def refused(self, node: NodeId, peer: NodeId) -> None:
+    def on_connection_refused(self, node: NodeId, peer: NodeId) -> None:
         """Notify `node` that `peer` has refused its attempt to reconnect."""
 
 
@@ -67,15 +67,15 @@ class NetworkHost(Protocol):
 class NetworkConditions:
     """How the network treats messages."""
 
-    delay: int = TICK // 10
-    """Average delay, in scheduler units. One Raft tick is `TICK` units."""
-    outside_stream: float = 0.0
+    delay: int = UNITS_PER_TICK // 10
+    """Average delay, in scheduler units. One Raft tick is `UNITS_PER_TICK` units."""
+    outside_stream_chance: float = 0.0
     """Fraction of Raft messages that travel outside the stream."""
-    lost: float = 0.0
+    loss_chance: float = 0.0
     """Fraction of the out-of-stream messages that are lost."""
-    duplicated: float = 0.0
+    duplicate_chance: float = 0.0
     """The probability of duplicating an out-of-stream message or a `Forward`."""
-    late_ticks: int = 1
+    outside_stream_delay_ticks: int = 1
     """Longest delay of a message outside the stream."""
     snapshot_ticks: int = SNAPSHOT_TICKS
     """Maximum duration of a snapshot transfer. If the value is above the default, installing a received snapshot is
@@ -137,9 +137,9 @@ class Network:
         conditions, random = self.conditions, self._random
         envelope = Envelope(message, store)
         if (
-            conditions.outside_stream
+            conditions.outside_stream_chance
             and not isinstance(message, _STREAM_ONLY)
-            and random.random() < conditions.outside_stream
+            and random.random() < conditions.outside_stream_chance
         ):
             self._send_outside_stream(stream.link, envelope)
             return
@@ -155,15 +155,15 @@ class Network:
 
     def _send_outside_stream(self, link: Link, envelope: Envelope) -> None:
         conditions, random = self.conditions, self._random
-        if random.random() < conditions.lost:
+        if random.random() < conditions.loss_chance:
             return
-        for _ in range(2 if random.random() < conditions.duplicated else 1):
-            delay = random.randint(1, max(1, conditions.late_ticks * TICK))
+        for _ in range(2 if random.random() < conditions.duplicate_chance else 1):
+            delay = random.randint(1, max(1, conditions.outside_stream_delay_ticks * UNITS_PER_TICK))
             self._scheduler.after(delay, lambda: self._arrive_outside_stream(link, envelope))
 
     def _arrive_outside_stream(self, link: Link, envelope: Envelope) -> None:
         if link not in self.cut:
-            self._host.arrived(*link, *envelope)
+            self._host.on_message(*link, *envelope)
 
     def _arrive_after(self, stream: _LinkStream, sent_message: _InFlightMessage, delay: int) -> None:
         self._scheduler.after(delay, lambda: self._arrive(stream, sent_message))
@@ -183,11 +183,11 @@ class Network:
                 self._deliver(stream, oldest_message.envelope)
 
     def _deliver(self, stream: _LinkStream, envelope: Envelope) -> None:
-        self._host.arrived(*stream.link, *envelope)
-        random, duplicated = self._random, self.conditions.duplicated
+        self._host.on_message(*stream.link, *envelope)
+        random, duplicated = self._random, self.conditions.duplicate_chance
         if isinstance(envelope.message, Forward) and duplicated and random.random() < duplicated:
             # Deliver a late duplicate. When it arrives, the receiver may already be the leader of a later term.
-            delay = random.randint(1, self.DUPLICATE_DELAY_TICKS_MAX * TICK)
+            delay = random.randint(1, self.DUPLICATE_DELAY_TICKS_MAX * UNITS_PER_TICK)
             self._scheduler.after(delay, lambda: self._arrive_outside_stream(stream.link, envelope))
 
     # Streams.
@@ -206,15 +206,15 @@ class Network:
         stream.generation += 1
         undelivered = [sent_message for sent_message in stream.in_flight if not sent_message.is_handled]
         surviving_count = 0 if stream.held_back else random.randint(0, len(undelivered))
-        extra_delay_max = random.choice((0, TICK // 2, 10 * TICK, 50 * TICK))
+        extra_delay_max = random.choice((0, UNITS_PER_TICK // 2, 10 * UNITS_PER_TICK, 50 * UNITS_PER_TICK))
         self._drop_messages(stream)
         delay = 0
         for sent_message in undelivered[:surviving_count]:
-            delay = max(delay, random.randint(1, TICK // 2 + extra_delay_max))
+            delay = max(delay, random.randint(1, UNITS_PER_TICK // 2 + extra_delay_max))
             self._scheduler.after(delay, partial(self._arrive_outside_stream, stream.link, sent_message.envelope))
         for node, peer in ((sender, receiver), (receiver, sender)):
-            delay = random.randint(0, TICK)
-            self._scheduler.after(delay, partial(self._host.broken, node, peer))
+            delay = random.randint(0, UNITS_PER_TICK)
+            self._scheduler.after(delay, partial(self._host.on_stream_broken, node, peer))
         self._reconnect_later(stream)
 
     @staticmethod
@@ -227,7 +227,7 @@ class Network:
 
     def _reconnect_later(self, stream: _LinkStream) -> None:
         generation = stream.generation
-        delay = self._random.randint(1, self.RECONNECT_TICKS_MAX * TICK)
+        delay = self._random.randint(1, self.RECONNECT_TICKS_MAX * UNITS_PER_TICK)
         self._scheduler.after(delay, lambda: self._reconnect(stream, generation))
 
     def _reconnect(self, stream: _LinkStream, generation: int) -> None:
@@ -237,11 +237,11 @@ class Network:
         if (sender, receiver) in self.cut or (receiver, sender) in self.cut:
             self._reconnect_later(stream)
         elif not self._host.is_up(receiver) or receiver in self.firewalled:
-            self._host.refused(sender, receiver)
+            self._host.on_connection_refused(sender, receiver)
             self._reconnect_later(stream)
         else:
             stream.open = True
-            self._host.connected(sender, receiver)
+            self._host.on_connected(sender, receiver)
 
     # Faults.
 
@@ -265,7 +265,7 @@ class Network:
         self.cut = set(cut)
         for link in sorted(self.cut):
             stream = self._streams[link]
-            delay = self._random.randint(1, self.KEEPALIVE_TICKS_MAX * TICK)
+            delay = self._random.randint(1, self.KEEPALIVE_TICKS_MAX * UNITS_PER_TICK)
             self._scheduler.after(delay, partial(self._break_if_cut, stream, stream.generation))
         for link, stream in self._streams.items():
             if link not in self.cut and stream.held_back:

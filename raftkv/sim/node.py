@@ -32,9 +32,9 @@ from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.replica import Replica
 from raftkv.sim import operations
-from raftkv.sim.clock import TICK, NodeClock, Scheduler
+from raftkv.sim.clock import UNITS_PER_TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
-from raftkv.sim.history import READS, Answer, OperationKind, Outcome, SimOperation
+from raftkv.sim.history import READ_KINDS, Answer, OperationKind, Outcome, SimOperation
 from raftkv.sim.lease_host import InternalCall, NodeMessage, SimLeaseHost
 from raftkv.sim.requests import KeepAlive
 from raftkv.state.machine import StateMachine
@@ -171,7 +171,7 @@ class SimNode:
         """The number of steps until a simulated power failure; 0 if none is scheduled."""
         self._inbox: list[Callable[[], None]] = []  # events that arrived during a pause
         self._turn_scheduled = False
-        self.calls: dict[SimOperation, PendingCommand | None] = {}
+        self.unanswered_operations: dict[SimOperation, PendingCommand | None] = {}
         """The operations that this node has yet to answer. Writes map to their `PendingCommand`, others to None."""
         # Both dicts map the index of a received snapshot to its key in `_received_states`. A snapshot moves from
         # `_received_names` to `_installing_names` when its installation starts.
@@ -219,7 +219,10 @@ class SimNode:
             entry_bytes_max=options.entry_bytes_max,
         )
         self.leases = LeaseManager(
-            SimLeaseHost(self), self._lease_clock, incarnation, is_abandoned=lambda waiter: waiter not in self.calls
+            SimLeaseHost(self),
+            self._lease_clock,
+            incarnation,
+            is_abandoned=lambda waiter: waiter not in self.unanswered_operations,
         )
         self.driver = Driver(self.replica, self.leases, self, unapplied_bytes_max=options.unapplied_bytes_max)
         self._turn_scheduled = self._compacting = False
@@ -240,7 +243,7 @@ class SimNode:
             self._state = self._state.crash()
         else:  # a snapshot was durably installed, but the node had not switched to it yet
             self._switch_state(name)
-        calls, self.calls = self.calls, {}
+        calls, self.unanswered_operations = self.unanswered_operations, {}
         for operation in calls:
             self._host.deliver_outcome(operation, Outcome.UNKNOWN, answer=None)
 
@@ -307,7 +310,10 @@ class SimNode:
         self._scheduler.after(delay, lambda: self.post_event(handle_event))
 
     def _lease_clock(self) -> float:
-        return self.lease_clock_offset_s + self._scheduler.now / TICK * self.options.tick_s * self.lease_clock_rate
+        return (
+            self.lease_clock_offset_s
+            + self._scheduler.now / UNITS_PER_TICK * self.options.tick_s * self.lease_clock_rate
+        )
 
     def _tick(self) -> None:
         self.post_event(self._handle_tick, run_turn_now=True)
@@ -318,7 +324,7 @@ class SimNode:
         if self._commit_notice_random.random() < self.options.commit_notice_chance / 10:
             self.raft.set_wants_commit_notice(self._commit_notice_random.random() < 0.5)
         if self._ticks % max(1, round(LEASE_CHECK_INTERVAL_S / self.options.tick_s)) == 0:
-            self.leases.work()  # on the leader, proposes the expiries that are due
+            self.leases.propose_due_work()  # on the leader, proposes the expiries that are due
 
     def schedule_turn(self) -> None:
         """Schedule a turn unless one is pending. All events that arrive until then share that turn."""
@@ -360,11 +366,15 @@ class SimNode:
         """Start a background write, or return False to make the driver call `write` instead."""
         self._crash_point()
         self._host.before_persist(self, persist)
-        # `persist.install` describes a received snapshot that this write installs, if any.
-        if persist.install is None and not (self.disk.pending or self.disk.stalled) and self._should_take_shortcut():
+        # `persist.snapshot_to_install` describes a received snapshot that this write installs, if any.
+        if (
+            persist.snapshot_to_install is None
+            and not (self.disk.pending or self.disk.stalled)
+            and self._should_take_shortcut()
+        ):
             return False
         write_number, start_count = persist.number, self.start_count
-        hard_state, entries, meta = persist.hard_state, persist.entries, persist.install
+        hard_state, entries, meta = persist.hard_state, persist.entries, persist.snapshot_to_install
 
         def done() -> None:
             if start_count == self.start_count:
@@ -406,7 +416,7 @@ class SimNode:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
                 self.raft.apply_conf_change(apply.entry)
         results = self.machine.apply_many([(apply.entry.index, apply.entry.term, apply.groups) for apply in applies])
-        self._state.written()
+        self._state.after_write()
         for apply, results_by_group in zip(applies, results, strict=True):
             self._host.check_results(self, apply, results_by_group)
         self._host.after_apply(self)
@@ -456,7 +466,7 @@ class SimNode:
     @property
     def has_waiting_clients(self) -> bool:
         """Whether a client waits for an answer from this node."""
-        return bool(self.calls)
+        return bool(self.unanswered_operations)
 
     def _switch_state(self, name: str) -> None:
         self._state_name = name
@@ -466,16 +476,16 @@ class SimNode:
 
     def receive_operation(self, operation: SimOperation) -> None:
         """Receive an operation from a client."""
-        if operation.kind in READS:
-            self.calls[operation] = None
+        if operation.kind in READ_KINDS:
+            self.unanswered_operations[operation] = None
             self.replica.read(operation)
         elif operation.kind is OperationKind.RENEW:
             assert isinstance(operation.request, KeepAlive)
-            self.calls[operation] = None
-            self.leases.ask(operation.request.lease, waiter=operation, renew=True)
+            self.unanswered_operations[operation] = None
+            self.leases.submit_request(operation.request.lease, waiter=operation, renew=True)
         else:
             kind, payload = operations.encode_command(operation)
-            self.calls[operation] = self.replica.propose(kind, payload, operation)
+            self.unanswered_operations[operation] = self.replica.propose(kind, payload, operation)
 
     def time_out(self, operation: SimOperation) -> None:
         """Complete an operation whose deadline has passed.
@@ -483,9 +493,9 @@ class SimNode:
         The outcome is UNKNOWN for a write that was already proposed or forwarded, because it may still be applied. For
         any other operation, the outcome is FAILED.
         """
-        if operation not in self.calls:
+        if operation not in self.unanswered_operations:
             return
-        pending = self.calls.pop(operation)
+        pending = self.unanswered_operations.pop(operation)
         definitely_failed = pending is None or pending.term == 0  # term 0: not yet proposed or forwarded
         if pending is not None:
             self.replica.abandon(pending)  # if the command is still queued, it is not sent
@@ -504,9 +514,9 @@ class SimNode:
                 waiter.complete(Done(self.machine.revision))  # an empty success result
                 continue
             assert isinstance(waiter, SimOperation)
-            if waiter in self.calls:  # the replica also serves reads whose clients have given up
+            if waiter in self.unanswered_operations:  # the replica also serves reads whose clients have given up
                 self._complete_operation(waiter, Outcome.OK, operations.serve_read(self.machine, waiter))
-        for waiter in answers.unknown:  # commands whose outcome is unknown
+        for waiter in answers.unknown_outcome_waiters:  # commands whose outcome is unknown
             if isinstance(waiter, InternalCall):
                 waiter.complete(None)
                 continue
@@ -533,14 +543,14 @@ class SimNode:
 
     def answer_renewal(self, operation: SimOperation, time_left: LeaseTimeLeft) -> None:
         """Answer a client's lease renewal with the remaining time that the leader reported."""
-        if operation in self.calls:
+        if operation in self.unanswered_operations:
             lease_exists = bool(time_left.granted_ms)
             remaining_ms = time_left.remaining_ms if lease_exists else 0
             self._complete_operation(operation, Outcome.OK, Answer(revision=0, result=remaining_ms))
 
     def _complete_operation(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
-        if operation in self.calls:
-            del self.calls[operation]
+        if operation in self.unanswered_operations:
+            del self.unanswered_operations[operation]
             self._host.deliver_outcome(operation, outcome, answer)
         elif outcome is Outcome.OK:
             raise AssertionError(f"an answer without a waiting client: {operation}")
@@ -555,12 +565,12 @@ class SimNode:
         self._compacting = True
         # Sync the state first. Until then, a crash could roll the state back and require these entries again.
         state, start_count, state_copy = self._state, self.start_count, self._state.begin_sync()
-        delay = self._random.randint(1, 3 * TICK)
+        delay = self._random.randint(1, 3 * UNITS_PER_TICK)
 
         def on_synced() -> None:
             if start_count != self.start_count:
                 return
-            state.synced(state_copy)
+            state.finish_sync(state_copy)
             self.post_event(lambda: self._compact(state, applied_index - options.keep_entries))
 
         self._scheduler.after(delay, on_synced)

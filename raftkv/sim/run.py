@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from raftkv.raft.types import EntryKind
 from raftkv.sim.clients import RETRY_TICKS_MAX, CoordinatingClients
-from raftkv.sim.clock import TICK
+from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.cluster import SimCluster, SimConfig, describe_node
 from raftkv.sim.history import InvariantViolation, OperationKind, Outcome
 from raftkv.sim.network import SNAPSHOT_TICKS
@@ -155,7 +155,7 @@ def _recovery_ticks(cluster: SimCluster) -> float:
     also still be waiting for a snapshot.
     """
     nodes = cluster.nodes.values()
-    unanswered_count = sum(len(node.calls) for node in nodes)
+    unanswered_count = sum(len(node.unanswered_operations) for node in nodes)
     uncommitted_count = max(node.raft.log.last - node.raft.commit for node in nodes)
     backlog = unanswered_count + uncommitted_count
     extra_snapshot_ticks = cluster.config.faults.conditions.snapshot_ticks - SNAPSHOT_TICKS
@@ -164,10 +164,10 @@ def _recovery_ticks(cluster: SimCluster) -> float:
 
 def check_progress(cluster: SimCluster) -> None:
     """Check after the last fault that every member serves a write and a read, and every client gets its answer."""
-    deadline = cluster.scheduler.now + _recovery_ticks(cluster) * TICK  # in scheduler time units
+    deadline = cluster.scheduler.now + _recovery_ticks(cluster) * UNITS_PER_TICK  # in scheduler time units
 
     def remaining_ticks() -> float:
-        return (deadline - cluster.scheduler.now) / TICK
+        return (deadline - cluster.scheduler.now) / UNITS_PER_TICK
 
     if not cluster.run_until(lambda: bool(cluster.stable_members()), remaining_ticks()):
         raise InvariantViolation(
@@ -179,11 +179,11 @@ def check_progress(cluster: SimCluster) -> None:
 
     def all_answered_and_caught_up() -> bool:
         nodes = cluster.stable_members()
-        all_answered = not any(node.calls for node in nodes)
+        all_answered = not any(node.unanswered_operations for node in nodes)
         return all_answered and len({node.machine.applied_index for node in nodes}) == 1
 
     if not cluster.run_until(all_answered_and_caught_up, remaining_ticks()):
-        calls = [str(operation) for node in cluster.stable_members() for operation in node.calls]
+        calls = [str(operation) for node in cluster.stable_members() for operation in node.unanswered_operations]
         raise InvariantViolation("V1", f"still not settled long after the last fault; unanswered: {calls}")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from raftkv.sim.clock import TICK
+from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.history import OperationKind, Outcome, SimOperation, StoredItem
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Workload:
         self._active = False
 
     def _schedule_next(self) -> None:
-        delay = int(self._random.expovariate(1 / (self._interval_ticks * TICK)))
+        delay = int(self._random.expovariate(1 / (self._interval_ticks * UNITS_PER_TICK)))
         self._cluster.scheduler.after(delay, self._send_burst)
 
     def _send_burst(self) -> None:
@@ -89,14 +89,19 @@ class Workload:
         def on_deadline() -> None:
             if operation.outcome is not Outcome.PENDING:
                 return
-            if node.start_count == start_count and node.up and not node.paused and operation in node.calls:
+            if (
+                node.start_count == start_count
+                and node.up
+                and not node.paused
+                and operation in node.unanswered_operations
+            ):
                 node.post_event(lambda: node.time_out(operation), run_turn_now=True)
             else:  # the node cannot answer, and may have executed the operation before it stopped
                 self._cluster.deliver_outcome(operation, Outcome.UNKNOWN, answer=None)
 
         node.post_event(deliver_to_node)
         jitter = 0.5 + self._random.random()
-        self._cluster.scheduler.after(int(deadline_ticks * TICK * jitter), on_deadline)
+        self._cluster.scheduler.after(int(deadline_ticks * UNITS_PER_TICK * jitter), on_deadline)
         return True
 
     def remember_version(self, operation: SimOperation) -> None:

@@ -15,7 +15,15 @@ from typing import Final
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
-from raftkv.state.keys import AUTH_REVISIONS, AUTH_REVISIONS_KEY, ROLE, ROLE_END, USER, USER_END, span
+from raftkv.state.keys import (
+    AUTH_REVISIONS,
+    AUTH_REVISIONS_KEY,
+    ROLE_END,
+    ROLE_PREFIX,
+    USER_END,
+    USER_PREFIX,
+    key_interval,
+)
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
@@ -46,10 +54,10 @@ class AuthState:
         self.revision: int = revision
         self._enabled_at: int = enabled_at  # the auth revision that turned authentication on; 0 while it is off
         self.enabled = bool(enabled_at)
-        users = [StoredUser.FromString(value) for _, value in store.iterate(USER, USER_END)]
+        users = [StoredUser.FromString(value) for _, value in store.iterate(USER_PREFIX, USER_END)]
         self.users = {user.name: user for user in users}
         self.users_by_id = {user.id: user for user in users}
-        roles = [pb.Role.FromString(value) for _, value in store.iterate(ROLE, ROLE_END)]
+        roles = [pb.Role.FromString(value) for _, value in store.iterate(ROLE_PREFIX, ROLE_END)]
         self.roles = {role.name.decode(): role for role in roles}
         self._rights: dict[int, Rights] = {}  # a cache, by user id
 
@@ -73,10 +81,10 @@ class AuthState:
         return Rights(
             user.id,
             read=KeyRanges(
-                span(perm.key, perm.range_end) for perm in permissions if perm.permType != pb.Permission.WRITE
+                key_interval(perm.key, perm.range_end) for perm in permissions if perm.permType != pb.Permission.WRITE
             ),
             write=KeyRanges(
-                span(perm.key, perm.range_end) for perm in permissions if perm.permType != pb.Permission.READ
+                key_interval(perm.key, perm.range_end) for perm in permissions if perm.permType != pb.Permission.READ
             ),
         )
 
@@ -134,7 +142,7 @@ class AuthState:
         if request.name not in self.users:
             return RefusalCode.USER_NOT_FOUND
         del self.users_by_id[self.users.pop(request.name).id]
-        overlay.set_internal_entry(USER + request.name.encode(), None)  # None deletes the store entry
+        overlay.set_internal_entry(USER_PREFIX + request.name.encode(), None)  # None deletes the store entry
         return None
 
     def _user_grant_role(self, overlay: Overlay, request: pb.AuthUserGrantRoleRequest) -> RefusalCode | None:
@@ -170,7 +178,7 @@ class AuthState:
             return RefusalCode.INVALID_AUTH_MANAGEMENT
         if self.roles.pop(request.role, None) is None:
             return RefusalCode.ROLE_NOT_FOUND
-        overlay.set_internal_entry(ROLE + request.role.encode(), None)
+        overlay.set_internal_entry(ROLE_PREFIX + request.role.encode(), None)
         # Sort the users: replicas compare a hash of their writes, so all must write in the same order.
         for _, user in sorted(self.users.items()):
             if request.role in user.roles:
@@ -209,8 +217,8 @@ class AuthState:
     def _store_role(self, overlay: Overlay, name: str, permissions: list[pb.Permission]) -> None:
         role = pb.Role(name=name.encode(), keyPermission=sorted(permissions, key=lambda perm: perm.key))
         self.roles[name] = role
-        overlay.set_internal_entry(ROLE + role.name, role.SerializeToString(deterministic=True))
+        overlay.set_internal_entry(ROLE_PREFIX + role.name, role.SerializeToString(deterministic=True))
 
 
 def _store_user(overlay: Overlay, user: StoredUser) -> None:
-    overlay.set_internal_entry(USER + user.name.encode(), user.SerializeToString(deterministic=True))
+    overlay.set_internal_entry(USER_PREFIX + user.name.encode(), user.SerializeToString(deterministic=True))

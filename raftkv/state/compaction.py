@@ -24,9 +24,9 @@ from raftkv.state.keys import (
     CHANGE_ID,
     KEY_META_BYTES,  # the size of a history entry's value
     NO_CHANGE_ID,
-    RECORD,  # a record's store key is this one byte plus the change id
     RECORD_HEAD,  # the struct of a record's header, which precedes the user's key
     RECORD_HEAD_BYTES,
+    RECORD_PREFIX,  # a record's store key is this one byte plus the change id
     TOMBSTONE,
     history_prefix,
 )
@@ -66,7 +66,9 @@ def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revisio
     changes_left = changes_max
     read_bytes = freed_bytes = 0
     next_change: bytes | None = None
-    for record_key, record in view.iterate(RECORD + start, RECORD + CHANGE_ID.pack(compact_revision + 1, 0)):
+    for record_key, record in view.iterate(
+        RECORD_PREFIX + start, RECORD_PREFIX + CHANGE_ID.pack(compact_revision + 1, 0)
+    ):
         if changes_left <= 0 or read_bytes > _STEP_BYTES_MAX:
             next_change = record_key[1:]
             break
@@ -81,7 +83,7 @@ def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revisio
             deletes.append(history_key)
             history_exists = True
             if replaced_id < first_uncompacted_id:
-                replaced_key = RECORD + replaced_id
+                replaced_key = RECORD_PREFIX + replaced_id
                 deletes.append(replaced_key)
                 replaced_size = record_sizes.get(replaced_id)
                 if replaced_size is None:

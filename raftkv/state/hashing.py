@@ -55,7 +55,7 @@ class RecentHashes:
         return None
 
 
-def chain(rolling_hash: int, index: int, term: int, hash_input: Iterable[bytes]) -> int:
+def next_rolling_hash(rolling_hash: int, index: int, term: int, hash_input: Iterable[bytes]) -> int:
     """Return the rolling hash (64 bits) after an entry whose changes are encoded in `hash_input`."""
     data = _CHAIN_HEADER.pack(rolling_hash, index, term) + b"".join(hash_input)
     return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")

@@ -51,41 +51,41 @@ from typing import NamedTuple
 from raftkv.state.store import StateDamaged
 
 # Keys and key prefixes of the table above. Each `..._END` is the exclusive end of the keys with the matching prefix.
-CURRENT = b"c"
+LIVE_KEY_PREFIX = b"c"
 LIVE_KEY_END = b"d"
-HISTORY = b"h"
+HISTORY_PREFIX = b"h"
 HISTORY_END = b"i"
-RECORD = b"r"
+RECORD_PREFIX = b"r"
 STATE_KEY = b"m/state"
 SWEEP_KEY = b"m/sweep"
 SIZE_KEY = b"m/size"
 CONF_KEY = b"m/conf"
-MEMBER = b"m/member/"
+MEMBER_PREFIX = b"m/member/"
 MEMBER_END = b"m/member0"
-ALARM = b"m/alarm/"
+ALARM_PREFIX = b"m/alarm/"
 ALARM_END = b"m/alarm0"
-AUTH = b"m/auth/"
+AUTH_PREFIX = b"m/auth/"
 AUTH_END = b"m/auth0"
 AUTH_REVISIONS_KEY = b"m/auth/head"
-ROLE = b"m/auth/r"
+ROLE_PREFIX = b"m/auth/r"
 ROLE_END = b"m/auth/s"
-USER = b"m/auth/u"
+USER_PREFIX = b"m/auth/u"
 USER_END = b"m/auth/v"
-QUOTA = b"m/quota/"
+QUOTA_PREFIX = b"m/quota/"
 QUOTA_END = b"m/quota0"
-LEASE = b"l/i"
+LEASE_PREFIX = b"l/i"
 LEASE_END = b"l/j"
-LEASE_KEY = b"l/k"
-LEASES = b"l/"
-LEASES_END = b"l0"
-SESSION = b"e/i"
+KEYS_BY_LEASE_PREFIX = b"l/k"
+LEASE_DATA_PREFIX = b"l/"
+LEASE_DATA_END = b"l0"
+SESSION_PREFIX = b"e/i"
 SESSION_END = b"e/j"
-SESSION_OWNER = b"e/o"
+SESSION_OWNER_PREFIX = b"e/o"
 SESSION_OWNER_END = b"e/p"
-LARGE_ANSWER = b"e/r"
-SESSION_ANSWERS = b"e/a"
-SESSIONS = b"e/"
-SESSIONS_END = b"e0"
+LARGE_ANSWER_PREFIX = b"e/r"
+SESSION_ANSWERS_PREFIX = b"e/a"
+SESSION_DATA_PREFIX = b"e/"
+SESSION_DATA_END = b"e0"
 
 CHANGE_ID = struct.Struct(">QI")  # revision, position of the change in it
 KEY_META = struct.Struct(">QIQQq")  # change id (its two fields), create revision, version, lease
@@ -189,7 +189,7 @@ def live_key_bound(key: bytes | None) -> bytes:
     return LIVE_KEY_END if key is None else b"c" + key
 
 
-def span(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
+def key_interval(key: bytes, range_end: bytes) -> tuple[bytes, bytes | None]:
     """Convert the `key` and `range_end` of a request to a half-open interval (start, stop).
 
     As in etcd, an empty range_end selects only `key`. A range_end of "\\0" selects all keys from `key` on, in which

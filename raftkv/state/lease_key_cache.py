@@ -54,6 +54,6 @@ class LeaseKeyCache:
         keys = self._keys.get(lease)
         return None if keys is None else sorted(keys)
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Clear the cache. Call this after rolling back changes."""
         self._keys.clear()

@@ -5,8 +5,8 @@ That command names the term in which it was proposed, and replicas ignore it if 
 leader therefore cannot expire a lease based on an outdated deadline. The leader also replicates *checkpoints*, which
 record the remaining time of leases for the next leader.
 
-Leases are stored under `LEASE`. The metadata of a key names its lease, and a reverse index under
-`LEASE_KEY` lists the keys of each lease. The metadata and the index always agree, and every lease that a key
+Leases are stored under `LEASE_PREFIX`. The metadata of a key names its lease, and a reverse index under
+`KEYS_BY_LEASE_PREFIX` lists the keys of each lease. The metadata and the index always agree, and every lease that a key
 refers to exists.
 
 All changes go to an `Overlay`, a write buffer over the store. Its `pending` dict holds the buffered writes.
@@ -20,7 +20,16 @@ from typing import NamedTuple
 
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire
-from raftkv.state.keys import CURRENT, EXPIRED, LEASE, LEASE_END, LEASE_ID, LEASE_KEY, LEASE_RECORD, TOMBSTONE
+from raftkv.state.keys import (
+    EXPIRED,
+    KEYS_BY_LEASE_PREFIX,
+    LEASE_END,
+    LEASE_ID,
+    LEASE_PREFIX,
+    LEASE_RECORD,
+    LIVE_KEY_PREFIX,
+    TOMBSTONE,
+)
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.mvcc import ReadableStore  # anything readable: the store, a view of it, or an `Overlay`
 from raftkv.state.overlay import Overlay
@@ -36,7 +45,9 @@ TTL_S_MAX = 9_000_000_000
 """etcd's maximum. Nodes refuse requests for a longer TTL."""
 TTL_MS_MAX = TTL_S_MAX * 1000
 
-_USER_KEY_OFFSET = len(LEASE_KEY) + LEASE_ID.size  # where the user's key begins in an entry of the reverse index
+_USER_KEY_OFFSET = (
+    len(KEYS_BY_LEASE_PREFIX) + LEASE_ID.size
+)  # where the user's key begins in an entry of the reverse index
 
 
 class LeaseRecord(NamedTuple):
@@ -80,7 +91,7 @@ def keys_of(source: ReadableStore, lease: int) -> list[bytes]:
 
 
 def _keys_from(source: ReadableStore, lease: int, start: bytes) -> Iterator[bytes]:
-    prefix = LEASE_KEY + LEASE_ID.pack(lease)
+    prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease)
     end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
     return (store_key[_USER_KEY_OFFSET:] for store_key, _ in source.iterate(prefix + start, end))
 
@@ -90,8 +101,8 @@ class Leases:
 
     def __init__(self, store: KeyValueStore, lease_keys: LeaseKeyCache) -> None:
         self.records: dict[int, LeaseRecord] = {
-            LEASE_ID.unpack_from(key, len(LEASE))[0]: LeaseRecord(*LEASE_RECORD.unpack(value))
-            for key, value in store.iterate(LEASE, LEASE_END)
+            LEASE_ID.unpack_from(key, len(LEASE_PREFIX))[0]: LeaseRecord(*LEASE_RECORD.unpack(value))
+            for key, value in store.iterate(LEASE_PREFIX, LEASE_END)
         }
         """The leases as of the applied index, by id."""
         self._lease_keys = lease_keys  # caches which keys are attached to recent leases
@@ -108,10 +119,10 @@ class Leases:
             return True
         cached_keys = self._lease_keys.keys_of(lease)
         if cached_keys is not None:
-            return all(map(ranges.around, cached_keys))
+            return all(map(ranges.range_containing, cached_keys))
         start: bytes | None = b""
         while start is not None and (key := next(_keys_from(source, lease, start), None)) is not None:
-            containing_range = ranges.around(key)
+            containing_range = ranges.range_containing(key)
             if containing_range is None:
                 return False
             _, start = containing_range  # continue after the end of this range
@@ -173,7 +184,7 @@ class Leases:
 
     def _store_record(self, overlay: Overlay, lease: int, record: LeaseRecord, change: LeaseChange) -> None:
         self.records[lease] = record
-        key = LEASE + LEASE_ID.pack(lease)
+        key = LEASE_PREFIX + LEASE_ID.pack(lease)
         value = LEASE_RECORD.pack(*record)
         overlay.pending[key] = value
         overlay.hash_input.append(key + value)  # replicas compare a hash of all changes to detect divergence
@@ -184,11 +195,11 @@ class Leases:
         del self.records[lease]
         # These flags are stored with each deletion, so that watch events can show whether the lease expired.
         flags = TOMBSTONE | EXPIRED if change is LeaseChange.EXPIRED else TOMBSTONE
-        key = LEASE + LEASE_ID.pack(lease)
+        key = LEASE_PREFIX + LEASE_ID.pack(lease)
         overlay.pending[key] = None  # None deletes the key
         overlay.hash_input.append(key + bytes((flags,)))
         for attached_key in self.keys_of(overlay, lease):
-            key_meta = overlay.get(CURRENT + attached_key)
+            key_meta = overlay.get(LIVE_KEY_PREFIX + attached_key)
             assert key_meta is not None, f"lease {lease:x} lists a missing key of {len(attached_key)} bytes"
             overlay.delete(attached_key, key_meta, flags)
         self._lease_keys.remove_lease(lease)

@@ -67,7 +67,7 @@ class ListingCache:
             del self._large_directories[next(iter(self._large_directories))]
         self._large_directories[directory] = None
 
-    def remember(self, start: bytes, stop: bytes | None, pairs: list[tuple[bytes, bytes]]) -> None:
+    def add_listing(self, start: bytes, stop: bytes | None, pairs: list[tuple[bytes, bytes]]) -> None:
         """Cache `pairs`, which must contain all live keys in [start, stop) with their metadata.
 
         Nothing is cached if the interval is not a small directory, or if a cached listing covers it already.

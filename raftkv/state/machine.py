@@ -55,24 +55,24 @@ from raftkv.state.auth import AuthState
 from raftkv.state.commands import CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
 from raftkv.state.keys import (
-    ALARM,
     ALARM_END,
     ALARM_ID,
-    AUTH,
+    ALARM_PREFIX,
     AUTH_END,
+    AUTH_PREFIX,
     CHANGE_ID,
     CONF_KEY,
-    LEASES,
-    LEASES_END,
-    MEMBER,
+    LEASE_DATA_END,
+    LEASE_DATA_PREFIX,
     MEMBER_END,
     MEMBER_ID,
-    QUOTA,
+    MEMBER_PREFIX,
     QUOTA_END,
-    RECORD,
+    QUOTA_PREFIX,
+    RECORD_PREFIX,
     RESTRICTED_FORMAT,
-    SESSIONS,
-    SESSIONS_END,
+    SESSION_DATA_END,
+    SESSION_DATA_PREFIX,
     SIZE_KEY,
     STATE_FORMAT,
     STATE_KEY,
@@ -145,12 +145,12 @@ class StateMachine:
         self.conf: bytes = store.get(CONF_KEY) or b""
         """The membership as of the applied index, in the caller's encoding; empty until an entry changes it."""
         self.alarms: frozenset[tuple[int, int]] = frozenset(
-            ALARM_ID.unpack_from(key, len(ALARM)) for key, _ in store.iterate(ALARM, ALARM_END)
+            ALARM_ID.unpack_from(key, len(ALARM_PREFIX)) for key, _ in store.iterate(ALARM_PREFIX, ALARM_END)
         )
         """The active alarms: (member id, alarm type)."""
         self.diverged_members: frozenset[int] = frozenset(
-            ALARM_ID.unpack_from(key, len(ALARM))[0]
-            for key, value in store.iterate(ALARM, ALARM_END)
+            ALARM_ID.unpack_from(key, len(ALARM_PREFIX))[0]
+            for key, value in store.iterate(ALARM_PREFIX, ALARM_END)
             if value == _ALARM_DIVERGED
         )
         """The members whose replicas have diverged. Their CORRUPT alarms do not stop other members."""
@@ -179,8 +179,8 @@ class StateMachine:
                 self.rolling_hash,
                 self._format,
             ) = StateHeader.decode(encoded_header)
-        for key, value in store.iterate(MEMBER, MEMBER_END):
-            self._members[MEMBER_ID.unpack_from(key, len(MEMBER))[0]] = value
+        for key, value in store.iterate(MEMBER_PREFIX, MEMBER_END):
+            self._members[MEMBER_ID.unpack_from(key, len(MEMBER_PREFIX))[0]] = value
         self.size = KeySpaceSize(store, self.applied_index)
         """The size of the key space in this replica's store."""
         self.hashes = hashing.RecentHashes(self.applied_index, self.rolling_hash)
@@ -217,7 +217,7 @@ class StateMachine:
                 # The existing keys under a new quota are counted in steps, one step per entry.
                 self.quotas.count_step(overlay, overlay.reader(self.compact_revision))
             self.revision = overlay.revision
-            self.rolling_hash = hashing.chain(self.rolling_hash, index, term, hash_input)
+            self.rolling_hash = hashing.next_rolling_hash(self.rolling_hash, index, term, hash_input)
             self.hashes.add((index, self.rolling_hash))
             hash_input.clear()
             self.applied_index = index
@@ -375,14 +375,14 @@ class StateMachine:
         session, seq, first_incomplete, kind, payload = decode_session_call(call)
         if not self._sessions.claim_for_user(overlay, session, rights.user_id):  # another user owns the session
             return self._to_result(overlay, RefusalCode.SESSION_EXPIRED)
-        early_answer = self._sessions.admit(overlay, session, seq, first_incomplete, kind)
+        early_answer = self._sessions.check_call(overlay, session, seq, first_incomplete, kind)
         if early_answer is not None:  # the stored result of a retried call, or a refusal
             return self._to_result(overlay, early_answer)
         try:
             result = self._apply_command(overlay, kind, payload, rights)
         except DecodeError:
             result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
-        self._sessions.keep(overlay, session, seq, result, self.compact_revision)
+        self._sessions.store_answer(overlay, session, seq, result, self.compact_revision)
         return result
 
     def _to_result(self, overlay: Overlay, result: Result | RefusalCode | None) -> Result:
@@ -412,14 +412,14 @@ class StateMachine:
             return Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
         # Store the payload as received, because re-encoding could give different bytes in different protobuf versions.
         self._members[member_id] = payload
-        overlay.pending[MEMBER + MEMBER_ID.pack(member_id)] = payload
+        overlay.pending[MEMBER_PREFIX + MEMBER_ID.pack(member_id)] = payload
         overlay.hash_input.append(b"member" + len(payload).to_bytes(4, "big") + payload)
         return Done(overlay.revision)
 
     def _remove_member(self, overlay: Overlay, payload: bytes) -> Done:
         member_id = MemberAttributes.FromString(payload).id
         self._members.pop(member_id, None)
-        overlay.pending[MEMBER + MEMBER_ID.pack(member_id)] = None
+        overlay.pending[MEMBER_PREFIX + MEMBER_ID.pack(member_id)] = None
         overlay.hash_input.append(b"member gone" + MEMBER_ID.pack(member_id))
         return Done(overlay.revision)
 
@@ -449,12 +449,12 @@ class StateMachine:
         else:
             return Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
         for alarm in sorted(alarms ^ self.alarms):
-            overlay.pending[ALARM + ALARM_ID.pack(*alarm)] = b"" if alarm in alarms else None
+            overlay.pending[ALARM_PREFIX + ALARM_ID.pack(*alarm)] = b"" if alarm in alarms else None
             overlay.hash_input.append(b"alarm" + ALARM_ID.pack(*alarm) + bytes((alarm in alarms,)))
         for member_id in sorted(diverged ^ self.diverged_members):
             if (member_id, CORRUPT) in alarms:
                 value = _ALARM_DIVERGED if member_id in diverged else _ALARM_ORDINARY
-                overlay.pending[ALARM + ALARM_ID.pack(member_id, CORRUPT)] = value
+                overlay.pending[ALARM_PREFIX + ALARM_ID.pack(member_id, CORRUPT)] = value
                 overlay.hash_input.append(b"differs" + MEMBER_ID.pack(member_id) + value)
         self.alarms, self.diverged_members = alarms, diverged
         return Done(overlay.revision)
@@ -511,9 +511,9 @@ class StateMachine:
             return Reader(view, self.revision, self.compact_revision, swept=is_sweep_done, count=view.count)
         return Reader(self.store, self.revision, self.compact_revision, swept=is_sweep_done, listings=self._listings)
 
-    def range(self, request: RangeRequest, walk_max: int | None = None) -> RangeResponse:
-        """Serve a range read. Raise RangeTooLong if the range has more than `walk_max` keys."""
-        return read_range(self.reader(), request, walk_max=walk_max)
+    def range(self, request: RangeRequest, range_keys_max: int | None = None) -> RangeResponse:
+        """Serve a range read. Raise RangeTooLong if the range has more than `range_keys_max` keys."""
+        return read_range(self.reader(), request, range_keys_max=range_keys_max)
 
     def read_txn(self, request: TxnRequest) -> TxnResponse:
         """Run a read-only transaction: see `txn.read_txn`."""
@@ -586,7 +586,7 @@ class StateMachine:
         revisions_per_part = -(-self.revision // parts)  # rounded up
         # Nearly all data is in the records of changes, whose store keys are ordered by revision.
         split_revisions = range(revisions_per_part, self.revision, revisions_per_part)
-        return [RECORD + CHANGE_ID.pack(revision, 0) for revision in split_revisions]
+        return [RECORD_PREFIX + CHANGE_ID.pack(revision, 0) for revision in split_revisions]
 
     # Comparing replicas
 
@@ -604,10 +604,12 @@ class StateMachine:
         yield b"conf " + self.conf
         yield from (b"alarm " + ALARM_ID.pack(*alarm) for alarm in sorted(self.alarms))
         yield from (b"differs " + MEMBER_ID.pack(member) for member in sorted(self.diverged_members))
-        yield from (b"lease " + key + value for key, value in self.store.iterate(LEASES, LEASES_END))
-        yield from (b"session " + key + value for key, value in self.store.iterate(SESSIONS, SESSIONS_END))
-        yield from (b"auth " + key + value for key, value in self.store.iterate(AUTH, AUTH_END))
-        yield from (b"quota " + key + value for key, value in self.store.iterate(QUOTA, QUOTA_END))
+        yield from (b"lease " + key + value for key, value in self.store.iterate(LEASE_DATA_PREFIX, LEASE_DATA_END))
+        yield from (
+            b"session " + key + value for key, value in self.store.iterate(SESSION_DATA_PREFIX, SESSION_DATA_END)
+        )
+        yield from (b"auth " + key + value for key, value in self.store.iterate(AUTH_PREFIX, AUTH_END))
+        yield from (b"quota " + key + value for key, value in self.store.iterate(QUOTA_PREFIX, QUOTA_END))
         yield from hashing.dump(self.reader(), self._encode_header(), members)
 
 

@@ -25,11 +25,11 @@ from raftkv.state.keys import (
     EXPIRED,
     KEY_META,
     NO_CHANGE_ID,
-    RECORD,
     RECORD_HEAD,
     RECORD_HEAD_BYTES,
     RECORD_KEY_LENGTH,
     RECORD_KEY_LENGTH_OFFSET,
+    RECORD_PREFIX,
     TOMBSTONE,
     history_bound,
     history_prefix,
@@ -102,7 +102,7 @@ class Reader:
             raise Refused(self.refusal(RefusalCode.COMPACTED))
         return revision
 
-    def find(self, key: bytes, revision: int) -> bytes | None:
+    def find_key_meta(self, key: bytes, revision: int) -> bytes | None:
         """Return the metadata of `key` at `revision`, or None if it did not exist.
 
         `revision` must have passed `check_revision`.
@@ -154,14 +154,14 @@ class Reader:
             if len(pairs) > LISTING_KEYS_MAX:
                 listings.mark_large(parent_start)
             else:
-                listings.remember(parent_start, parent_stop, pairs)
+                listings.add_listing(parent_start, parent_stop, pairs)
                 listing = listings.listing(start, stop)
         return listing
 
     def cache_listing(self, start: bytes, stop: bytes | None, revision: int, pairs: list[tuple[bytes, bytes]]) -> None:
         """Cache `pairs`, which must be the complete output of `walk` for [start, stop)."""
         if self._listings is not None and revision == self.revision:
-            self._listings.remember(start, stop, pairs)
+            self._listings.add_listing(start, stop, pairs)
 
     def _walk_at(self, start: bytes, stop: bytes | None, cutoff_id: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Walk the keys of a past revision. `cutoff_id` is the id of the first change after that revision."""
@@ -240,7 +240,7 @@ class Reader:
             values[index] = self.value(key, key_meta)
         return values
 
-    def fill(self, kv: KeyValue, key: bytes, key_meta: bytes, value: bytes) -> None:
+    def fill_key_value(self, kv: KeyValue, key: bytes, key_meta: bytes, value: bytes) -> None:
         """Set all fields of `kv` from a key, its metadata and its value."""
         kv.key = key
         kv.mod_revision, _, kv.create_revision, kv.version, lease = KEY_META.unpack(key_meta)
@@ -254,7 +254,7 @@ class Reader:
         Compacted records are skipped even if they are still in the store. Replicas with the same compact revision
         therefore give the same result.
         """
-        entries = self.iterate(RECORD, RECORD + CHANGE_ID.pack(revision + 1, 0))
+        entries = self.iterate(RECORD_PREFIX, RECORD_PREFIX + CHANGE_ID.pack(revision + 1, 0))
         pairs = ((key[1:], record) for key, record in entries)
         return pairs if self.swept else self._still_readable(pairs)
 
@@ -264,7 +264,7 @@ class Reader:
             if change_id < first_uncompacted_id:
                 flags, _, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
                 key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
-                key_meta = None if flags & TOMBSTONE else self.find(key, self.compact_revision)
+                key_meta = None if flags & TOMBSTONE else self.find_key_meta(key, self.compact_revision)
                 if key_meta is None or key_meta[:CHANGE_ID_BYTES] != change_id:
                     continue
             yield change_id, record
@@ -275,7 +275,7 @@ class Reader:
         limit: int,
         *,
         prev_kv: bool = False,
-        wanted: Callable[[bytes], object] | None = None,
+        key_filter: Callable[[bytes], object] | None = None,
     ) -> Iterator[tuple[int, list[Event]]]:
         """Yield the revisions from `from_revision` on, in order, each with all its events.
 
@@ -283,22 +283,22 @@ class Reader:
             from_revision: 1 or more. It may equal the compact revision, whose events are all kept.
             limit: the maximum number of revisions.
             prev_kv: include the previous state of each key if it is not compacted.
-            wanted: only events whose key passes this filter are included. If a revision has no such event, it is
+            key_filter: only events whose key passes this filter are included. If a revision has no such event, it is
                 yielded with an empty list.
         Raises:
             Refused: COMPACTED, before iteration starts. A future revision is not refused; it yields nothing.
         """
         if from_revision < self.compact_revision:
             raise Refused(self.refusal(RefusalCode.COMPACTED))
-        return self._changes(from_revision, limit, prev_kv, wanted)
+        return self._changes(from_revision, limit, prev_kv, key_filter)
 
     def _changes(
-        self, from_revision: int, limit: int, prev_kv: bool, wanted: Callable[[bytes], object] | None
+        self, from_revision: int, limit: int, prev_kv: bool, key_filter: Callable[[bytes], object] | None
     ) -> Iterator[tuple[int, list[Event]]]:
         events: list[Event] = []
         revision = 0
         for store_key, record in self.iterate(
-            RECORD + CHANGE_ID.pack(from_revision, 0), RECORD + CHANGE_ID.pack(self.revision + 1, 0)
+            RECORD_PREFIX + CHANGE_ID.pack(from_revision, 0), RECORD_PREFIX + CHANGE_ID.pack(self.revision + 1, 0)
         ):
             mod_revision, position = CHANGE_ID.unpack_from(store_key, 1)
             if mod_revision != revision:
@@ -310,7 +310,7 @@ class Reader:
                 revision, events = mod_revision, []
             (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
-            if wanted is None or wanted(key):
+            if key_filter is None or key_filter(key):
                 events.append(self._event(mod_revision, position, record, key, prev_kv))
         if revision:
             yield revision, events
@@ -332,7 +332,7 @@ class Reader:
         # `prev_kv` is the key's state at mod_revision - 1. A put that creates a key (NO_CHANGE_ID) usually has none.
         # But if `position` > 0, the key may have existed until an earlier change of the same revision deleted it.
         if prev_kv and (replaced_id != NO_CHANGE_ID or position) and mod_revision - 1 >= self.compact_revision:
-            key_meta = self.find(key, mod_revision - 1)
+            key_meta = self.find_key_meta(key, mod_revision - 1)
             if key_meta is not None:
-                self.fill(event.prev_kv, key, key_meta, self.value(key, key_meta))
+                self.fill_key_value(event.prev_kv, key, key_meta, self.value(key, key_meta))
         return event

@@ -11,7 +11,7 @@ The prefix of a store key says what the entry holds (see `raftkv.state.keys`):
     b"c"     the current metadata of a live key
     b"h"     the history of a key: its metadata before a change
     b"r"     the record of a change: a header, the key and the value
-    b"l/k"   the attachment of a key to a lease (`LEASE_KEY`)
+    b"l/k"   the attachment of a key to a lease (`KEYS_BY_LEASE_PREFIX`)
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from raftkv.state.keys import (
     KEY_META,
     KEY_META_BYTES,
     KEY_META_WITHOUT_ID,
+    KEYS_BY_LEASE_PREFIX,
     LEASE_ID,
-    LEASE_KEY,
     NO_CHANGE_ID,
     NO_LEASE,
     RECORD_HEAD,
@@ -141,7 +141,9 @@ class Overlay:
             version = 1
             self.added_bytes += len(key) + LIVE_KEY_OVERHEAD  # the size of the new `c` entry
             if lease:
-                pending[LEASE_KEY + LEASE_ID.pack(lease) + key] = b""  # add the key to the lease's index of keys
+                pending[KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key] = (
+                    b""  # add the key to the lease's index of keys
+                )
                 self._lease_keys.attach(lease, key)
         else:
             replaced_id = old_meta[:CHANGE_ID_BYTES]  # the id of the change that set the old value
@@ -164,10 +166,10 @@ class Overlay:
 
     def _change_lease(self, key: bytes, old_lease: int, lease: int) -> None:
         if old_lease:
-            self.pending[LEASE_KEY + LEASE_ID.pack(old_lease) + key] = None
+            self.pending[KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(old_lease) + key] = None
             self._lease_keys.detach(old_lease, key)
         if lease:
-            self.pending[LEASE_KEY + LEASE_ID.pack(lease) + key] = b""
+            self.pending[KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key] = b""
             self._lease_keys.attach(lease, key)
 
     def delete(self, key: bytes, key_meta: bytes, flags: int = TOMBSTONE) -> None:
@@ -191,7 +193,7 @@ class Overlay:
             len(history_key) + KEY_META_BYTES - len(key) - LIVE_KEY_OVERHEAD + len(record) + RECORD_STORE_KEY_BYTES
         )
         if key_meta[-8:] != NO_LEASE:  # the last eight bytes are the id of the lease
-            self.pending[LEASE_KEY + key_meta[-8:] + key] = None
+            self.pending[KEYS_BY_LEASE_PREFIX + key_meta[-8:] + key] = None
             self._lease_keys.detach(LEASE_ID.unpack(key_meta[-8:])[0], key)
         self.hash_input.append(change_id)
         self.hash_input.append(record)
@@ -225,6 +227,6 @@ class Overlay:
         self._open_change_count = 0
         self.added_bytes = self._added_bytes_at_savepoint
         self.listings.clear()
-        self._lease_keys.forget()
+        self._lease_keys.clear()
         self.pending = savepoint
         self._sorted_keys_cache = []

@@ -86,7 +86,7 @@ def apply_plain_puts(
     get_from_store = overlay.get_from_store
     # `listings` caches the keys under directory-like prefixes, and must see each put.
     put_in_listings = overlay.listings.put if overlay.listings.has_listings else None
-    changed_answers = sessions.changed  # by session; these will be written to the store
+    changed_answers = sessions.unwritten_answers  # by session; these will be written to the store
     revision = overlay.revision + 1  # the revision of the next put
     added_bytes = 0
     last_session = -1  # the session of the previous call, or -1
@@ -114,7 +114,7 @@ def apply_plain_puts(
             kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
         size = len(data)
         if kind == _SESSION_CALL and size > _CALL_BYTES:
-            # These are the checks of `Sessions.admit`, in the same order. A repeated `seq` must change nothing.
+            # These are the checks of `Sessions.check_call`, in the same order. A repeated `seq` must change nothing.
             # With `first_incomplete`, the client acknowledges the answers to all lower sequence numbers.
             session, seq, first_incomplete, called_kind, tag, key_length = _unpack_call(data)
             if called_kind != _PUT or not seq:
@@ -158,7 +158,7 @@ def apply_plain_puts(
 
         key = data[key_offset:key_end]
         if is_auth_enabled and (key < writable_start or (writable_stop is not None and key >= writable_stop)):
-            writable_range = writable_keys.around(key)
+            writable_range = writable_keys.range_containing(key)
             if writable_range is None:
                 break
             writable_start, writable_stop = writable_range
@@ -200,7 +200,7 @@ def apply_plain_puts(
         if put_in_listings is not None:
             put_in_listings(key, key_meta)
 
-        if seq:  # store the answer, as `Sessions.keep` does
+        if seq:  # store the answer, as `Sessions.store_answer` does
             changed_answers[last_session] = answers
             answer_by_seq[seq] = answer = _pack_answer(seq, PUT_DONE_BYTES, PUT_DONE_TAG, revision)
             answers.bytes += PUT_DONE_BYTES

@@ -12,9 +12,9 @@ All changes go to the `Overlay`, which buffers them in its `pending` dict until 
 Each change of a key has a *change id*, which consists of a revision and the change's position in that revision. The
 store holds:
 
-    RECORD + change id   the *record* of that change: a header (`RECORD_HEAD`), the key and the value
-    CURRENT + key       a live key's metadata, which starts with the id of its latest change
-    QUOTA + prefix       the prefix's `StoredQuota`
+    RECORD_PREFIX + change id   the *record* of that change: a header (`RECORD_HEAD`), the key and the value
+    LIVE_KEY_PREFIX + key       a live key's metadata, which starts with the id of its latest change
+    QUOTA_PREFIX + prefix       the prefix's `StoredQuota`
 
 A command is rejected only if it increases usage beyond a limit, so a prefix that is over quota can still shrink.
 
@@ -34,17 +34,17 @@ from raftkv._pb.state_pb2 import StoredQuota
 from raftkv.state.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
-    CURRENT,
+    LIVE_KEY_PREFIX,
     NO_CHANGE_ID,
-    QUOTA,
     QUOTA_END,
-    RECORD,
+    QUOTA_PREFIX,
     RECORD_HEAD,
     RECORD_HEAD_BYTES,
+    RECORD_PREFIX,
     TOMBSTONE,
+    key_interval,
     live_key_bound,
     prefix_end,
-    span,
 )
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
@@ -63,7 +63,8 @@ class PrefixQuotas:
 
     def __init__(self, store: KeyValueStore) -> None:
         self.by_prefix = {
-            key[len(QUOTA) :]: StoredQuota.FromString(value) for key, value in store.iterate(QUOTA, QUOTA_END)
+            key[len(QUOTA_PREFIX) :]: StoredQuota.FromString(value)
+            for key, value in store.iterate(QUOTA_PREFIX, QUOTA_END)
         }
         self.prefixes: tuple[bytes, ...] = ()
         """The prefixes that have a quota, sorted."""
@@ -103,7 +104,7 @@ class PrefixQuotas:
         deleted = self.by_prefix.pop(prefix, None) is not None
         if deleted:
             self._rebuild_index()
-            overlay.set_internal_entry(QUOTA + prefix, None)
+            overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)
         return QuotaDeleteResponse(deleted=deleted)
 
     def check_writes(self, reader: Reader, writes: Iterable[PutRequest | DeleteRangeRequest]) -> RefusalCode | None:
@@ -114,7 +115,7 @@ class PrefixQuotas:
         added_keys, added_bytes = Counter[bytes](), Counter[bytes]()  # by prefix
         for key, size in _sizes_after(reader, writes).items():
             for stored in self._quotas_of(key):
-                key_meta = reader.get(CURRENT + key)
+                key_meta = reader.get(LIVE_KEY_PREFIX + key)
                 old_size = 0 if key_meta is None else _record_size(reader, key_meta)
                 added_keys[stored.quota.prefix] += bool(size) - bool(old_size)  # size 0: the key does not exist
                 added_bytes[stored.quota.prefix] += size - old_size
@@ -142,7 +143,7 @@ class PrefixQuotas:
         if replaced_change_id == NO_CHANGE_ID:
             added_keys, added_bytes = 1, size
         else:
-            record_key = RECORD + replaced_change_id
+            record_key = RECORD_PREFIX + replaced_change_id
             old_record = pending[record_key] if record_key in pending else overlay.get_from_store(record_key)
             if old_record is None:
                 return None  # a missing record means that the store is damaged, which the general path reports
@@ -152,7 +153,7 @@ class PrefixQuotas:
         if key_start != self._cached_key_start:
             self._cached_key_start = key_start
             self._cached_quotas = [
-                (stored, stored.quota, QUOTA + stored.quota.prefix) for stored in self._quotas_of(key)
+                (stored, stored.quota, QUOTA_PREFIX + stored.quota.prefix) for stored in self._quotas_of(key)
             ]
         for stored, quota, _ in self._cached_quotas:
             if (self._incomplete_quotas and stored.uncounted) or _exceeded_limit(quota, added_keys, added_bytes):
@@ -187,11 +188,11 @@ class PrefixQuotas:
         if not self._incomplete_quotas:
             return
         stored = self._incomplete_quotas[0]
-        start, stop = span(stored.uncounted, prefix_end(stored.quota.prefix))
+        start, stop = key_interval(stored.uncounted, prefix_end(stored.quota.prefix))
         key_count = size = 0
-        for store_key, key_meta in reader.iterate(CURRENT + start, live_key_bound(stop)):
+        for store_key, key_meta in reader.iterate(LIVE_KEY_PREFIX + start, live_key_bound(stop)):
             if key_count >= STEP_KEYS or size >= STEP_BYTES:
-                stored.uncounted = store_key[len(CURRENT) :]
+                stored.uncounted = store_key[len(LIVE_KEY_PREFIX) :]
                 break
             key_count += 1
             size += _record_size(reader, key_meta)
@@ -221,7 +222,7 @@ def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) 
     sizes: dict[bytes, int] = {}
     for write in writes:
         if isinstance(write, DeleteRangeRequest):
-            start, stop = span(write.key, write.range_end)
+            start, stop = key_interval(write.key, write.range_end)
             sizes.update([(key, 0) for key in sizes if start <= key and (stop is None or key < stop)])
             sizes.update((key, 0) for key, _ in reader.walk(start, stop, reader.revision))
         elif not write.ignore_value:
@@ -232,7 +233,7 @@ def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) 
 def _records_after(overlay: Overlay, after_revision: int) -> Iterator[bytes]:
     for revision in range(after_revision + 1, overlay.revision + 1):
         for position in count():
-            record = overlay.pending.get(RECORD + CHANGE_ID.pack(revision, position))
+            record = overlay.pending.get(RECORD_PREFIX + CHANGE_ID.pack(revision, position))
             if record is None:
                 break
             yield record
@@ -244,4 +245,4 @@ def _record_size(reader: Reader, id_or_key_meta: bytes) -> int:
 
 
 def _save_quota(overlay: Overlay, stored: StoredQuota) -> None:
-    overlay.set_internal_entry(QUOTA + stored.quota.prefix, stored.SerializeToString(deterministic=True))
+    overlay.set_internal_entry(QUOTA_PREFIX + stored.quota.prefix, stored.SerializeToString(deterministic=True))

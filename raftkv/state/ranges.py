@@ -17,7 +17,7 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
-from raftkv.state.keys import KEY_META, span
+from raftkv.state.keys import KEY_META, key_interval
 from raftkv.state.mvcc import Reader
 
 T = TypeVar("T")
@@ -38,18 +38,18 @@ class RangeTooLong(Exception):
 
 
 def read_range(
-    reader: Reader, request: RangeRequest, response: RangeResponse | None = None, *, walk_max: int | None = None
+    reader: Reader, request: RangeRequest, response: RangeResponse | None = None, *, range_keys_max: int | None = None
 ) -> RangeResponse:
     """Serve a range read.
 
     Args:
         response: an empty response to fill in place, such as a part of a `TxnResponse`. None creates a new response.
-        walk_max: the most keys that the range may have, or None. It is checked before any value is read.
+        range_keys_max: the most keys that the range may have, or None. It is checked before any value is read.
     Returns:
         The response. Its header has only `revision`, which is the latest revision even for a historical read.
     Raises:
         Refused: the requested revision is too new (FUTURE_REVISION) or too old (COMPACTED).
-        RangeTooLong: the range has more than `walk_max` keys.
+        RangeTooLong: the range has more than `range_keys_max` keys.
 
     The response is the same as from etcd v3 `Range`.
     """
@@ -59,31 +59,33 @@ def read_range(
     response.header.revision = reader.revision
     key = request.key
     if not request.range_end:
-        key_meta = reader.find(key, revision)
+        key_meta = reader.find_key_meta(key, revision)
         if key_meta is None:
             return response
         response.count = 1
         if not request.count_only and (not _has_filters(request) or _passes_filters(request, key_meta)):
-            reader.fill(response.kvs.add(), key, key_meta, b"" if request.keys_only else reader.value(key, key_meta))
+            reader.fill_key_value(
+                response.kvs.add(), key, key_meta, b"" if request.keys_only else reader.value(key, key_meta)
+            )
         return response
 
-    start, stop = span(key, request.range_end)  # stop is exclusive, or None if unbounded
+    start, stop = key_interval(key, request.range_end)  # stop is exclusive, or None if unbounded
     if request.count_only:
-        if walk_max is None:
+        if range_keys_max is None:
             response.count = reader.count(start, stop, revision)
         else:
-            response.count = _count(reader.walk(start, stop, revision), walk_max)
+            response.count = _count(reader.walk(start, stop, revision), range_keys_max)
         return response
     walk = reader.walk(start, stop, revision)
     collect_max = _keys_to_collect(request)
-    if collect_max and walk_max is None:
+    if collect_max and range_keys_max is None:
         pairs = list(islice(walk, collect_max))
         response.count = len(pairs)
         if response.count == collect_max:
             last_key, _ = pairs[-1]
             response.count += reader.count(last_key + b"\0", stop, revision)  # the keys after `last_key`
     else:
-        pairs, response.count = _collect(walk, collect_max, walk_max)
+        pairs, response.count = _collect(walk, collect_max, range_keys_max)
     if len(pairs) == response.count:
         reader.cache_listing(start, stop, revision, pairs)  # these are all keys of the range
     if _has_filters(request):
@@ -96,7 +98,7 @@ def read_range(
     add_kv = response.kvs.add
     values = [b""] * len(pairs) if request.keys_only else reader.values(pairs)
     for (key, key_meta), value in zip(pairs, values, strict=True):
-        reader.fill(add_kv(), key, key_meta, value)
+        reader.fill_key_value(add_kv(), key, key_meta, value)
     return response
 
 
@@ -132,13 +134,13 @@ def _keys_to_collect(request: RangeRequest) -> int:
 
 
 def _collect(
-    walk: Iterator[tuple[bytes, bytes]], collect_max: int, walk_max: int | None
+    walk: Iterator[tuple[bytes, bytes]], collect_max: int, range_keys_max: int | None
 ) -> tuple[list[tuple[bytes, bytes]], int]:
     """Return the first `collect_max` pairs of `walk` (all if 0) and the total number of pairs.
 
     May raise RangeTooLong.
     """
-    if walk_max is None:
+    if range_keys_max is None:
         pairs = list(walk)
         return pairs, len(pairs)
     pairs = []
@@ -146,16 +148,16 @@ def _collect(
         pairs.append(pair)
         if len(pairs) == collect_max:
             break
-        if len(pairs) > walk_max:
+        if len(pairs) > range_keys_max:
             raise RangeTooLong
-    return pairs, len(pairs) + _count(walk, walk_max - len(pairs))
+    return pairs, len(pairs) + _count(walk, range_keys_max - len(pairs))
 
 
-def _count(walk: Iterator[tuple[bytes, bytes]], walk_max: int) -> int:
+def _count(walk: Iterator[tuple[bytes, bytes]], range_keys_max: int) -> int:
     count = 0
     for _ in walk:
         count += 1
-        if count > walk_max:
+        if count > range_keys_max:
             raise RangeTooLong
     return count
 

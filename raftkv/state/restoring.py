@@ -42,14 +42,14 @@ from raftkv.state.keys import (
     AUTH_REVISIONS,
     AUTH_REVISIONS_KEY,
     CONF_KEY,
-    CURRENT,
-    LEASE,
     LEASE_END,
+    LEASE_PREFIX,
     LEASE_RECORD,
-    MEMBER,
+    LIVE_KEY_PREFIX,
     MEMBER_END,
-    SESSIONS,
-    SESSIONS_END,
+    MEMBER_PREFIX,
+    SESSION_DATA_END,
+    SESSION_DATA_PREFIX,
     STATE_KEY,
     SWEEP_KEY,
     StateHeader,
@@ -69,7 +69,7 @@ class BumpOverflow(Exception):
     """Adding the bump would make the revision, index or term of the backup too high."""
 
 
-def head_of(store: KeyValueStore) -> StateHeader:
+def read_state_header(store: KeyValueStore) -> StateHeader:
     """Return the header of the state in `store`.
 
     Raises:
@@ -95,7 +95,7 @@ def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
     )
 
 
-def renew(store: KeyValueStore, bump: int) -> StateHeader:
+def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
     """Turn the state of a backup into the first state of a new cluster, in one write.
 
     Args:
@@ -104,10 +104,10 @@ def renew(store: KeyValueStore, bump: int) -> StateHeader:
     Returns:
         The new header. The new cluster's log begins after this header's applied index.
     Raises:
-        StateDamaged: see `head_of`.
+        StateDamaged: see `read_state_header`.
         BumpOverflow: the numbers are too high. Nothing has changed.
     """
-    old = head_of(store)
+    old = read_state_header(store)
     index, term, revision = old.applied_index + bump, old.applied_term + bump, old.revision + bump
     # ENTRY_INDEX_MAX is the highest index that fits into a session id. Leave half of that range for new entries.
     if index > ENTRY_INDEX_MAX // 2 or max(revision, term) > _NUMBER_MAX:
@@ -115,14 +115,16 @@ def renew(store: KeyValueStore, bump: int) -> StateHeader:
             f"revision {old.revision}, index {old.applied_index} and term {old.applied_term} are too high"
         )
     hash_input = b"restored" + revision.to_bytes(8, "big")
-    rolling_hash = hashing.chain(old.rolling_hash, index, term, [hash_input])  # extend the hash that replicas compare
+    rolling_hash = hashing.next_rolling_hash(
+        old.rolling_hash, index, term, [hash_input]
+    )  # extend the hash that replicas compare
     new = StateHeader(
         index, term, revision, compact_revision=revision, rolling_hash=rolling_hash, state_format=old.state_format
     )
     # The *sweep* deletes compacted revisions in the background. SWEEP_KEY holds the position at which it continues.
     sweep_position = sweep_start(store.get(SWEEP_KEY), old.compact_revision)
     puts = [(STATE_KEY, new.encode()), (SWEEP_KEY, sweep_position)]
-    for key, value in store.iterate(LEASE, LEASE_END):
+    for key, value in store.iterate(LEASE_PREFIX, LEASE_END):
         ttl_ms, _ = LEASE_RECORD.unpack(value)
         puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))  # a remaining time of 0 means the full TTL
     if (encoded_auth_revisions := store.get(AUTH_REVISIONS_KEY)) is not None:
@@ -131,7 +133,7 @@ def renew(store: KeyValueStore, bump: int) -> StateHeader:
         auth_revision += bump
         puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
     deletes = [CONF_KEY]  # the old membership; the new cluster reads its membership from its log
-    for start, stop in ((SESSIONS, SESSIONS_END), (MEMBER, MEMBER_END)):
+    for start, stop in ((SESSION_DATA_PREFIX, SESSION_DATA_END), (MEMBER_PREFIX, MEMBER_END)):
         deletes += [key for key, _ in store.iterate(start, stop)]
     store.write(puts, deletes)
     return new
@@ -150,12 +152,12 @@ def summarize(pairs: Iterable[tuple[bytes, bytes]]) -> StateSummary:
     """Summarize a state in one pass over all keys and values of its store.
 
     Raises:
-        StateDamaged: see `head_of`.
+        StateDamaged: see `read_state_header`.
     """
     key_count = 0
     encoded_header: bytes | None = None
     for key, value in pairs:
-        if key.startswith(CURRENT):  # each live key has one store entry with this prefix
+        if key.startswith(LIVE_KEY_PREFIX):  # each live key has one store entry with this prefix
             key_count += 1
         elif key == STATE_KEY:
             encoded_header = value

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
-from raftkv.state.keys import span
+from raftkv.state.keys import key_interval
 
 Span = tuple[bytes, bytes | None]
 """A half-open interval of keys, (start, stop). A stop of None means that there is no upper bound."""
@@ -47,7 +47,7 @@ class KeyRanges:
         self._spans = merged
         self._starts = [start for start, _ in merged]
 
-    def around(self, key: bytes) -> Span | None:
+    def range_containing(self, key: bytes) -> Span | None:
         """Return the range that contains `key`, or None if the key is not in the set."""
         index = bisect_right(self._starts, key)
         if not index:
@@ -57,7 +57,7 @@ class KeyRanges:
 
     def covers_span(self, start: bytes, stop: bytes | None) -> bool:
         """Return whether all keys in [start, stop) are in the set."""
-        key_range = self.around(start or b"\0")  # keys cannot be empty, so "\0" is the smallest key
+        key_range = self.range_containing(start or b"\0")  # keys cannot be empty, so "\0" is the smallest key
         if key_range is None:
             return False
         _, range_stop = key_range
@@ -65,7 +65,7 @@ class KeyRanges:
 
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
         """Return whether all keys selected by a request's `key` and `range_end` are in the set."""
-        return self.covers_span(*span(key, range_end))
+        return self.covers_span(*key_interval(key, range_end))
 
 
 ALL_KEYS: Final = KeyRanges([(b"", None)])

@@ -37,14 +37,14 @@ import struct
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import (
-    LARGE_ANSWER,
     LARGE_ANSWER_ID,
-    SESSION,
-    SESSION_ANSWERS,
+    LARGE_ANSWER_PREFIX,
+    SESSION_ANSWERS_PREFIX,
     SESSION_END,
     SESSION_ID,
-    SESSION_OWNER,
     SESSION_OWNER_END,
+    SESSION_OWNER_PREFIX,
+    SESSION_PREFIX,
     SESSION_TTL,
     USER_ID,
 )
@@ -201,18 +201,18 @@ class Sessions:
 
     def __init__(self, store: KeyValueStore) -> None:
         self.ttls: dict[int, int] = {
-            SESSION_ID.unpack_from(key, len(SESSION))[0]: SESSION_TTL.unpack(value)[0]
-            for key, value in store.iterate(SESSION, SESSION_END)
+            SESSION_ID.unpack_from(key, len(SESSION_PREFIX))[0]: SESSION_TTL.unpack(value)[0]
+            for key, value in store.iterate(SESSION_PREFIX, SESSION_END)
         }
         """The time to live of each session in milliseconds, by id."""
         self.owners: dict[int, int] = {
-            SESSION_ID.unpack_from(key, len(SESSION_OWNER))[0]: USER_ID.unpack(value)[0]
-            for key, value in store.iterate(SESSION_OWNER, SESSION_OWNER_END)
+            SESSION_ID.unpack_from(key, len(SESSION_OWNER_PREFIX))[0]: USER_ID.unpack(value)[0]
+            for key, value in store.iterate(SESSION_OWNER_PREFIX, SESSION_OWNER_END)
         }
         """Session id -> id of the owning user. A session has no owner until it is used while
         authentication is on.
         """
-        self.changed: dict[int, SessionAnswers] = {}
+        self.unwritten_answers: dict[int, SessionAnswers] = {}
         """The answers that `flush` has to write, by session. Code that changes answers must add them here."""
         self._answers: dict[int, SessionAnswers] = {}  # a cache by session id, including unwritten changes
         self._events: list[SessionEvent] | None = None  # None until `take_events` is first called
@@ -239,7 +239,7 @@ class Sessions:
         ttl_ms = granted_ttl_ms(request)
         self.ttls[session] = ttl_ms
         self._answers[session] = SessionAnswers(session)
-        key, value = SESSION + SESSION_ID.pack(session), SESSION_TTL.pack(ttl_ms)
+        key, value = SESSION_PREFIX + SESSION_ID.pack(session), SESSION_TTL.pack(ttl_ms)
         overlay.pending[key] = value
         overlay.hash_input.append(key + value)  # for the hash that replicas compare
         if self._events is not None:
@@ -256,7 +256,7 @@ class Sessions:
             return True
         if session in self.ttls and session not in self.owners:
             self.owners[session] = user_id
-            overlay.set_internal_entry(SESSION_OWNER + SESSION_ID.pack(session), USER_ID.pack(user_id))
+            overlay.set_internal_entry(SESSION_OWNER_PREFIX + SESSION_ID.pack(session), USER_ID.pack(user_id))
         return self.owners.get(session) == user_id
 
     def expire(self, overlay: Overlay, request: SessionExpire, entry_term: int, user_id: int = 0) -> RefusalCode | None:
@@ -271,29 +271,29 @@ class Sessions:
             if session not in self.ttls or not self.claim_for_user(overlay, session, user_id):
                 continue
             if self.owners.pop(session, 0):
-                overlay.pending[SESSION_OWNER + SESSION_ID.pack(session)] = None
+                overlay.pending[SESSION_OWNER_PREFIX + SESSION_ID.pack(session)] = None
             answers = self._answers_of(overlay, session)
             for seq in answers.large:
-                overlay.pending[LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq)] = None
-            overlay.pending[SESSION + answers.packed_session_id] = None
-            overlay.pending[SESSION_ANSWERS + answers.packed_session_id] = None
+                overlay.pending[LARGE_ANSWER_PREFIX + LARGE_ANSWER_ID.pack(session, seq)] = None
+            overlay.pending[SESSION_PREFIX + answers.packed_session_id] = None
+            overlay.pending[SESSION_ANSWERS_PREFIX + answers.packed_session_id] = None
             overlay.hash_input.append(b"session ended" + answers.packed_session_id)
             del self.ttls[session]
             del self._answers[session]
-            self.changed.pop(session, None)
+            self.unwritten_answers.pop(session, None)
             if self._events is not None:
                 self._events.append((SessionChange.EXPIRED, session))
                 self._last_used_session = 0
         return None
 
-    def admit(
+    def check_call(
         self, overlay: Overlay, session: int, seq: int, first_incomplete: int, kind: int
     ) -> Result | RefusalCode | None:
         """Decide whether a call is executed.
 
         Returns:
             The stored answer or a refusal, to be sent to the client. None if the call must be executed; in that case,
-            pass the call's result to `keep`.
+            pass the call's result to `store_answer`.
         """
         answers = self._answers.get(session)
         if answers is None:  # not in memory, or no such session
@@ -322,7 +322,7 @@ class Sessions:
     def record_call(self, session: int) -> SessionAnswers | None:
         """Record that a session made a valid call, and return its answers.
 
-        This is for the fast path for puts (`plain_puts`), which inlines the rest of `admit` and `keep`.
+        This is for the fast path for puts (`plain_puts`), which inlines the rest of `check_call` and `store_answer`.
 
         Returns:
             None, without recording anything, if the answers are not cached or there is no such session.
@@ -334,17 +334,17 @@ class Sessions:
 
     def acknowledge(self, overlay: Overlay, session: int, answers: SessionAnswers, first_incomplete: int) -> None:
         """Delete the answers below `first_incomplete`, which must be greater than `answers.acknowledged`."""
-        self.changed[session] = answers
+        self.unwritten_answers[session] = answers
         overlay.hash_input.append(_ACKNOWLEDGED.pack(session, first_incomplete))
         for seq in answers.forget(first_incomplete):
-            overlay.pending[LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq)] = None
+            overlay.pending[LARGE_ANSWER_PREFIX + LARGE_ANSWER_ID.pack(session, seq)] = None
 
-    def keep(self, overlay: Overlay, session: int, seq: int, result: Result, compact_revision: int) -> None:
-        """Store the result of a call that `admit` accepted.
+    def store_answer(self, overlay: Overlay, session: int, seq: int, result: Result, compact_revision: int) -> None:
+        """Store the result of a call that `check_call` accepted.
 
         The call's revision may still be open in `overlay`.
         """
-        answers = self.changed[session] = self._answers[session]
+        answers = self.unwritten_answers[session] = self._answers[session]
         if type(result) is PutDone:
             item = answers.items[seq] = PUT_ANSWER.pack(seq, PUT_DONE_BYTES, PUT_DONE_TAG, result.revision)
             answers.bytes += PUT_DONE_BYTES
@@ -357,14 +357,14 @@ class Sessions:
         item = answers.keep(seq, encoded)
         overlay.hash_input += (answers.packed_session_id, item)
         if seq in answers.large:
-            overlay.pending[LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq)] = encoded
+            overlay.pending[LARGE_ANSWER_PREFIX + LARGE_ANSWER_ID.pack(session, seq)] = encoded
             overlay.hash_input.append(encoded)
 
     def flush(self, overlay: Overlay) -> None:
         """Add all changed answers to the write batch."""
-        for answers in self.changed.values():
-            overlay.pending[SESSION_ANSWERS + answers.packed_session_id] = answers.encode()
-        self.changed.clear()
+        for answers in self.unwritten_answers.values():
+            overlay.pending[SESSION_ANSWERS_PREFIX + answers.packed_session_id] = answers.encode()
+        self.unwritten_answers.clear()
         if len(self._answers) > _CACHED_SESSIONS_MAX:
             self._answers.clear()
 
@@ -377,7 +377,7 @@ class Sessions:
         """Return the answers of a session, loaded from the store if necessary."""
         answers = self._answers.get(session)
         if answers is None:
-            stored = overlay.get(SESSION_ANSWERS + SESSION_ID.pack(session))
+            stored = overlay.get(SESSION_ANSWERS_PREFIX + SESSION_ID.pack(session))
             answers = self._answers[session] = (
                 SessionAnswers(session) if stored is None else SessionAnswers.decode(session, stored)
             )
@@ -386,6 +386,6 @@ class Sessions:
     def _stored_answer(self, overlay: Overlay, answers: SessionAnswers, session: int, seq: int) -> Result:
         if seq not in answers.large:
             return decode_result(answers.items[seq][_ANSWER_HEADER_BYTES:])
-        stored = overlay.get(LARGE_ANSWER + LARGE_ANSWER_ID.pack(session, seq))
+        stored = overlay.get(LARGE_ANSWER_PREFIX + LARGE_ANSWER_ID.pack(session, seq))
         assert stored is not None, f"answer {seq} of session {session:x} is missing"
         return decode_result(stored)

@@ -15,13 +15,13 @@ from collections.abc import Callable, Generator
 
 from raftkv.state.keys import (
     CHANGE_ID_BYTES,
-    CURRENT,
-    HISTORY,
     HISTORY_END,
+    HISTORY_PREFIX,
     INDEX_AND_SIZE,
     KEY_META_BYTES,
     LIVE_KEY_END,
-    RECORD,
+    LIVE_KEY_PREFIX,
+    RECORD_PREFIX,
     SIZE_KEY,
 )
 from raftkv.state.store import KeyValueStore, KeyValueView
@@ -76,7 +76,7 @@ def count_steps(view: KeyValueView, step_bytes: int = 256 << 10) -> Generator[No
     """Return the size of the key space in `view`. Yield after every `step_bytes` bytes, so that other work can run."""
     total = bytes_in_step = 0
     # The store ranges of the live keys, of their history, and of the records of changes.
-    for start, stop in ((CURRENT, LIVE_KEY_END), (HISTORY, HISTORY_END), (RECORD, None)):
+    for start, stop in ((LIVE_KEY_PREFIX, LIVE_KEY_END), (HISTORY_PREFIX, HISTORY_END), (RECORD_PREFIX, None)):
         for key, value in view.iterate(start, stop):
             bytes_in_step += len(key) + len(value)
             if bytes_in_step >= step_bytes:

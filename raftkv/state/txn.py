@@ -30,7 +30,7 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.state.keys import CURRENT, KEY_META, span
+from raftkv.state.keys import KEY_META, LIVE_KEY_PREFIX, key_interval
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
@@ -91,7 +91,7 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
     revision, so a stale token never becomes valid again.
     """
     for guard in guards:
-        key_meta = reader.get(CURRENT + guard.key)
+        key_meta = reader.get(LIVE_KEY_PREFIX + guard.key)
         if key_meta is None or KEY_META.unpack(key_meta)[_META_FIELD[Compare.CREATE]] != guard.token:
             return False
     return True
@@ -185,10 +185,10 @@ def _choose_branch(reader: Reader, request: TxnRequest) -> Branch:
 def _evaluate_compare(reader: Reader, compare: Compare) -> bool:
     key = compare.key
     if compare.range_end:
-        start, stop = span(key, compare.range_end)  # stop is exclusive, or None if unbounded
+        start, stop = key_interval(key, compare.range_end)  # stop is exclusive, or None if unbounded
         pairs = reader.walk(start, stop, reader.revision)
     else:
-        key_meta = reader.find(key, reader.revision)
+        key_meta = reader.find_key_meta(key, reader.revision)
         pairs = iter(() if key_meta is None else ((key, key_meta),))
     is_range_empty = True
     for key, key_meta in pairs:
@@ -265,7 +265,7 @@ def _check_puts(reader: Reader, branch: Branch, lease_exists: LeaseExists) -> tu
         request = op.request_put
         if request.ignore_value or request.ignore_lease:
             requires_key = True
-            if reader.find(request.key, reader.revision) is None:
+            if reader.find_key_meta(request.key, reader.revision) is None:
                 return reader.refusal(RefusalCode.KEY_NOT_FOUND), requires_key
         if request.lease and not lease_exists(request.lease):
             return reader.refusal(RefusalCode.LEASE_NOT_FOUND), requires_key
@@ -288,7 +288,7 @@ def _put(overlay: Overlay, request: PutRequest, compact_revision: int, response:
     lease = request.lease
     if request.prev_kv or request.ignore_value or request.ignore_lease:
         reader = overlay.reader(compact_revision)
-        key_meta = reader.find(key, reader.revision)
+        key_meta = reader.find_key_meta(key, reader.revision)
         if key_meta is None:
             if request.ignore_value or request.ignore_lease:
                 return reader.refusal(RefusalCode.KEY_NOT_FOUND)
@@ -298,7 +298,7 @@ def _put(overlay: Overlay, request: PutRequest, compact_revision: int, response:
             if request.ignore_lease:
                 lease = KEY_META.unpack(key_meta)[_META_FIELD[Compare.LEASE]]
             if request.prev_kv:
-                reader.fill(response.prev_kv, key, key_meta, reader.value(key, key_meta))
+                reader.fill_key_value(response.prev_kv, key, key_meta, reader.value(key, key_meta))
     overlay.put(key, value, lease)
     response.header.revision = overlay.revision + 1
     return None
@@ -309,14 +309,14 @@ def _delete(
 ) -> None:
     reader = overlay.reader(compact_revision)
     if request.range_end:
-        start, stop = span(request.key, request.range_end)
+        start, stop = key_interval(request.key, request.range_end)
         pairs = list(reader.walk(start, stop, reader.revision))
     else:
-        key_meta = reader.find(request.key, reader.revision)
+        key_meta = reader.find_key_meta(request.key, reader.revision)
         pairs = [] if key_meta is None else [(request.key, key_meta)]
     if request.prev_kv:
         for (key, key_meta), value in zip(pairs, reader.values(pairs), strict=True):
-            reader.fill(response.prev_kvs.add(), key, key_meta, value)
+            reader.fill_key_value(response.prev_kvs.add(), key, key_meta, value)
     for key, key_meta in pairs:
         overlay.delete(key, key_meta)
     response.deleted = len(pairs)

@@ -25,7 +25,7 @@ from raftkv._pb.kv_pb2 import (
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.state_pb2 import SessionOpen
 from raftkv._pb.watch_pb2 import WatchCreateRequest
-from raftkv.state.keys import span
+from raftkv.state.keys import key_interval
 from raftkv.state.leases import TTL_MS_MAX, TTL_S_MAX
 from raftkv.state.sessions import SESSION_COMMANDS
 
@@ -327,7 +327,7 @@ def _check_duplicate_writes(ops: Sequence[RequestOp]) -> tuple[set[bytes], _Span
     deleted_spans = _Spans()
     for op in ops:
         if op.HasField("request_delete_range") and op.request_delete_range.range_end != b"\0":
-            deleted_spans.add(*span(op.request_delete_range.key, op.request_delete_range.range_end))
+            deleted_spans.add(*key_interval(op.request_delete_range.key, op.request_delete_range.range_end))
     put_keys: set[bytes] = set()
     for op in ops:
         if not op.HasField("request_txn"):

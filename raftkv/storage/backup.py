@@ -19,7 +19,7 @@ from typing import IO
 
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.snapshot_format import DIGEST_BYTES, UNIT_BYTES, SnapshotParser
+from raftkv.storage.snapshot_format import ALIGNMENT_BYTES, DIGEST_BYTES, SnapshotParser
 
 ShowProgress = Callable[[int, int], None]
 """A progress callback, called with (bytes read, file size). The trailing SHA-256 is counted as read from the start,
@@ -61,7 +61,7 @@ class Backup:
         self._snapshot_reader = _HashingReader(file, self.size, show_progress)
         with self._file_name_in_errors():
             self._parser = SnapshotParser(self._snapshot_reader)
-            if self.size % UNIT_BYTES != DIGEST_BYTES:  # only the trailing SHA-256 is unaligned
+            if self.size % ALIGNMENT_BYTES != DIGEST_BYTES:  # only the trailing SHA-256 is unaligned
                 raise SnapshotFailed(
                     f"invalid backup size ({self.size} bytes): the file is truncated or has extra data"
                 )

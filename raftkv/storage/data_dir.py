@@ -11,7 +11,7 @@ import re
 import shutil
 from pathlib import Path
 
-from raftkv.private_files import GROUP_MAY_READ, OWNER_ONLY, restrict
+from raftkv.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
 
 _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
@@ -34,8 +34,8 @@ def umask_for(data_dir: Path) -> int:
     try:
         mode = data_dir.stat().st_mode
     except FileNotFoundError:
-        return OWNER_ONLY
-    return GROUP_MAY_READ if mode & 0o050 == 0o050 and not mode & 0o007 else OWNER_ONLY
+        return OWNER_ONLY_UMASK
+    return GROUP_MAY_READ_UMASK if mode & 0o050 == 0o050 and not mode & 0o007 else OWNER_ONLY_UMASK
 
 
 def make_private(data_dir: Path) -> None:
@@ -46,7 +46,7 @@ def make_private(data_dir: Path) -> None:
     """
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in node_files(data_dir):
-        restrict(path, umask_for(data_dir))
+        restrict_permissions(path, umask_for(data_dir))
 
 
 def node_files(data_dir: Path) -> list[Path]:

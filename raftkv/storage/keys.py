@@ -48,7 +48,7 @@ PREVIOUS_FORMAT_VERSION = 2
 
 KEY_IDENTITY = b"i"
 KEY_BOOT_COUNT = b"b"
-KEY_META = b"m"  # a `SnapshotMeta` of the compacted prefix
+KEY_SNAPSHOT_META = b"m"  # a `SnapshotMeta` of the compacted prefix
 KEY_STATE_NAME = b"s"
 KEY_ENTRY = b"x"
 KEY_ENTRY_END = b"y"  # after every entry's key
@@ -196,11 +196,11 @@ def format_for(conf: ConfState) -> int:
 
 
 def encode_meta(meta: SnapshotMeta) -> bytes:
-    return append_checksum(KEY_META, pack_meta(meta))
+    return append_checksum(KEY_SNAPSHOT_META, pack_meta(meta))
 
 
 def decode_meta(value: bytes) -> SnapshotMeta:
-    return unpack_meta(verify_checksum(KEY_META, value))
+    return unpack_meta(verify_checksum(KEY_SNAPSHOT_META, value))
 
 
 def pack_meta(meta: SnapshotMeta) -> bytes:

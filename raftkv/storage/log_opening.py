@@ -50,7 +50,7 @@ class LoadedLog:
 
     tail: Tail
     meta: SnapshotMeta  # the end of the compacted prefix
-    boots: int  # how many times the log has been opened before
+    boot_count: int  # how many times the log has been opened before
     state_name: str  # the directory that holds the current state
     index: LogIndex  # the terms of all entries
 
@@ -63,7 +63,7 @@ def watermark_path(path: Path) -> Path:
     return path.with_name(path.name + ".watermark")
 
 
-def knows_members(path: Path) -> bool:
+def log_has_members(path: Path) -> bool:
     """Return whether the log in `path` records any cluster members. A joining node has none until its first snapshot.
 
     Raises:
@@ -80,7 +80,7 @@ def knows_members(path: Path) -> bool:
             if torn_write
             else closing(Engine.open(path, EngineOptions(), create=False)) as engine
         ):
-            value = engine.get(keys.KEY_META, verify_checksums=True)  # the compacted prefix and its conf state
+            value = engine.get(keys.KEY_SNAPSHOT_META, verify_checksums=True)  # the compacted prefix and its conf state
         return value is not None and bool(keys.decode_meta(value).conf.members())
     except (leveldb.Error, BadRecord, OSError) as error:
         raise StoreDamaged(path, error_text(error), DAMAGED_STORE_ADVICE) from error
@@ -247,7 +247,7 @@ def write_empty_log(engine: Engine, identity: Identity) -> Identity:
     batch.put(keys.KEY_IDENTITY, keys.encode_identity(stored))
     batch.put(keys.KEY_BOOT_COUNT, keys.encode_number(keys.KEY_BOOT_COUNT, 0))
     batch.put(*keys.encode_tail(Tail(batch=0, term=0, vote=0, commit=0, last_index=0, last_term=0)))
-    batch.put(keys.KEY_META, keys.encode_meta(SnapshotMeta(index=0, term=0, conf=ConfState(voters=()))))
+    batch.put(keys.KEY_SNAPSHOT_META, keys.encode_meta(SnapshotMeta(index=0, term=0, conf=ConfState(voters=()))))
     batch.put(keys.KEY_STATE_NAME, keys.append_checksum(keys.KEY_STATE_NAME, FIRST_STATE_NAME.encode()))
     engine.write(batch, sync=True)
     sync_directory(engine.path.parent)
@@ -263,8 +263,8 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
     tail = _last_tail(engine)
     if tail is None:
         raise StoreDamaged(engine.path, "the record with the hard state is missing", DAMAGED_STORE_ADVICE)
-    meta = keys.decode_meta(_get_required(engine, keys.KEY_META, "compacted prefix"))
-    boots = keys.decode_number(keys.KEY_BOOT_COUNT, _get_required(engine, keys.KEY_BOOT_COUNT, "boot count"))
+    meta = keys.decode_meta(_get_required(engine, keys.KEY_SNAPSHOT_META, "compacted prefix"))
+    boot_count = keys.decode_number(keys.KEY_BOOT_COUNT, _get_required(engine, keys.KEY_BOOT_COUNT, "boot count"))
     name = keys.verify_checksum(
         keys.KEY_STATE_NAME, _get_required(engine, keys.KEY_STATE_NAME, "name of the state directory")
     )
@@ -288,7 +288,7 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
             f"the last write ended at index {tail.last_index}, term {tail.last_term}, commit {tail.commit}",
             DAMAGED_STORE_ADVICE,
         )
-    return LoadedLog(tail, meta, boots, name.decode(), log_index)
+    return LoadedLog(tail, meta, boot_count, name.decode(), log_index)
 
 
 def _last_tail(engine: Engine) -> Tail | None:

@@ -57,7 +57,7 @@ class LogStore:
         repaired: str | None,
     ) -> None:
         self.identity = identity  # the cluster and node that own the log, and its format version
-        self.boots = loaded.boots + 1
+        self.boot_count = loaded.boot_count + 1
         """How many times this log has been opened, including this time. No two runs of the node get the same number."""
         self.repaired = repaired
         """A description of the torn last write that `open` discarded, or None if no repair was needed."""
@@ -211,7 +211,7 @@ class LogStore:
 
     def _put_meta(self, batch: leveldb.WriteBatch, meta: SnapshotMeta) -> None:
         self._put_format(batch, meta.conf)
-        batch.put(keys.KEY_META, keys.encode_meta(meta))
+        batch.put(keys.KEY_SNAPSHOT_META, keys.encode_meta(meta))
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         """Write hard state and entries as one batch. All existing entries from `entries[0].index` on are replaced.
@@ -370,7 +370,7 @@ class LogStore:
 
     def _save_boot_count(self) -> None:
         batch = self._engine.batch(sync=True)
-        batch.put(keys.KEY_BOOT_COUNT, keys.encode_number(keys.KEY_BOOT_COUNT, self.boots))
+        batch.put(keys.KEY_BOOT_COUNT, keys.encode_number(keys.KEY_BOOT_COUNT, self.boot_count))
         self._write_batch(batch, self._tail)
 
     def _read(self, low: int, high: int, bytes_max: int) -> tuple[list[Entry], int]:

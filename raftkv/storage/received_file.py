@@ -20,7 +20,7 @@ from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed
 from raftkv.storage.large_files import start_writeback
-from raftkv.storage.snapshot_format import UNIT_BYTES, SnapshotParser
+from raftkv.storage.snapshot_format import ALIGNMENT_BYTES, SnapshotParser
 from raftkv.storage.sparse import punch_hole_at_start
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 from raftkv.storage.watermark import sync_directory
@@ -53,7 +53,7 @@ class ReceivedFile:
         self._descriptor = os.open(self._part_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         self._close = weakref.finalize(self, os.close, self._descriptor)  # a second call does nothing
 
-    def build(self, builder: BuildStateFunction) -> str:
+    def build_state_dir(self, builder: BuildStateFunction) -> str:
         """Verify the snapshot and build a durable state directory from it.
 
         Args:
@@ -158,8 +158,8 @@ def validated_snapshot_id(snapshot_id: bytes, meta: SnapshotMeta, total: int) ->
         raise SnapshotFailed(
             f"{snapshot_id[:80]!r} is not a valid id for a snapshot at index {meta.index}, term {meta.term}"
         )
-    if total < UNIT_BYTES or total % UNIT_BYTES:  # every snapshot is padded
-        raise SnapshotFailed(f"total of {total} bytes is not a positive multiple of {UNIT_BYTES}")
+    if total < ALIGNMENT_BYTES or total % ALIGNMENT_BYTES:  # every snapshot is padded
+        raise SnapshotFailed(f"total of {total} bytes is not a positive multiple of {ALIGNMENT_BYTES}")
     return snapshot_id.decode()
 
 

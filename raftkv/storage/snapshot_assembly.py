@@ -37,7 +37,7 @@ from raftkv.storage.received_file import (
     check_space,
     validated_snapshot_id,
 )
-from raftkv.storage.snapshot_blocks import Pieces, SnapshotBlock, block_digest, read_list
+from raftkv.storage.snapshot_blocks import Pieces, SnapshotBlock, block_digest, decode_block_list
 from raftkv.storage.snapshot_format import BLOCK_HEADER, Records, pack_block, pack_payload
 
 COMPARE_STEP_BYTES = 4 << 20
@@ -69,7 +69,7 @@ class AssembledSnapshot(ReceivedFile):
         self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int, block_list: bytes, state: Records
     ) -> None:
         super().__init__(data_dir, snapshot_id, meta, total)
-        first_block_offset, self._blocks = read_list(block_list, total)
+        first_block_offset, self._blocks = decode_block_list(block_list, total)
         self._state = state
         self._unsent_wants = [Want(offset=0, length=first_block_offset)]  # the snapshot's header
         self._requested_wants: deque[Want] = deque()  # in flight; responses arrive in this order
@@ -184,11 +184,11 @@ class AssembledSnapshot(ReceivedFile):
         """After the last chunk, verify the snapshot and build the state directory. Return the directory's name.
 
         Raises:
-            SnapshotFailed: chunks are missing, or `ReceivedFile.build` failed.
+            SnapshotFailed: chunks are missing, or `ReceivedFile.build_state_dir` failed.
         """
         if self.has_more_wants or self._requested_wants:
             raise SnapshotFailed(f"{self.requested_bytes} requested bytes have not arrived")
-        return self.build(builder)
+        return self.build_state_dir(builder)
 
     def _has_block(self, block: SnapshotBlock) -> bool:
         """Return whether the file has the block from an earlier transfer."""
@@ -220,7 +220,7 @@ class AssembledSnapshot(ReceivedFile):
         name = self._part_path.stem
         other_ids = {path.stem for path in directory.iterdir()} - {name}
         if other_ids:
-            _, blocks = read_list(block_list, self._total_bytes)
+            _, blocks = decode_block_list(block_list, self._total_bytes)
             offsets = {block.digest: block.offset for block in blocks}
             for other_id in other_ids:
                 for digest, payload in _blocks_in(directory / f"{other_id}.part"):
@@ -251,7 +251,7 @@ def _readable_records(state: Records, block: SnapshotBlock) -> Iterator[tuple[by
 def _blocks_in(part: Path) -> Iterator[tuple[bytes, bytes]]:
     """Yield (digest, payload) for each intact block that an unfinished transfer has received."""
     with contextlib.suppress(OSError, SnapshotFailed), part.open("rb") as file:
-        _, blocks = read_list(part.with_suffix(".list").read_bytes(), _UNKNOWN_SIZE)
+        _, blocks = decode_block_list(part.with_suffix(".list").read_bytes(), _UNKNOWN_SIZE)
         for block in blocks:
             file.seek(block.offset)
             header = file.read(BLOCK_HEADER.size)

@@ -95,7 +95,7 @@ def list_blocks(file: Readable) -> bytes:
     return b"".join(parts)
 
 
-def read_list(block_list: bytes, total: int) -> tuple[int, Iterator[SnapshotBlock]]:
+def decode_block_list(block_list: bytes, total: int) -> tuple[int, Iterator[SnapshotBlock]]:
     """Decode a block list into (offset of the first block, iterator over the blocks).
 
     Args:

@@ -35,7 +35,7 @@ from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.keys import BadRecord, pack_meta, unpack_meta
 
 MAGIC = b"rkvSNAP1"
-UNIT_BYTES = 512  # the length of a snapshot is a multiple of this
+ALIGNMENT_BYTES = 512  # the length of a snapshot is a multiple of this
 DIGEST_BYTES = 32
 BLOCK_BYTES_MIN = 32 << 10  # only the last block may be smaller
 BLOCK_BYTES_MAX = 256 << 10  # once a block has reached this size, no more records are added to it
@@ -92,7 +92,7 @@ def write_snapshot(file: IO[bytes], view: Records, meta: SnapshotMeta) -> bytes:
             time.sleep(0)  # let the event loop run; otherwise this thread would hold the GIL for 5 ms at a time
     if parts:
         write_and_hash(_pack_block_parts(parts))
-    padding = -(size + _TRAILER.size + DIGEST_BYTES) % UNIT_BYTES
+    padding = -(size + _TRAILER.size + DIGEST_BYTES) % ALIGNMENT_BYTES
     write_and_hash(_TRAILER.pack(0, count, padding) + bytes(padding))
     file.write(digest.digest())
     return digest.digest()
@@ -180,7 +180,7 @@ class SnapshotParser:
     def _read_end(self) -> None:
         # Read the rest of `_TRAILER`. The caller has already consumed its leading zero.
         count, padding = struct.unpack(">QI", self._read(12))
-        if count != self.count or padding >= UNIT_BYTES or any(self._read(padding)):
+        if count != self.count or padding >= ALIGNMENT_BYTES or any(self._read(padding)):
             raise SnapshotFailed(f"the snapshot's trailer is invalid: {self.count} records, {count} expected")
         computed_digest = self._digest.digest()
         stored_digest = self._file.read(DIGEST_BYTES)

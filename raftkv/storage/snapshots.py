@@ -233,7 +233,7 @@ def write_file(path: Path, view: Records, meta: SnapshotMeta) -> tuple[int, byte
 class IncomingSnapshot(ReceivedFile):
     """A snapshot that is received sequentially. `open` deletes the files of all other transfers.
 
-    The base class manages the .part file, and its `build` method turns that file into a state directory.
+    The base class manages the .part file, and its `build_state_dir` method turns that file into a state directory.
     """
 
     def __init__(self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int) -> None:
@@ -298,13 +298,13 @@ class IncomingSnapshot(ReceivedFile):
         """After the last chunk, verify the snapshot and build the state. Return the name of the state's directory.
 
         Raises:
-            SnapshotFailed: chunks are missing, or `build` failed.
+            SnapshotFailed: chunks are missing, or `build_state_dir` failed.
         """
         if self.offset != self._total_bytes:
             raise SnapshotFailed(f"only {self.offset} of {self._total_bytes} bytes have arrived")
         # Building the state destroys the received file, so the transfer cannot be resumed from here on.
         self._progress_path.unlink(missing_ok=True)
-        return self.build(builder)
+        return self.build_state_dir(builder)
 
     def close(self) -> None:
         """Close the file, so that the transfer can be resumed later."""

@@ -107,7 +107,7 @@ def opened_copy(
     # Bypass `StateStore.open`, which repairs damage from a power loss. A copy needs no such repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)
     try:
-        copy = StateStore(engine, engine.handle, filtered=b"")  # an empty prefix disables the Bloom filter
+        copy = StateStore(engine, engine.handle, filter_prefix=b"")  # an empty prefix disables the Bloom filter
         key, expected_value = expected_pair
         if copy.get(key) != expected_value:
             raise StoreDamaged(directory, "the copy is from a different point in time", "the original is unaffected")

@@ -62,7 +62,7 @@ PAUSE_S = 0.0001
 A batch has READ_BATCH_SIZE records, or COUNT_BATCH_SIZE when counting, and takes about 0.2 ms. Without the pauses, the
 event loop would wait 5 ms whenever it needs the GIL, which would delay every client.
 """
-FILTERED_AT_OPEN = 50_000
+FILTER_KEYS_AT_OPEN = 50_000
 """How many keys `open` loads into `KeyFilter`, an in-memory Bloom filter that is separate from LevelDB's filters.
 Loading them takes up to 50 ms. `fill_filter` loads the remaining keys."""
 
@@ -141,11 +141,11 @@ class HeldTables:
 class StateStore:
     """A `raftkv.state.store.KeyValueStore` on disk."""
 
-    def __init__(self, engine: Engine, handle: leveldb.DB, filtered: bytes) -> None:
+    def __init__(self, engine: Engine, handle: leveldb.DB, filter_prefix: bytes) -> None:
         self._engine = engine  # the LevelDB wrapper, which rejects all writes after a failed write
         self._handle = handle
-        self._filter_prefix = filtered  # the Bloom filter covers the keys with this first byte; empty if disabled
-        self._filter = KeyFilter(_keys(engine, filtered) if filtered else iter(()))
+        self._filter_prefix = filter_prefix  # the Bloom filter covers the keys with this first byte; empty if disabled
+        self._filter = KeyFilter(_keys(engine, filter_prefix) if filter_prefix else iter(()))
         self._may_have = self._filter.may_have
         self.path = engine.path
         # This lock keeps `sync` from running during `compact`. For a while, `compact` can leave an empty log file that
@@ -160,14 +160,14 @@ class StateStore:
 
     @classmethod
     def open(
-        cls, path: Path, *, create: bool, filtered: bytes = b"", options: EngineOptions | None = None
+        cls, path: Path, *, create: bool, filter_prefix: bytes = b"", options: EngineOptions | None = None
     ) -> StateStore:
         """Open the state in the directory `path`. After a power loss, discard any writes that follow a lost write.
 
         Args:
             path: the state's directory.
             create: create a new state if there is none.
-            filtered: a one-byte prefix of the keys to track in a Bloom filter. Choose keys that are often
+            filter_prefix: a one-byte prefix of the keys to track in a Bloom filter. Choose keys that are often
                 looked up before they exist. An empty prefix disables the filter.
             options: LevelDB's settings; `STATE_OPTIONS` by default.
         Raises:
@@ -191,10 +191,10 @@ class StateStore:
         except OSError as error:
             engine.close()
             raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
-        store = cls(engine, engine.handle, filtered)
+        store = cls(engine, engine.handle, filter_prefix)
         store.repaired = repaired
         try:
-            store.fill_filter(FILTERED_AT_OPEN)
+            store.fill_filter(FILTER_KEYS_AT_OPEN)
         except BaseException:
             engine.close()
             raise

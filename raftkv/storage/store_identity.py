@@ -67,11 +67,11 @@ def claim(data_dir: Path, watermark: Path, *, new: bool) -> ClaimedIdentity:
     store, birth_times_ns = saved_identity
     for recorded_ns, file in zip(birth_times_ns, (path, watermark), strict=True):
         if recorded_ns and (actual_ns := birth_time_ns(file)) and actual_ns != recorded_ns:
-            return ClaimedIdentity(renew(data_dir, watermark, store), copied=True)
+            return ClaimedIdentity(assign_new_id(data_dir, watermark, store), copied=True)
     return ClaimedIdentity(store, copied=False)
 
 
-def renew(data_dir: Path, watermark: Path, store: Store) -> Store:
+def assign_new_id(data_dir: Path, watermark: Path, store: Store) -> Store:
     """Durably give a store a new id. Use this if the store is a copy or has lost acknowledged writes."""
     return _write(data_dir, watermark, store.renewed(_new_id()))
 

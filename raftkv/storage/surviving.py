@@ -44,7 +44,7 @@ _STATE_DIR_PATTERN = re.compile(r"state-(\d+)")  # does not match unfinished dir
 
 
 class Survivor:
-    """The data directory of a stopped node. No node can start on it while `surviving` holds the lock."""
+    """The data directory of a stopped node. No node can start on it while `lock_survivor` holds the lock."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -73,21 +73,21 @@ class Survivor:
         """
         return next(iter(self._state_names()), None)
 
-    def open_log(self, scratch: Path, *, proven: bool) -> LogStore:
+    def open_log(self, scratch: Path, *, require_complete: bool) -> LogStore:
         """Copy the log, and verify the copy.
 
         Args:
             scratch: a directory for the copy; must not exist.
-            proven: whether to reject a log that has lost its newest writes.
+            require_complete: whether to reject a log that has lost its newest writes.
         Raises:
             StoreUnusable: the log cannot be read. The error message names the file.
         """
         copy = scratch / "log"
         scratch.mkdir()
-        with reading(copy, self._log_dir):
+        with errors_naming_original(copy, self._log_dir):
             _copy_database(self._log_dir, copy)
             watermark = watermark_path(self._log_dir)
-            if proven and watermark.exists():
+            if require_complete and watermark.exists():
                 shutil.copyfile(watermark, watermark_path(copy))
             # Discarding a torn write is safe here: if the watermark was copied and shows that the write was
             # acknowledged, `LogStore.open` rejects the log.
@@ -95,7 +95,7 @@ class Survivor:
             if torn_write := find_torn_write(copy):
                 torn_write.cut()
             identity = _read_identity(copy)
-            if not proven:
+            if not require_complete:
                 # A new watermark records no writes, so any log passes the check against it.
                 Watermark.create(watermark_path(copy), identity.cluster_id, identity.node_id).close()
             return LogStore.open(copy, identity, create=False)
@@ -118,7 +118,7 @@ class Survivor:
 
 
 @contextlib.contextmanager
-def surviving(path: Path) -> Iterator[Survivor]:
+def lock_survivor(path: Path) -> Iterator[Survivor]:
     """Lock the data directory of a stopped node for reading.
 
     Raises:
@@ -144,7 +144,7 @@ def surviving(path: Path) -> Iterator[Survivor]:
 
 
 @contextlib.contextmanager
-def reading(copy: Path, original: Path) -> Iterator[None]:
+def errors_naming_original(copy: Path, original: Path) -> Iterator[None]:
     """Make errors from the `with` block name the damaged `original` instead of its `copy`."""
 
     def with_original_path(text: str) -> str:

@@ -160,7 +160,7 @@ async def test_writes_a_watch_and_locks_go_on_while_tokens_end(root, settings):
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             for _ in range(8):
                 group.create_task(write())
-            lease = held._current().lease
+            lease = held._current_acquisition().lease
             began = lease.confirmed
             while lease.confirmed == began:  # until a renewal has gone through too
                 await disturb(end_tokens(root, settings["user"]))

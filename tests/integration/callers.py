@@ -69,7 +69,7 @@ class Callers:
         assert self.load.errors == {}, self.load.error_texts
         assert len(self.load.reads) > 0
         verdict = await self.load.verify(self._client)
-        assert verdict.kept, verdict.lost[:5]
+        assert verdict.is_intact, verdict.lost[:5]
         stored = [item async for item in self._client.scan(self.load.prefix)]
         assert {item.version for item in stored} == {1}, "a write was done twice"
         for number, counted in enumerate(self._counted):

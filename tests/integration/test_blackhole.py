@@ -88,7 +88,7 @@ class Far:
 async def test_a_watch_locks_and_writes_survive_forty_seconds_of_silence() -> None:
     async with (
         AsyncLocalCluster(3) as cluster,
-        Proxy.before(cluster.endpoints) as holes,
+        Proxy.in_front_of(cluster.endpoints) as holes,
         AsyncClient(cluster.endpoints, timeout=30) as near_client,
         AsyncClient([hole.address for hole in holes], timeout=HOLE_S + 60) as far_client,
     ):

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv import Client
 from raftkv.local import LocalCluster
-from raftkv.local.control import ask, fetch_status
+from raftkv.local.control import ask_cluster, fetch_status
 from raftkv.testing.checkers import CHECKERS, History, check
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
@@ -120,7 +120,7 @@ def test_a_fault_that_the_user_heals_does_not_cost_the_verdict(tmp_path: Path, d
     words = scenario(tmp_path, 2, 'do = "slow-disk", target = "n1", amount = "5ms", first = 0, lasts = 100')
     with subprocess.Popen([*RAFTKV, *words, "--dir", directory], stdout=subprocess.PIPE, text=True) as run:
         assert any("each sync" in line for line in run.stdout or ())
-        ask(directory, "heal")
+        ask_cluster(directory, "heal")
         run.communicate()
     assert run.returncode == 0
 
@@ -134,5 +134,5 @@ def test_an_interrupted_run_leaves_no_fault_and_no_key(tmp_path: Path, directory
             assert any("each sync" in line for line in run.stdout or ())
             run.send_signal(signal.SIGTERM)
             run.communicate()
-        assert ask(directory, "faults") == []
+        assert ask_cluster(directory, "faults") == []
         assert [item.key for item in client.range("", prefix=True) if not item.lease] == [b"mine"]

@@ -392,7 +392,7 @@ async def test_a_session_that_is_not_used_runs_out_whoever_leads() -> None:
 async def test_the_sdk_goes_on_under_a_new_session_where_nothing_was_sent() -> None:
     async with AsyncLocalCluster(5) as cluster, AsyncClient(cluster.endpoints, timeout=20) as client:
         await client.put("a", "1")
-        sessions = client._context.pool.singletons["pipeline"]._sessions
+        sessions = client._context.pool.shared_objects["pipeline"]._sessions
         talk = Talk(cluster.endpoints[0])
         for number in range(3):
             payload = state_pb2.SessionExpire(sessions=[each.id for each in sessions]).SerializeToString()
@@ -411,7 +411,7 @@ async def test_a_client_that_was_closed_says_that_it_does_not_know() -> None:
         await client.put("a", "1")
         await cluster.pause("all")
         writing = asyncio.create_task(client.put("a", "2"))
-        pipeline = client._context.pool.singletons["pipeline"]
+        pipeline = client._context.pool.shared_objects["pipeline"]
         async with asyncio.timeout(30):
             while not pipeline._in_flight:  # noqa: ASYNC110 - it tells nobody
                 await asyncio.sleep(0.01)

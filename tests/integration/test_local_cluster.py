@@ -92,5 +92,5 @@ async def test_a_load_loses_nothing_and_sees_no_error_when_the_leader_goes(how: 
             await load.wait_writes(20, timeout_s=30)
         verdict = await load.verify(client)
         assert load.errors == {}, load.error_texts
-        assert verdict.kept, verdict.lost[:5]
+        assert verdict.is_intact, verdict.lost[:5]
         assert verdict.acknowledged >= 120

@@ -45,5 +45,5 @@ async def test_a_node_joins_from_behind_a_port_mapping(tmp_path):
             assert peer_urls(client)["n2"] == [f"http://{mapping.address}"]
             assert mapping.link.connections
 
-    async with Proxy.before([second.peer]) as (mapping,):
+    async with Proxy.in_front_of([second.peer]) as (mapping,):
         await asyncio.to_thread(join_through, mapping)

@@ -20,7 +20,7 @@ class Story:
         self, kind: OperationKind, key: bytes = b"a", value: bytes = b"", expected: int = 0, previous: bool = False
     ) -> SimOperation:
         operation = SimOperation(len(self.history.operations) + 1, kind, key, value, expected, previous)
-        self.history.called(operation)
+        self.history.record_call(operation)
         return operation
 
     def put(self, value: bytes, key: bytes = b"a", previous: bool = False) -> SimOperation:
@@ -28,10 +28,10 @@ class Story:
 
     def log(self, *operations: SimOperation) -> None:
         self._index += 1
-        self.history.applied(self._index, operations)
+        self.history.record_applied(self._index, operations)
 
     def ok(self, operation: SimOperation, revision: int, seen: object = None) -> None:
-        self.history.returned(operation, Outcome.OK, Answer(revision, seen))
+        self.history.record_return(operation, Outcome.OK, Answer(revision, seen))
 
     def done(self, value: bytes, revision: int, key: bytes = b"a") -> None:
         """A put from call to answer."""
@@ -103,7 +103,7 @@ def test_a_scan_sees_one_moment() -> None:
 def test_unknown_is_once_or_never(applied: bool) -> None:
     story = Story()
     lost = story.put(b"1")
-    story.history.returned(lost, Outcome.UNKNOWN)
+    story.history.record_return(lost, Outcome.UNKNOWN)
     if applied:
         story.log(lost)
     story.done(b"2", 3 if applied else 2)
@@ -112,7 +112,7 @@ def test_unknown_is_once_or_never(applied: bool) -> None:
 def test_failed_is_never() -> None:
     story = Story()
     failed = story.put(b"1")
-    story.history.returned(failed, Outcome.FAILED)
+    story.history.record_return(failed, Outcome.FAILED)
     story.done(b"2", 2)
     story.read(Answer(2, item(b"2", 2, 2, 1)))
 
@@ -221,7 +221,7 @@ def applied_twice_in_one_entry(story: Story) -> None:
 
 def unknown_applied_twice(story: Story) -> None:
     put = story.put(b"1")
-    story.history.returned(put, Outcome.UNKNOWN)
+    story.history.record_return(put, Outcome.UNKNOWN)
     story.log(put)
     story.log(put)
 
@@ -229,12 +229,12 @@ def unknown_applied_twice(story: Story) -> None:
 def failed_but_applied_before(story: Story) -> None:
     put = story.put(b"1")
     story.log(put)
-    story.history.returned(put, Outcome.FAILED)
+    story.history.record_return(put, Outcome.FAILED)
 
 
 def failed_but_applied_later(story: Story) -> None:
     put = story.put(b"1")
-    story.history.returned(put, Outcome.FAILED)
+    story.history.record_return(put, Outcome.FAILED)
     story.log(put)
 
 

@@ -9,7 +9,7 @@ import pytest
 from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, Store
 from raftkv.replica.effects import Forward, PeerMessage
-from raftkv.sim.clock import TICK, NodeClock, Scheduler
+from raftkv.sim.clock import UNITS_PER_TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
 from raftkv.sim.network import Network, NetworkConditions
 from raftkv.state.commands import Command
@@ -19,7 +19,7 @@ CONF = ConfState((1, 2))
 
 
 def run(scheduler: Scheduler, ticks: float) -> None:
-    until = scheduler.now + int(ticks * TICK)
+    until = scheduler.now + int(ticks * UNITS_PER_TICK)
     while scheduler.step(until):
         pass
 
@@ -99,9 +99,9 @@ def test_the_state_goes_back_to_a_whole_write_not_before_the_last_sync() -> None
         state = SimState(Random(seed), MemoryStore())
         for number in range(10):
             state.store.write([(b"n", b"%d" % number)], ())
-            state.written()
+            state.after_write()
             if number == 4:
-                state.synced(state.begin_sync())
+                state.finish_sync(state.begin_sync())
         after = state.crash().store.get(b"n")
         assert after is not None
         found.add(int(after))
@@ -126,16 +126,16 @@ class Ends:
     def is_up(self, node: int) -> bool:
         return node not in self.down
 
-    def arrived(self, sender: int, receiver: int, message: PeerMessage, store: Store) -> None:
+    def on_message(self, sender: int, receiver: int, message: PeerMessage, store: Store) -> None:
         self.arrivals.append(message)
 
-    def connected(self, node: int, peer: int) -> None:
+    def on_connected(self, node: int, peer: int) -> None:
         self.connections.append((node, peer))
 
-    def broken(self, node: int, peer: int) -> None:
+    def on_stream_broken(self, node: int, peer: int) -> None:
         self.breaks.append((node, peer))
 
-    def refused(self, node: int, peer: int) -> None:
+    def on_connection_refused(self, node: int, peer: int) -> None:
         self.refusals.append((node, peer))
 
 
@@ -163,7 +163,9 @@ class Wire:
 
 def test_a_stream_keeps_its_order() -> None:
     wire = Wire()
-    wire.network.conditions = NetworkConditions(delay=5 * TICK, outside_stream=1.0, lost=0.5, late_ticks=50)
+    wire.network.conditions = NetworkConditions(
+        delay=5 * UNITS_PER_TICK, outside_stream_chance=1.0, loss_chance=0.5, outside_stream_delay_ticks=50
+    )
     wire.send(*range(50))
     wire.run(100)
     assert wire.numbers() == list(range(50))
@@ -214,7 +216,7 @@ def test_messages_keep_their_order_behind_a_cut_link(units: int) -> None:
     wire.network.conditions = NetworkConditions(delay=20)
     wire.network.set_cut({(1, 2)})
     wire.send(*range(20))
-    wire.run(units / TICK)
+    wire.run(units / UNITS_PER_TICK)
     wire.network.set_cut(())
     wire.run(1)
     assert wire.numbers() == list(range(20))
@@ -253,7 +255,7 @@ def test_a_firewall_refuses_new_streams_and_keeps_the_open_ones() -> None:
 
 def test_on_a_limited_link_entries_delay_later_messages() -> None:
     wire = Wire()
-    wire.network.append_delays[1, 2] = 5 * TICK
+    wire.network.append_delays[1, 2] = 5 * UNITS_PER_TICK
     for index in (1, 2):
         wire.network.send(1, 2, Append(1, index - 1, 1, (Entry(index, 1, EntryKind.NORMAL, b""),), 0))
     wire.network.send(1, 2, Heartbeat(1, 0, 1))
@@ -267,7 +269,9 @@ def test_on_a_limited_link_entries_delay_later_messages() -> None:
 
 def test_messages_outside_the_stream_are_lost_repeated_and_reordered() -> None:
     wire = Wire()
-    wire.network.conditions = NetworkConditions(outside_stream=1.0, lost=0.3, duplicated=0.3, late_ticks=20)
+    wire.network.conditions = NetworkConditions(
+        outside_stream_chance=1.0, loss_chance=0.3, duplicate_chance=0.3, outside_stream_delay_ticks=20
+    )
     for number in range(1, 101):
         wire.network.send(1, 2, Heartbeat(1, 0, number))
     wire.run(100)

@@ -46,41 +46,41 @@ class World:
         self.nodes = {node_id: FakeNode(node_id) for node_id in CONF.voters}
         self._number = 0
         for node in self.nodes.values():
-            self.invariants.started(node)
+            self.invariants.check_start(node)
 
     def write(self, node_id: int, term: int, *entries: Entry, vote: int = 0, durable: bool = True) -> None:
         node = self.nodes[node_id]
         self._number += 1
         hard_state = HardState(term, vote, node.raft.commit)
-        self.invariants.persisting(node, Persist(self._number, hard_state, entries, None))
+        self.invariants.check_persist(node, Persist(self._number, hard_state, entries, None))
         if durable:
             node.durable.append(hard_state, entries)
 
     def install(self, node_id: int, meta: SnapshotMeta) -> None:
-        self.invariants.persisting(self.nodes[node_id], Persist(0, None, (), meta))
+        self.invariants.check_persist(self.nodes[node_id], Persist(0, None, (), meta))
 
     def turn(self, node_id: int, term: int, commit: int = 0, role: Role = Role.FOLLOWER) -> None:
         node = self.nodes[node_id]
         node.raft.term, node.raft.commit, node.raft.role = term, commit, role
         self.invariants.check_commit(node)
-        self.invariants.effects_done(node)
+        self.invariants.check_step(node)
 
     def lead(self, node_id: int, term: int, commit: int = 0) -> None:
         self.turn(node_id, term, commit, Role.LEADER)
 
     def send(self, node_id: int, message: Any, to: int = 2) -> None:
-        self.invariants.sending(self.nodes[node_id], to, message)
+        self.invariants.check_send(self.nodes[node_id], to, message)
 
     def apply(self, node_id: int, applied: Entry) -> None:
-        self.invariants.applying(self.nodes[node_id], applied)
+        self.invariants.check_apply(self.nodes[node_id], applied)
 
     def state(self, node_id: int, index: int, rolling_hash: int) -> None:
         node = self.nodes[node_id]
         node.machine = SimpleNamespace(applied_index=index, rolling_hash=rolling_hash)
-        self.invariants.applied(node)
+        self.invariants.check_state(node)
 
     def restart(self, node_id: int) -> None:
-        self.invariants.started(self.nodes[node_id])
+        self.invariants.check_start(self.nodes[node_id])
 
     def agree(self) -> None:
         """Node 1 leads term 1, and 1/1 is committed."""

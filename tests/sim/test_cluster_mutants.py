@@ -63,11 +63,11 @@ def commits_entries_of_earlier_terms(patch: pytest.MonkeyPatch) -> None:
     original = replication.maybe_commit
 
     def maybe_commit(raft: Raft) -> bool:
-        start, raft.term_start = raft.term_start, 0
+        start, raft.term_start_index = raft.term_start_index, 0
         try:
             return original(raft)
         finally:
-            raft.term_start = start
+            raft.term_start_index = start
 
     patch.setattr(replication, "maybe_commit", maybe_commit)
 
@@ -87,7 +87,7 @@ def forgets_its_vote_in_a_crash(patch: pytest.MonkeyPatch) -> None:
 
 
 def reads_without_asking_a_quorum(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(reads, "stores", SimpleNamespace(agreed_value=lambda raft, own, tokens: own))
+    patch.setattr(reads, "stores", SimpleNamespace(value_reached_by_quorum=lambda raft, own, tokens: own))
     patch.setattr(leader_tick, "_quorum_active", lambda raft: True)  # else few leaders are deposed without noticing
 
 
@@ -95,11 +95,11 @@ def reads_before_its_term_has_committed(patch: pytest.MonkeyPatch) -> None:
     original = ReadIndexQueue.begin_round
 
     def begin_round(self: ReadIndexQueue, token: int) -> None:
-        start, self._raft.term_start = self._raft.term_start, 0
+        start, self._raft.term_start_index = self._raft.term_start_index, 0
         try:
             original(self, token)
         finally:
-            self._raft.term_start = start
+            self._raft.term_start_index = start
 
     patch.setattr(ReadIndexQueue, "begin_round", begin_round)
 
@@ -118,12 +118,12 @@ def proposes_in_another_term_than_it_was_sent_in(patch: pytest.MonkeyPatch) -> N
 
 
 def proposes_anew_while_the_first_may_still_come(patch: pytest.MonkeyPatch) -> None:
-    original = Proposals.term_applied
-    patch.setattr(Proposals, "term_applied", lambda self, term: original(self, term + 1))
+    original = Proposals.requeue_lost
+    patch.setattr(Proposals, "requeue_lost", lambda self, term: original(self, term + 1))
 
 
 def proposes_anew_what_a_snapshot_hides(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Proposals, "drop_unknown", lambda self, term: [])
+    patch.setattr(Proposals, "drop_possibly_in_snapshot", lambda self, term: [])
 
 
 def does_not_send_again_on_a_new_stream(patch: pytest.MonkeyPatch) -> None:
@@ -134,7 +134,7 @@ def calls_what_was_sent_failed(patch: pytest.MonkeyPatch) -> None:
     original = SimNode.time_out
 
     def time_out(self: SimNode, operation: SimOperation) -> None:
-        pending = self.calls.get(operation)
+        pending = self.unanswered_operations.get(operation)
         if pending is not None:
             pending.term = 0
         original(self, operation)
@@ -143,7 +143,7 @@ def calls_what_was_sent_failed(patch: pytest.MonkeyPatch) -> None:
 
 
 def cuts_the_log_behind_a_state_that_is_not_durable(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(SimState, "synced", lambda self, store: None)
+    patch.setattr(SimState, "finish_sync", lambda self, store: None)
 
 
 def believes_an_append_without_looking_where_it_joins(patch: pytest.MonkeyPatch) -> None:
@@ -176,12 +176,18 @@ def votes_of_any_store_count(patch: pytest.MonkeyPatch) -> None:
 
 def acknowledgements_of_any_store_count(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        stores, "agreed_value", lambda raft, own, values: quorum.agreed_value(raft.conf, {**values, raft.node_id: own})
+        stores,
+        "value_reached_by_quorum",
+        lambda raft, own, values: quorum.value_reached_by_quorum(raft.conf, {**values, raft.node_id: own}),
     )
 
 
 def any_majority_forms_a_cluster(patch: pytest.MonkeyPatch) -> None:
-    vote_result, agreed_value, found = quorum.vote_result, quorum.agreed_value, automatic_changes._propose_founding
+    vote_result, value_reached_by_quorum, found = (
+        quorum.vote_result,
+        quorum.value_reached_by_quorum,
+        automatic_changes._propose_founding,
+    )
 
     def found_by_those_here(raft: Raft) -> None:
         conf, raft.conf = raft.conf, replace(raft.conf, founders=(raft.node_id,))
@@ -191,7 +197,11 @@ def any_majority_forms_a_cluster(patch: pytest.MonkeyPatch) -> None:
             raft.conf = conf
 
     patch.setattr(quorum, "vote_result", lambda conf, votes: vote_result(replace(conf, founders=()), votes))
-    patch.setattr(quorum, "agreed_value", lambda conf, values: agreed_value(replace(conf, founders=()), values))
+    patch.setattr(
+        quorum,
+        "value_reached_by_quorum",
+        lambda conf, values: value_reached_by_quorum(replace(conf, founders=()), values),
+    )
     patch.setattr(automatic_changes, "_propose_founding", found_by_those_here)
 
 

@@ -26,7 +26,12 @@ def seeds_of(part: int) -> range:
     return range(FIRST + part, FIRST + SEEDS, PARTS)
 
 
-KINDS = {item.name for item in fields(FaultMix)} - {"interval_ticks", "conditions", "clock_spread", "evidence"}
+KINDS = {item.name for item in fields(FaultMix)} - {
+    "interval_ticks",
+    "conditions",
+    "clock_spread",
+    "crash_detection_chance",
+}
 
 
 def check_that_something_happened(reports: list[Report]) -> None:

@@ -50,28 +50,28 @@ def test_simulated_clients_rely_on_a_lease_as_long_as_the_sdk_does(ttl_s: float)
 
 def test_holders_one_after_another() -> None:
     checker = CoordinationChecker()
-    checker.granted(1, 10.0, 2.0)
-    checker.renewed(1, 11.0, 2.0, 11.5)
+    checker.record_grant(1, 10.0, 2.0)
+    checker.check_renewal(1, 11.0, 2.0, 11.5)
     first, second = HeldLock(b"l", 1, 5), HeldLock(b"l", 2, 7)
-    checker.lock_held(first, 12.7, 11.5)
-    checker.executed(call(1, write(token=5)), Answer(6, None), alive=True)
-    checker.lease_ended(1, True, 13.1)
-    checker.renewed(1, 12.9, 0, 13.2)
-    checker.granted(2, 11.0, 4.0)
-    checker.lock_held(second, 14.8, 13.3)
-    checker.lock_held(second, 15.8, 13.4)
-    checker.executed(call(2, write(token=7)), Answer(9, None), alive=True)
-    checker.executed(call(3, write(token=5)), Answer(9, RefusalCode.GUARD_FAILED), alive=True)
-    checker.executed(call(1, write(token=5)), Answer(6, None), alive=True)  # repeated, but not executed again
-    checker.lease_ended(2, False, 14.0)  # revoked, which may happen at any time
+    checker.record_lock_holder(first, 12.7, 11.5)
+    checker.check_execution(call(1, write(token=5)), Answer(6, None), alive=True)
+    checker.record_lease_end(1, True, 13.1)
+    checker.check_renewal(1, 12.9, 0, 13.2)
+    checker.record_grant(2, 11.0, 4.0)
+    checker.record_lock_holder(second, 14.8, 13.3)
+    checker.record_lock_holder(second, 15.8, 13.4)
+    checker.check_execution(call(2, write(token=7)), Answer(9, None), alive=True)
+    checker.check_execution(call(3, write(token=5)), Answer(9, RefusalCode.GUARD_FAILED), alive=True)
+    checker.check_execution(call(1, write(token=5)), Answer(6, None), alive=True)  # repeated, but not executed again
+    checker.record_lease_end(2, False, 14.0)  # revoked, which may happen at any time
 
 
 def test_calls_that_are_not_done() -> None:
     checker = CoordinationChecker()
-    checker.executed(call(1, write()), Answer(2, None), alive=True)
-    checker.executed(call(1, write()), Answer(3, RefusalCode.STALE_SEQUENCE), alive=True)
-    checker.executed(call(1, write()), Answer(4, RefusalCode.SESSION_EXPIRED), alive=False)
-    checker.acknowledged(S, 1, Answer(2, None))
+    checker.check_execution(call(1, write()), Answer(2, None), alive=True)
+    checker.check_execution(call(1, write()), Answer(3, RefusalCode.STALE_SEQUENCE), alive=True)
+    checker.check_execution(call(1, write()), Answer(4, RefusalCode.SESSION_EXPIRED), alive=False)
+    checker.check_client_answer(S, 1, Answer(2, None))
     checker.check_ledger(b"a", 3, 2, 1)
 
 
@@ -80,14 +80,14 @@ def test_calls_that_are_not_done() -> None:
 
 def done_again(checker: CoordinationChecker) -> None:
     """X1"""
-    checker.executed(call(1, write()), Answer(2, None), alive=True)
-    checker.executed(call(1, write()), Answer(3, None), alive=True)
+    checker.check_execution(call(1, write()), Answer(2, None), alive=True)
+    checker.check_execution(call(1, write()), Answer(3, None), alive=True)
 
 
 def two_calls_in_one_revision(checker: CoordinationChecker) -> None:
     """X1"""
-    checker.executed(call(1, write()), Answer(2, None), alive=True)
-    checker.executed(call(2, write()), Answer(2, None), alive=True)
+    checker.check_execution(call(1, write()), Answer(2, None), alive=True)
+    checker.check_execution(call(2, write()), Answer(2, None), alive=True)
 
 
 def done_more_often_than_asked(checker: CoordinationChecker) -> None:
@@ -102,78 +102,78 @@ def acknowledged_and_not_done(checker: CoordinationChecker) -> None:
 
 def another_answer(checker: CoordinationChecker) -> None:
     """X2"""
-    checker.executed(call(1, CreateLockKey(b"k", b"", 1)), Answer(2, True), alive=True)
-    checker.executed(call(1, CreateLockKey(b"k", b"", 1)), Answer(2, None), alive=True)
+    checker.check_execution(call(1, CreateLockKey(b"k", b"", 1)), Answer(2, True), alive=True)
+    checker.check_execution(call(1, CreateLockKey(b"k", b"", 1)), Answer(2, None), alive=True)
 
 
 def acknowledged_otherwise(checker: CoordinationChecker) -> None:
     """X2"""
-    checker.executed(call(1, write()), Answer(2, None), alive=True)
-    checker.acknowledged(S, 1, Answer(3, None))
+    checker.check_execution(call(1, write()), Answer(2, None), alive=True)
+    checker.check_client_answer(S, 1, Answer(3, None))
 
 
 def done_in_an_ended_session(checker: CoordinationChecker) -> None:
     """X3"""
-    checker.executed(call(1, write()), Answer(2, None), alive=False)
+    checker.check_execution(call(1, write()), Answer(2, None), alive=False)
 
 
 def an_earlier_token_after_a_later_one(checker: CoordinationChecker) -> None:
     """L1"""
-    checker.lock_held(HeldLock(b"l", 1, 5), 2.0, 1.0)
-    checker.lock_held(HeldLock(b"l", 2, 4), 4.0, 3.0)
+    checker.record_lock_holder(HeldLock(b"l", 1, 5), 2.0, 1.0)
+    checker.record_lock_holder(HeldLock(b"l", 2, 4), 4.0, 3.0)
 
 
 def expired_before_its_time(checker: CoordinationChecker) -> None:
     """L2"""
-    checker.granted(1, 10.0, 2.0)
-    checker.lease_ended(1, True, 11.9)
+    checker.record_grant(1, 10.0, 2.0)
+    checker.record_lease_end(1, True, 11.9)
 
 
 def expired_although_renewed(checker: CoordinationChecker) -> None:
     """L2"""
-    checker.granted(1, 10.0, 2.0)
-    checker.renewed(1, 11.0, 2.0, 11.5)
-    checker.lease_ended(1, True, 12.9)
+    checker.record_grant(1, 10.0, 2.0)
+    checker.check_renewal(1, 11.0, 2.0, 11.5)
+    checker.record_lease_end(1, True, 12.9)
 
 
 def renewed_after_it_had_expired_too_early(checker: CoordinationChecker) -> None:
     """L2"""
-    checker.granted(1, 10.0, 2.0)
-    checker.lease_ended(1, True, 12.5)
-    checker.renewed(1, 11.0, 2.0, 13.5)
+    checker.record_grant(1, 10.0, 2.0)
+    checker.record_lease_end(1, True, 12.5)
+    checker.check_renewal(1, 11.0, 2.0, 13.5)
 
 
 def renewed_although_it_is_gone(checker: CoordinationChecker) -> None:
     """L3"""
-    checker.granted(1, 10.0, 2.0)
-    checker.lease_ended(1, False, 11.0)
-    checker.renewed(1, 11.1, 2.0, 11.2)
+    checker.record_grant(1, 10.0, 2.0)
+    checker.record_lease_end(1, False, 11.0)
+    checker.check_renewal(1, 11.1, 2.0, 11.2)
 
 
 def told_gone_while_it_lives(checker: CoordinationChecker) -> None:
     """L5"""
-    checker.granted(1, 10.0, 2.0)
-    checker.renewed(1, 11.0, 0, 11.5)
+    checker.record_grant(1, 10.0, 2.0)
+    checker.check_renewal(1, 11.0, 0, 11.5)
 
 
 def two_holders(checker: CoordinationChecker) -> None:
     """L6"""
-    checker.lock_held(HeldLock(b"l", 1, 5), 4.0, 1.0)
-    checker.lock_held(HeldLock(b"l", 2, 6), 5.0, 3.0)
+    checker.record_lock_holder(HeldLock(b"l", 1, 5), 4.0, 1.0)
+    checker.record_lock_holder(HeldLock(b"l", 2, 6), 5.0, 3.0)
 
 
 def a_holder_learns_that_it_still_holds_what_another_has(checker: CoordinationChecker) -> None:
     """L6"""
     first = HeldLock(b"l", 1, 5)
-    checker.lock_held(first, 2.0, 1.0)
-    checker.lock_held(HeldLock(b"l", 2, 6), 5.0, 3.0)
-    checker.lock_held(first, 4.0, 3.5)
+    checker.record_lock_holder(first, 2.0, 1.0)
+    checker.record_lock_holder(HeldLock(b"l", 2, 6), 5.0, 3.0)
+    checker.record_lock_holder(first, 4.0, 3.5)
 
 
 def a_former_holder_writes(checker: CoordinationChecker) -> None:
     """L7"""
-    checker.executed(call(1, write(token=7)), Answer(8, None), alive=True)
-    checker.executed(call(2, write(token=5)), Answer(9, None), alive=True)
+    checker.check_execution(call(1, write(token=7)), Answer(8, None), alive=True)
+    checker.check_execution(call(2, write(token=5)), Answer(9, None), alive=True)
 
 
 BREACHES: list[Callable[[CoordinationChecker], None]] = [
@@ -245,7 +245,7 @@ def test_a_lease_takes_its_keys_along_and_guards_fall_with_them() -> None:
     assert story.does(call(5, write(token=2))) == (3, None)
     assert story.model.apply_leader_command(CommandKind.LEASE_EXPIRE, expire_lease(1), 2) == (3, RefusalCode.STALE_TERM)
     assert story.model.apply_leader_command(CommandKind.LEASE_EXPIRE, expire_lease(1), 1) == (4, None)
-    assert story.model.ended == [(1, True)]
+    assert story.model.ended_leases == [(1, True)]
     assert story.does(call(6, write(token=2))) == (4, RefusalCode.GUARD_FAILED)
     assert story.does(call(7, RevokeLease(1))) == (4, RefusalCode.LEASE_NOT_FOUND)
     assert story.does(call(8, GrantLease(2, 2000))) == (4, (2, 2000))

@@ -25,14 +25,14 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 
 def repeated_calls_are_done_again(patch: pytest.MonkeyPatch) -> None:
     """X1 X2"""
-    original = Sessions.admit
+    original = Sessions.check_call
 
-    def admit(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
+    def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
         if session in self.ttls and seq in self._answers_of(overlay, session).items:
             return None
         return original(self, overlay, session, seq, first_incomplete, kind)
 
-    patch.setattr(Sessions, "admit", admit)
+    patch.setattr(Sessions, "check_call", check_call)
 
 
 def answers_are_forgotten_in_a_restart(patch: pytest.MonkeyPatch) -> None:
@@ -42,15 +42,15 @@ def answers_are_forgotten_in_a_restart(patch: pytest.MonkeyPatch) -> None:
 
 def an_ended_session_goes_on(patch: pytest.MonkeyPatch) -> None:
     """X3"""
-    original = Sessions.admit
+    original = Sessions.check_call
 
-    def admit(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
+    def check_call(self: Sessions, overlay: Any, session: int, seq: int, first_incomplete: int, kind: int) -> Any:
         if session not in self.ttls:
             self.ttls[session] = 10_000
             self._answers[session] = SessionAnswers(session)
         return original(self, overlay, session, seq, first_incomplete, kind)
 
-    patch.setattr(Sessions, "admit", admit)
+    patch.setattr(Sessions, "check_call", check_call)
 
 
 def renewals_are_told_without_a_round(patch: pytest.MonkeyPatch) -> None:
@@ -92,7 +92,7 @@ def leases_that_are_gone_are_renewed(patch: pytest.MonkeyPatch) -> None:
 
 def nothing_expires(patch: pytest.MonkeyPatch) -> None:
     """L4"""
-    patch.setattr(LeaseManager, "work", lambda self: None)
+    patch.setattr(LeaseManager, "propose_due_work", lambda self: None)
 
 
 def expiry_counts_in_any_term(patch: pytest.MonkeyPatch) -> None:

@@ -99,7 +99,7 @@ def _break_promises(acceptor: paxos.Acceptor, request: paxos.Request, answer: An
 
 @pytest.mark.parametrize(
     ("target", "bug"),
-    [("Proposer.pick", lambda proposer, _: proposer.preferred_value), ("Acceptor.answer", _break_promises)],
+    [("Proposer.choose_value", lambda proposer, _: proposer.preferred_value), ("Acceptor.answer", _break_promises)],
 )
 def test_the_checks_find_a_bug_in_paxos(target: str, bug: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"{paxos.__name__}.{target}", bug)

@@ -24,7 +24,7 @@ from raftkv.replica.replica import Replica
 from raftkv.sim import operations
 from raftkv.sim.checkers import Invariants
 from raftkv.sim.disk import SimLog
-from raftkv.sim.history import READS, OperationKind, Outcome, SimHistory, SimOperation
+from raftkv.sim.history import READ_KINDS, OperationKind, Outcome, SimHistory, SimOperation
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 
@@ -62,16 +62,18 @@ class Member:
         """Make the oldest `count` writes durable."""
         for write in self.writes[:count]:
             self.write(write)
-            if write.install is not None:
-                self.turn_to_received(write.install)
+            if write.snapshot_to_install is not None:
+                self.turn_to_received(write.snapshot_to_install)
         if count:
             number = self.writes[count - 1].number
             del self.writes[:count]
             self.replica.persisted(number)
 
     def write(self, write: Persist) -> None:
-        if write.install is not None:
-            self.durable.install(write.install, write.hard_state, f"state-{write.install.index}")
+        if write.snapshot_to_install is not None:
+            self.durable.install(
+                write.snapshot_to_install, write.hard_state, f"state-{write.snapshot_to_install.index}"
+            )
             self.durable.append(None, write.entries)
         else:
             self.durable.append(write.hard_state, write.entries)
@@ -85,8 +87,8 @@ class Member:
         """Stop the process. All unfinished writes but `kept` are lost, and the state since its last sync."""
         for write in self.writes[:kept]:
             self.write(write)
-            if write.install is not None:
-                self.state = self.received[write.install.index]
+            if write.snapshot_to_install is not None:
+                self.state = self.received[write.snapshot_to_install.index]
         self.writes.clear()
 
 
@@ -104,7 +106,7 @@ class Replicas(RuleBasedStateMachine):
         self.by_payload: dict[bytes, SimOperation] = {}
         self.away = 0  # the node without messages in `all_goes_well_for_a_while`
         for member in self.members.values():
-            self.checks.started(member)
+            self.checks.check_start(member)
 
     # Moves.
 
@@ -162,9 +164,9 @@ class Replicas(RuleBasedStateMachine):
         member = self.members[node]
         member.crash(pick % (len(member.writes) + 1))
         for operation in list(member.calls):
-            self.history.returned(operation, Outcome.UNKNOWN)
+            self.history.record_return(operation, Outcome.UNKNOWN)
         member.start()
-        self.checks.started(member)
+        self.checks.check_start(member)
         for link in sorted(self.links):
             if node in link:
                 if link[1] == node:
@@ -174,7 +176,7 @@ class Replicas(RuleBasedStateMachine):
 
     @rule(node=nodes)
     def a_leader_is_said_to_be_gone(self, node: int) -> None:
-        self.members[node].replica.gone(self.members[node].raft.leader)
+        self.members[node].replica.peer_died(self.members[node].raft.leader)
         self.turn(node)
 
     @rule(node=nodes, kinds=st.lists(st.sampled_from(KINDS), min_size=1, max_size=4), key=st.sampled_from(KEYS))
@@ -184,8 +186,8 @@ class Replicas(RuleBasedStateMachine):
             operation = SimOperation(len(self.history.operations) + 1, kind, key, node=node)
             if kind in (OperationKind.PUT, OperationKind.SWAP):
                 operation.value = b"%d" % operation.id
-            self.history.called(operation)
-            if kind in READS:
+            self.history.record_call(operation)
+            if kind in READ_KINDS:
                 member.calls[operation] = None
                 member.replica.read(operation)
             else:
@@ -201,7 +203,7 @@ class Replicas(RuleBasedStateMachine):
             if pending is not None:
                 Replica.abandon(pending)
             failed = pending is None or pending.term == 0
-            self.history.returned(operation, Outcome.FAILED if failed else Outcome.UNKNOWN)
+            self.history.record_return(operation, Outcome.FAILED if failed else Outcome.UNKNOWN)
         member.calls.clear()
 
     @precondition(lambda self: any(member.machine.applied_index for member in self.members.values()))
@@ -245,15 +247,15 @@ class Replicas(RuleBasedStateMachine):
         member = self.members[node]
         while (effects := member.replica.next_effects()) is not None:
             self.obey(member, effects)
-            self.checks.effects_done(member)
+            self.checks.check_step(member)
 
     def obey(self, member: Member, effects: Effects) -> None:
         if effects.persist is not None:
-            self.checks.persisting(member, effects.persist)
+            self.checks.check_persist(member, effects.persist)
             member.writes.append(effects.persist)
         self.checks.check_commit(member)
         for receiver, message in effects.send:
-            self.checks.sending(member, receiver, message)
+            self.checks.check_send(member, receiver, message)
             self.links[member.id, receiver].append(message)
         self.answer(member, member.replica.applied(effects.apply, self.apply(member, effects.apply)))
         for peer, _ in effects.send_snapshots:
@@ -263,11 +265,11 @@ class Replicas(RuleBasedStateMachine):
         if not applies:
             return ()
         for apply in applies:
-            if self.checks.applying(member, apply.entry):
+            if self.checks.check_apply(member, apply.entry):
                 commands = [command for group in apply.groups for command in group.commands]
-                self.history.applied(apply.entry.index, [self.by_payload[payload] for _, _, payload in commands])
+                self.history.record_applied(apply.entry.index, [self.by_payload[payload] for _, _, payload in commands])
         results = member.machine.apply_many([(a.entry.index, a.entry.term, a.groups) for a in applies])
-        self.checks.applied(member)
+        self.checks.check_state(member)
         return results
 
     def answer(self, member: Member, answers: Answers) -> None:
@@ -276,16 +278,16 @@ class Replicas(RuleBasedStateMachine):
         for waiter in answers.reads:
             if waiter in member.calls:
                 self.tell(member, waiter, lambda operation: operations.serve_read(member.machine, operation))
-        for waiter in answers.unknown:
+        for waiter in answers.unknown_outcome_waiters:
             assert isinstance(waiter, SimOperation)
             del member.calls[waiter]
-            self.history.returned(waiter, Outcome.UNKNOWN)
+            self.history.record_return(waiter, Outcome.UNKNOWN)
 
     def tell(self, member: Member, waiter: object, answer: object) -> None:
         assert isinstance(waiter, SimOperation)
         assert callable(answer)
         del member.calls[waiter]
-        self.history.returned(waiter, Outcome.OK, answer(waiter))
+        self.history.record_return(waiter, Outcome.OK, answer(waiter))
 
     def send_snapshot(self, member: Member, peer: NodeId) -> None:
         """The snapshot is transferred at once. Its arrival is reported by a message like any other."""

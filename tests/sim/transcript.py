@@ -132,11 +132,11 @@ class Transcript:
     def watch(self, node: Node, ready: Ready) -> None:
         """Record what a node does."""
         for event in ready.events:
-            if event.kind not in ("vote_granted", "stepped_down", "snapshot_needed") or event.by == 0:
+            if event.kind not in ("vote_granted", "stepped_down", "snapshot_needed") or event.peer == 0:
                 self.say(node.id, "event", describe.event(event))
         parts = []
-        if ready.install is not None:
-            parts.append(f"install={describe.snapshot(ready.install)}")
+        if ready.snapshot_to_install is not None:
+            parts.append(f"install={describe.snapshot(ready.snapshot_to_install)}")
         if ready.hard_state is not None and ready.hard_state.term != node.disk.hard_state.term:
             parts.append(f"term={ready.hard_state.term}")
         if ready.hard_state is not None and ready.hard_state.vote != node.disk.hard_state.vote:
@@ -287,7 +287,7 @@ class Transcript:
             leader = self.cluster.leader()
             if (
                 leader is not None
-                and leader.raft.commit >= leader.raft.term_start
+                and leader.raft.commit >= leader.raft.term_start_index
                 and (leader.id == wanted or (not wanted and known.get(leader.id) != leader.raft.term))
             ):
                 self.say(leader.id, "leads", f"term {leader.raft.term}, after {ticks} ticks")

@@ -66,7 +66,7 @@ def test_the_time_before_the_first_write_is_a_gap():
     history = History()
     history.operations.append(Operation(kind="put", key="k", start=0, end=0.19))
     longest_gap = ChaosReport(SCENARIO, 0, history, [], [], {}, Verdict(())).gaps[0]
-    assert (longest_gap.before, longest_gap.after) == (0, 0.19)
+    assert (longest_gap.start, longest_gap.end) == (0, 0.19)
 
 
 def test_a_small_amount_is_not_rounded_to_zero():

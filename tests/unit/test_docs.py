@@ -72,7 +72,7 @@ def test_events_in_the_table_are_in_the_code() -> None:
 
 def test_every_variable_of_the_commands_is_explained() -> None:
     internal = {"LIFELINE"}
-    names = {f"RAFTKV_{name}" for name in environment._COMMAND_VARIABLES if name not in internal}
+    names = {f"RAFTKV_{name}" for name in environment._NON_NODE_VARIABLES if name not in internal}
     assert not [name for name in sorted(names) if f"`{name}`" not in CLI]
 
 

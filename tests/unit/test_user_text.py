@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.user_text import as_utf8, decoded, read_text, read_toml, split_list, unquoted, variable
+from raftkv.user_text import as_utf8, decode_text, read_env_variable, read_text, read_toml, split_list, unquoted
 
 TEXT = 'name = "nö"\nrejoin = true\n'
 
@@ -30,9 +30,9 @@ def test_an_invisible_character_in_a_toml_file_is_named(tmp_path: Path) -> None:
 
 def test_a_code_page_is_named_with_its_line() -> None:
     with pytest.raises(ValueError, match=r"line 2 is not UTF-8 \(byte 0xf6\); save the file as UTF-8"):
-        decoded("a = 1\nb = 'nö'".encode("latin-1"))
+        decode_text("a = 1\nb = 'nö'".encode("latin-1"))
     with pytest.raises(ValueError, match="is not UTF-16"):
-        decoded(b"\xff\xfea")
+        decode_text(b"\xff\xfea")
 
 
 def test_bytes_are_changed_only_if_there_is_a_byte_order_mark() -> None:
@@ -57,8 +57,8 @@ def test_bytes_are_changed_only_if_there_is_a_byte_order_mark() -> None:
 )
 def test_one_pair_of_quotes_is_no_part_of_a_value(text: str, value: str) -> None:
     assert unquoted(text) == value
-    assert variable("X", {"X": text}) == value
-    assert variable("X", {}) == ""
+    assert read_env_variable("X", {"X": text}) == value
+    assert read_env_variable("X", {}) == ""
 
 
 @pytest.mark.parametrize(

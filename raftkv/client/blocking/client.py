@@ -36,7 +36,7 @@ from raftkv.client.cluster import Cluster
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.events import Hook
 from raftkv.client.connections.pool import ClientStats
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tls import TLS
 from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.kv import Sort
@@ -292,7 +292,7 @@ class Client(BlockingCoordination):
         self,
         method: Method[RequestT, ResponseT],
         request: RequestT,
-        purpose: Purpose = Purpose.READ,
+        purpose: RoutingPurpose = RoutingPurpose.READ,
         *,
         timeout: TimeoutArg = DEFAULT,
     ) -> ResponseT:

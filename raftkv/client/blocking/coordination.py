@@ -86,8 +86,8 @@ class BlockingLease:
 
     def on_lost(self, callback: Callable[[], None]) -> Callable[[], None]:
         """See `Lease.on_lost`. `callback` is called in the loop thread, and must not block."""
-        remove_callback = self._loop_thread.run(in_loop(lambda: self._wrapped.on_lost(callback)))
-        return lambda: self._loop_thread.run(in_loop(remove_callback))
+        remove_callback = self._loop_thread.run(as_coroutine(lambda: self._wrapped.on_lost(callback)))
+        return lambda: self._loop_thread.run(as_coroutine(remove_callback))
 
     def remaining(self) -> float:
         """Return the seconds for which the lease is certainly still alive, or 0.0 if it is lost."""
@@ -102,16 +102,16 @@ class BlockingLease:
         try:
             self._loop_thread.run(self._wrapped.revoke(timeout=timeout))
         except BaseException as error:
-            self._loop_thread.release_if_interrupted(self._wrapped.abandon, error)
+            self._loop_thread.schedule_release(self._wrapped.abandon, error)
             raise
 
     def abandon(self) -> None:
         """Revoke the lease in the background. See `Lease.abandon`."""
-        self._loop_thread.run(in_loop(self._wrapped.abandon))
+        self._loop_thread.run(as_coroutine(self._wrapped.abandon))
 
     def let_run_out(self) -> None:
         """Stop renewing the lease, so that it expires. See `Lease.let_run_out`."""
-        self._loop_thread.run(in_loop(self._wrapped.let_run_out))
+        self._loop_thread.run(as_coroutine(self._wrapped.let_run_out))
 
     def __enter__(self) -> Self:
         return self if self.id else self.grant()
@@ -122,7 +122,7 @@ class BlockingLease:
         try:
             self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
-            self._loop_thread.release_if_interrupted(self._wrapped.abandon, failure)
+            self._loop_thread.schedule_release(self._wrapped.abandon, failure)
             raise
 
 
@@ -180,7 +180,7 @@ class BlockingWatch:
         self.close()
 
 
-async def in_loop(function: Callable[[], T]) -> T:
+async def as_coroutine(function: Callable[[], T]) -> T:
     """Wrap `function` in a coroutine for the loop thread. Only that thread may modify the asyncio objects."""
     return function()
 
@@ -231,7 +231,7 @@ class BlockingBaseLock:
 
     def when_lost(self, callback: Callable[[], None]) -> None:
         """See `BaseLock.when_lost`. `callback` is called in the loop thread, and must not block."""
-        self._loop_thread.run(in_loop(lambda: self._wrapped.when_lost(callback)))
+        self._loop_thread.run(as_coroutine(lambda: self._wrapped.when_lost(callback)))
 
     def _acquire(self, acquire: Callable[[], Awaitable[object]]) -> None:
         """Run `acquire` in the loop thread, then create a new `lost` event for this acquisition."""
@@ -239,7 +239,7 @@ class BlockingBaseLock:
         async def acquire_and_track_loss() -> None:
             self._before_acquire()
             await acquire()
-            acquisition = self._wrapped._current()
+            acquisition = self._wrapped._current_acquisition()
             self.lost = lost = lost_event_of(acquisition)
             self._wrapped.when_lost(lost.set)
 
@@ -250,7 +250,7 @@ class BlockingBaseLock:
         try:
             self._loop_thread.run(self._wrapped.release(timeout=timeout))
         except BaseException as error:
-            self._loop_thread.release_if_interrupted(self._wrapped.abandon, error)
+            self._loop_thread.schedule_release(self._wrapped.abandon, error)
             raise
 
     def abandon(self) -> None:
@@ -258,14 +258,12 @@ class BlockingBaseLock:
 
         Callable from any thread. `state` changes once the loop thread handles the call.
         """
-        self._loop_thread.release_if_interrupted(self._wrapped.abandon)
+        self._loop_thread.schedule_release(self._wrapped.abandon)
 
     def __enter__(self) -> Self:
         # A signal handler can raise an exception just before the first statement of `__exit__`, which skips the
         # release. In that case this finalizer releases the lock when the object is garbage collected.
-        self._release_finalizer = weakref.finalize(
-            self, self._loop_thread.release_if_interrupted, self._wrapped.abandon
-        )
+        self._release_finalizer = weakref.finalize(self, self._loop_thread.schedule_release, self._wrapped.abandon)
         self._release_finalizer.atexit = False
         self._acquire(self._wrapped.acquire)
         return self
@@ -278,7 +276,7 @@ class BlockingBaseLock:
                 self._release_finalizer.detach()
             self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
-            self._loop_thread.release_if_interrupted(self._wrapped.abandon, failure)
+            self._loop_thread.schedule_release(self._wrapped.abandon, failure)
             raise
 
 
@@ -296,7 +294,7 @@ class BlockingLock(BlockingBaseLock):
 
     def hand_over(self) -> str:
         """Return a token with which another process can take over this lock. See `Lock.hand_over`."""
-        return self._loop_thread.run(in_loop(self._lock.hand_over))
+        return self._loop_thread.run(as_coroutine(self._lock.hand_over))
 
 
 class BlockingLeadership(BlockingLock):
@@ -315,7 +313,7 @@ class BlockingLeadership(BlockingLock):
         try:
             self._loop_thread.run(self._leadership.resign(timeout=timeout))
         except BaseException as error:
-            self._loop_thread.release_if_interrupted(self._wrapped.abandon, error)
+            self._loop_thread.schedule_release(self._wrapped.abandon, error)
             raise
 
 

@@ -162,7 +162,7 @@ class LoopThread:
         finally:
             del call  # avoid a reference cycle: exception -> traceback -> this frame -> call -> exception
 
-    def release_if_interrupted(self, release: Callable[[], object], error: BaseException | None = None) -> None:
+    def schedule_release(self, release: Callable[[], object], error: BaseException | None = None) -> None:
         """Schedule `release` in the loop thread, without waiting, to clean up after an interrupted call.
 
         `error` is the exception that the caller caught, if any. After a raftkv error or a cancellation, this method

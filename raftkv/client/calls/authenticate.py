@@ -11,7 +11,7 @@ from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.credentials import Credentials
 from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest
 from raftkv.client.methods import AUTHENTICATE
 from raftkv.client.options import Timeout
@@ -37,7 +37,9 @@ async def authenticate(credentials: Credentials, pool: Pool) -> str:
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
     try:
         # Any node can check a password. Route it like a stale read, to a follower, which is less busy than the leader.
-        response = await invoke(pool, AUTHENTICATE, request, purpose=Purpose.STALE_READ, timeout=TIMEOUT, retry=Retry())
+        response = await invoke(
+            pool, AUTHENTICATE, request, purpose=RoutingPurpose.STALE_READ, timeout=TIMEOUT, retry=Retry()
+        )
     except InvalidRequest as error:
         if error.code in NO_TOKEN_NEEDED:
             return PLACEHOLDER_TOKEN if _is_from_raftkv(error) else ""

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError, FutureRevision
 from raftkv.client.methods import RANGE
 from raftkv.client.options import TimeoutArg, check_seconds
@@ -50,7 +50,7 @@ async def read_with_bounded_staleness(
     request.min_revision = min_revision
     if context.consistency == "read-your-writes":
         request.min_revision = max(min_revision, context.pool.highest_revision)
-    response = await context.call(RANGE, request, Purpose.STALE_READ, timeout)
+    response = await context.call(RANGE, request, RoutingPurpose.STALE_READ, timeout)
     # A node that is behind `min_revision` reads linearizably, and so returns the cluster's latest revision. If that
     # revision is still too low, the cluster itself has not reached `min_revision`.
     if response.header.revision < min_revision:

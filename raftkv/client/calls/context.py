@@ -7,13 +7,13 @@ from functools import partial
 from typing import Final
 
 from raftkv._pb.kv_pb2 import RangeRequest
-from raftkv.client.calls.pipeline import SessionsUnsupported, pipeline_of
+from raftkv.client.calls.pipeline import SessionsUnsupported, get_or_create_pipeline
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
 from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.deadline_scope import current_scope, enforce_deadline
 from raftkv.client.keys import Namespace
 from raftkv.client.methods import Method, RequestT, ResponseT
@@ -41,7 +41,7 @@ class ClientContext:
         self,
         method: Method[RequestT, ResponseT],
         request: RequestT,
-        purpose: Purpose,
+        purpose: RoutingPurpose,
         timeout: TimeoutArg,
         *,
         in_tracer: bool = False,
@@ -71,11 +71,13 @@ class ClientContext:
         timeouts = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
         pool = self.pool
         if self.retry is not None and (
-            (purpose is Purpose.WRITE and method in STREAM_METHODS)
+            (purpose is RoutingPurpose.WRITE and method in STREAM_METHODS)
             or (isinstance(request, RangeRequest) and not request.range_end and len(request.key) <= KEY_BYTES_MAX)
         ):
             pool.ensure_open()
-            pipeline = pipeline_of(pool, Purpose.STALE_READ if purpose is Purpose.STALE_READ else Purpose.SESSION)
+            pipeline = get_or_create_pipeline(
+                pool, RoutingPurpose.STALE_READ if purpose is RoutingPurpose.STALE_READ else RoutingPurpose.SESSION
+            )
             if not pipeline.unsupported:
                 try:
                     response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
@@ -89,7 +91,7 @@ class ClientContext:
                     return response
         return await invoke(pool, method, request, purpose=purpose, timeout=timeouts, retry=self.retry)
 
-    def read_purpose(self, serializable: bool | None) -> Purpose:
+    def read_purpose(self, serializable: bool | None) -> RoutingPurpose:
         """Return the routing purpose for a read. If `serializable` is None, use the client's default consistency."""
         allows_stale = self.consistency == "serializable" if serializable is None else serializable
-        return Purpose.STALE_READ if allows_stale else Purpose.READ
+        return RoutingPurpose.STALE_READ if allows_stale else RoutingPurpose.READ

@@ -62,17 +62,17 @@ class FaultKind(enum.Enum):
     CONDITION = enum.auto()  # a precondition on a lease, key, lock or session failed
     NO_SPACE = enum.auto()  # the cluster is out of storage space; the request was not executed
     ANSWER_LOST = enum.auto()  # the request was executed once, but the server did not keep its result
-    QUOTA = enum.auto()  # the quota of a key prefix would be exceeded
-    DENIED = enum.auto()  # none of the user's roles allows the request
+    QUOTA_EXCEEDED = enum.auto()  # the quota of a key prefix would be exceeded
+    PERMISSION_DENIED = enum.auto()  # none of the user's roles allows the request
     LOGIN_FAILED = enum.auto()  # the user or the password is wrong
-    TOKEN = enum.auto()  # the auth token is missing or invalid; a retry needs a new login
+    TOKEN_REJECTED = enum.auto()  # the auth token is missing or invalid; a retry needs a new login
     NO_LEADER = enum.auto()
     LEADER_CHANGED = enum.auto()
     OVERLOADED = enum.auto()
     TIMEOUT = enum.auto()  # the node reported a timeout
     STOPPING = enum.auto()  # the node is shutting down
     LEARNER = enum.auto()  # the node is a non-voting member, which refuses most requests
-    SILENT = enum.auto()  # the attempt timed out without any response
+    NO_RESPONSE = enum.auto()  # the attempt timed out without any response
     UNREACHABLE = enum.auto()  # the connection broke or was never made
     OTHER = enum.auto()
 
@@ -84,7 +84,7 @@ class FaultKind(enum.Enum):
     @property
     def blames_endpoint(self) -> bool:
         """Whether the endpoint gave no response, which suggests that it is down or cut off."""
-        return self in (FaultKind.SILENT, FaultKind.UNREACHABLE)
+        return self in (FaultKind.NO_RESPONSE, FaultKind.UNREACHABLE)
 
     @property
     def needs_other_endpoint(self) -> bool:
@@ -101,10 +101,10 @@ _NON_RETRYABLE_KINDS: Final = frozenset(
         FaultKind.CONDITION,
         FaultKind.NO_SPACE,
         FaultKind.ANSWER_LOST,
-        FaultKind.QUOTA,
-        FaultKind.DENIED,
+        FaultKind.QUOTA_EXCEEDED,
+        FaultKind.PERMISSION_DENIED,
         FaultKind.LOGIN_FAILED,
-        FaultKind.TOKEN,
+        FaultKind.TOKEN_REJECTED,
     }
 )
 
@@ -145,11 +145,11 @@ _KIND_BY_ERROR_CODE: Final[dict[str, FaultKind]] = {
     "SESSION_EXPIRED": FaultKind.CONDITION,
     "NO_SPACE": FaultKind.NO_SPACE,
     "RESULT_NOT_KEPT": FaultKind.ANSWER_LOST,
-    "QUOTA_EXCEEDED": FaultKind.QUOTA,
-    "INVALID_AUTH_TOKEN": FaultKind.TOKEN,
-    "USER_NAME_EMPTY": FaultKind.TOKEN,
+    "QUOTA_EXCEEDED": FaultKind.QUOTA_EXCEEDED,
+    "INVALID_AUTH_TOKEN": FaultKind.TOKEN_REJECTED,
+    "USER_NAME_EMPTY": FaultKind.TOKEN_REJECTED,
     "AUTH_FAILED": FaultKind.LOGIN_FAILED,
-    "PERMISSION_DENIED": FaultKind.DENIED,
+    "PERMISSION_DENIED": FaultKind.PERMISSION_DENIED,
     "NO_LEADER": FaultKind.NO_LEADER,
     "NOT_LEADER": FaultKind.LEADER_CHANGED,
     "LEADER_CHANGED": FaultKind.LEADER_CHANGED,
@@ -177,11 +177,11 @@ _BY_ETCD_TEXT: Final[dict[str, tuple[FaultKind, str, bool]]] = {
     "too many requests": (FaultKind.OVERLOADED, "TOO_MANY_REQUESTS", True),
     "not leader": (FaultKind.LEADER_CHANGED, "NOT_LEADER", True),
     "rpc not supported for learner": (FaultKind.LEARNER, "LEARNER_REFUSED", True),
-    "invalid auth token": (FaultKind.TOKEN, "INVALID_AUTH_TOKEN", True),
-    "revision of auth store is old": (FaultKind.TOKEN, "AUTH_OLD_REVISION", True),
-    "user name is empty": (FaultKind.TOKEN, "USER_NAME_EMPTY", True),
+    "invalid auth token": (FaultKind.TOKEN_REJECTED, "INVALID_AUTH_TOKEN", True),
+    "revision of auth store is old": (FaultKind.TOKEN_REJECTED, "AUTH_OLD_REVISION", True),
+    "user name is empty": (FaultKind.TOKEN_REJECTED, "USER_NAME_EMPTY", True),
     "authentication failed, invalid user ID or password": (FaultKind.LOGIN_FAILED, "AUTH_FAILED", True),
-    "permission denied": (FaultKind.DENIED, "PERMISSION_DENIED", True),
+    "permission denied": (FaultKind.PERMISSION_DENIED, "PERMISSION_DENIED", True),
     "authentication is not enabled": (FaultKind.INVALID, "AUTH_NOT_ENABLED", True),
     "user name already exists": (FaultKind.INVALID, "USER_EXISTS", True),
     "user name not found": (FaultKind.INVALID, "USER_NOT_FOUND", True),
@@ -296,7 +296,7 @@ def _kind_of_grpc_code(code: grpc.StatusCode) -> FaultKind:
     if code is grpc.StatusCode.UNAVAILABLE:
         return FaultKind.UNREACHABLE
     if code is grpc.StatusCode.DEADLINE_EXCEEDED:
-        return FaultKind.SILENT
+        return FaultKind.NO_RESPONSE
     if code is grpc.StatusCode.CANCELLED:
         return FaultKind.STOPPING  # a server that is shutting down cancels new calls
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
@@ -320,10 +320,10 @@ _ERROR_CLASS_BY_KIND: Final[dict[FaultKind, type[RaftkvError]]] = {
     FaultKind.FUTURE_REVISION: FutureRevision,
     FaultKind.COMPACTED: Compacted,
     FaultKind.CONDITION: ConditionFailed,
-    FaultKind.QUOTA: QuotaExceeded,
-    FaultKind.DENIED: PermissionDenied,
+    FaultKind.QUOTA_EXCEEDED: QuotaExceeded,
+    FaultKind.PERMISSION_DENIED: PermissionDenied,
     FaultKind.LOGIN_FAILED: Unauthenticated,
-    FaultKind.TOKEN: Unauthenticated,
+    FaultKind.TOKEN_REJECTED: Unauthenticated,
     FaultKind.NO_LEADER: NoLeader,
     FaultKind.LEADER_CHANGED: LeaderChanged,
     FaultKind.OVERLOADED: Overloaded,
@@ -337,14 +337,14 @@ _ERROR_CLASS_BY_CODE: Final[dict[str, type[RaftkvError]]] = {
 }
 
 
-def error_of(fault: Fault, *, endpoint: str | None, attempts: int, time_is_up: bool = False) -> RaftkvError:
+def error_from_fault(fault: Fault, *, endpoint: str | None, attempts: int, time_is_up: bool = False) -> RaftkvError:
     """Return the exception for a failed read, or for a write that was certainly not executed.
 
     Args:
         time_is_up: whether the call's overall timeout has expired. If so, `fault` describes the last failed attempt.
     """
     error_class = _ERROR_CLASS_BY_CODE.get(fault.code) or _ERROR_CLASS_BY_KIND.get(fault.kind, Unavailable)
-    is_timeout = time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.SILENT))
+    is_timeout = time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.NO_RESPONSE))
     if is_timeout and error_class is not QuotaExceeded:
         error_class = NoLeaderInTime if fault.kind is FaultKind.NO_LEADER else DeadlineExceeded
     text = fault.text or fault.code
@@ -362,7 +362,7 @@ def error_of(fault: Fault, *, endpoint: str | None, attempts: int, time_is_up: b
     return error
 
 
-def outcome_unknown(fault: Fault, *, endpoint: str | None, attempts: int) -> OutcomeUnknown:
+def outcome_unknown_error(fault: Fault, *, endpoint: str | None, attempts: int) -> OutcomeUnknown:
     """Return the exception for a write that was sent and may have been executed."""
     outcome = "the write was sent, but its outcome is unknown"
     if fault.kind is FaultKind.ANSWER_LOST:
@@ -375,7 +375,7 @@ def outcome_unknown(fault: Fault, *, endpoint: str | None, attempts: int) -> Out
     )
 
 
-def closed_in_flight(*, perhaps_done: bool, endpoint: str | None = None, attempts: int = 0) -> Closed:
+def closed_in_flight_error(*, perhaps_done: bool, endpoint: str | None = None, attempts: int = 0) -> Closed:
     """Return the exception for a call that was in flight when its client was closed.
 
     Args:

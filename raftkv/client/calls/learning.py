@@ -18,13 +18,13 @@ def update_routing_after_fault(pool: Pool, endpoint: Endpoint, connection_epoch:
     """
     kind = fault.kind
     if kind.blames_endpoint:  # the attempt timed out, or the connection failed
-        pool.on_no_answer(endpoint, connection_epoch, silent=kind is FaultKind.SILENT)
+        pool.record_no_response(endpoint, connection_epoch, timed_out=kind is FaultKind.NO_RESPONSE)
         return
-    endpoint.answered(connection_epoch)  # even an error response shows that the node is alive
+    endpoint.record_response(connection_epoch)  # even an error response shows that the node is alive
     if kind is FaultKind.LEARNER:  # the node refused the request because it is a Raft learner
         endpoint.is_learner = True
         pool.router.clear_route_cache()
-        endpoint.abandon_streams()  # the streams' owners reopen them on another node
+        endpoint.cancel_streams()  # the streams' owners reopen them on another node
     elif kind is FaultKind.STOPPING:
         pool.on_shutting_down(endpoint)
     elif kind in (FaultKind.NO_LEADER, FaultKind.LEADER_CHANGED):

@@ -3,7 +3,7 @@
 A `ClientContext` holds a client's settings and its `pool` of connections. A *fault* describes why one attempt failed.
 
 The user may wrap SDK calls in a `with deadline(...)` block. The time limit of that block is enforced by
-`bounded_by_enclosing_deadline` and `next_within_deadline`.
+`cancel_on_caller_deadline` and `next_within_deadline`.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from collections.abc import AsyncGenerator
 import grpc.aio
 
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.calls.faults import FaultKind, error_of, fault_from_rpc_error
+from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
 from raftkv.client.calls.learning import update_routing_after_fault
-from raftkv.client.calls.retry import Action, decide, decide_login
+from raftkv.client.calls.retry import Action, decide_login_retry, decide_retry
 from raftkv.client.calls.unary import wait_for_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata  # the gRPC metadata that carries the auth token
-from raftkv.client.connections.routing import Purpose
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, next_within_deadline
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, next_within_deadline
 from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
 from raftkv.client.options import TimeoutArg, timeout_from
 
@@ -39,7 +39,7 @@ class NodeCall:
         """Return the timeout for an attempt that starts now, or None if there is no deadline."""
         return None if self._deadline is None else max(0.001, self._deadline - asyncio.get_running_loop().time())
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def after_failure(self, error: grpc.aio.AioRpcError, sent_metadata: TokenMetadata) -> TokenMetadata:
         """Handle a failed attempt.
 
@@ -48,24 +48,24 @@ class NodeCall:
         pool, fault = self._context.pool, fault_from_rpc_error(error)
         self._failure_count += 1
         decision = None
-        # `on_refused` returns whether the client can log in again.
-        if fault.kind is FaultKind.TOKEN and pool.login.on_refused(sent_metadata):
-            decision = decide_login(self._failure_count - 1, self.remaining_s(), pool.random.random)
+        # `request_relogin` returns whether the client can log in again.
+        if fault.kind is FaultKind.TOKEN_REJECTED and pool.login.request_relogin(sent_metadata):
+            decision = decide_login_retry(self._failure_count - 1, self.remaining_s(), pool.random.random)
         elif fault.kind is FaultKind.OVERLOADED:
-            decision = decide(
+            decision = decide_retry(
                 fault,
-                mutation=False,
+                is_mutation=False,
                 attempts=self._failure_count,
-                waits=self._failure_count - 1,
-                other_ready=False,
+                backoff_count=self._failure_count - 1,
+                can_fail_over=False,
                 remaining_s=self.remaining_s(),
                 policy=self._context.retry,
-                uniform=pool.random.random,
+                random_fraction=pool.random.random,
             )
-        if decision is None or decision.action is not Action.AGAIN:
-            raise error_of(fault, endpoint=self.endpoint.address, attempts=self._failure_count) from error
+        if decision is None or decision.action is not Action.RETRY:
+            raise error_from_fault(fault, endpoint=self.endpoint.address, attempts=self._failure_count) from error
         await asyncio.sleep(decision.delay_s)
-        return await pool.login.ensure(self._deadline)
+        return await pool.login.ensure_logged_in(self._deadline)
 
     async def responses(
         self, method: Method[RequestT, ResponseT], request: RequestT
@@ -83,13 +83,15 @@ class NodeCall:
                 return
             except grpc.aio.AioRpcError as error:
                 if has_response:
-                    raise error_of(fault_from_rpc_error(error), endpoint=self.endpoint.address, attempts=1) from error
+                    raise error_from_fault(
+                        fault_from_rpc_error(error), endpoint=self.endpoint.address, attempts=1
+                    ) from error
                 metadata = await self.after_failure(error, metadata)
             finally:
                 call.cancel()
 
 
-@bounded_by_enclosing_deadline
+@cancel_on_caller_deadline
 async def prepare_stream(context: ClientContext, endpoint: Endpoint | None, timeout: TimeoutArg) -> NodeCall:
     """Log in, and choose a connected endpoint unless one is given.
 
@@ -101,14 +103,14 @@ async def prepare_stream(context: ClientContext, endpoint: Endpoint | None, time
     timeouts = timeout_from(timeout, context.timeout)  # `total` is the limit for a call with all its retries
     wait_s = context.timeout.total if timeouts.total is None else timeouts.total
     wait_until = None if wait_s is None else started_at + wait_s
-    await context.pool.login.ensure(wait_until)
+    await context.pool.login.ensure_logged_in(wait_until)
     if endpoint is None:
         # Any node can serve the stream, so route it like a stale read.
-        endpoint = await wait_for_endpoint(context.pool, Purpose.STALE_READ, timeouts, wait_until)
+        endpoint = await wait_for_endpoint(context.pool, RoutingPurpose.STALE_READ, timeouts, wait_until)
     return NodeCall(context, endpoint, None if timeouts.total is None else wait_until)
 
 
-@bounded_by_enclosing_deadline
+@cancel_on_caller_deadline
 async def call_endpoint(
     context: ClientContext,
     endpoint: Endpoint,
@@ -122,7 +124,7 @@ async def call_endpoint(
     deadline = None if total_s is None else asyncio.get_running_loop().time() + total_s
     call = NodeCall(context, endpoint, deadline)
     # Do not wait for a login before a status call. A login may need a quorum, and status must work without a quorum.
-    metadata = pool.login.metadata if method.path == STATUS.path else await pool.login.ensure(deadline)
+    metadata = pool.login.metadata if method.path == STATUS.path else await pool.login.ensure_logged_in(deadline)
     while True:
         # This counter increases on a reconnect. The circuit breaker ignores outcomes from earlier connections.
         connection_epoch = endpoint.breaker.connection_epoch
@@ -133,6 +135,6 @@ async def call_endpoint(
             update_routing_after_fault(pool, endpoint, connection_epoch, fault_from_rpc_error(error))
             metadata = await call.after_failure(error, metadata)
         else:
-            endpoint.answered(connection_epoch)
-            pool.observe(endpoint, response.header)
+            endpoint.record_response(connection_epoch)
+            pool.record_response_header(endpoint, response.header)
             return response

@@ -39,10 +39,10 @@ from raftkv.client.calls.faults import (
     Fault,
     FaultKind,
     add_timeout_to_error,
-    closed_in_flight,
-    error_of,
+    closed_in_flight_error,
+    error_from_fault,
     fault_from_session_error,
-    outcome_unknown,
+    outcome_unknown_error,
 )
 from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.limiter import CallLimiter, PendingCall
@@ -53,7 +53,7 @@ from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.connections.routing import Purpose  # the kind of request; it determines routing and retries
+from raftkv.client.connections.routing import RoutingPurpose  # the kind of request; it determines routing and retries
 from raftkv.client.errors import Closed, DeadlineExceeded, OutcomeUnknown, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
@@ -80,7 +80,10 @@ TIMEOUT_FACTOR_MAX: Final = 128
 These timeouts grow when a call gets no response on several consecutive streams, because the node may be alive and just
 need more time. For example, on a slow network a probe has to wait behind a large write.
 """
-_AUTH_FAULTS: Final = (FaultKind.TOKEN, FaultKind.DENIED)  # these reject the client's credentials or permissions
+_AUTH_FAULTS: Final = (
+    FaultKind.TOKEN_REJECTED,
+    FaultKind.PERMISSION_DENIED,
+)  # these reject the client's credentials or permissions
 _STREAM_ENDED: Final = Fault(
     FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the response arrived", not_executed=False
 )
@@ -93,7 +96,7 @@ class SessionsUnsupported(Exception):
 class Pipeline:
     """Batches, sends and retries calls. A client shares its pipelines with the clones made by `with_options`."""
 
-    def __init__(self, pool: Pool, purpose: Purpose = Purpose.SESSION) -> None:
+    def __init__(self, pool: Pool, purpose: RoutingPurpose = RoutingPurpose.SESSION) -> None:
         """
         Args:
             pool: the client's endpoints, routing state and background tasks.
@@ -184,19 +187,22 @@ class Pipeline:
         fault = call.fault
         if fault is None:
             fault = Fault(
-                FaultKind.SILENT, "DEADLINE_EXCEEDED", "no response arrived in time", not_executed=not call.is_in_flight
+                FaultKind.NO_RESPONSE,
+                "DEADLINE_EXCEEDED",
+                "no response arrived in time",
+                not_executed=not call.is_in_flight,
             )
         if (call.is_in_flight and not call.is_read) or call.perhaps_done:
-            error: RaftkvError = outcome_unknown(fault, endpoint=endpoint, attempts=call.attempts)
+            error: RaftkvError = outcome_unknown_error(fault, endpoint=endpoint, attempts=call.attempts)
         elif self._pool.login.is_required:  # the client is still waiting for a login
             error = self._pool.login.timeout_error()
         elif not call.attempts and self._endpoint is None:
             error = DeadlineExceeded(self._pool.unreachable_message(), code="UNREACHABLE")
         else:
-            if fault.kind in (FaultKind.SILENT, FaultKind.TIMEOUT) and self._pool.all_nodes_not_serving():
+            if fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and self._pool.all_nodes_not_serving():
                 text = "no node can serve requests: the cluster has no quorum"
                 fault = Fault(FaultKind.NO_LEADER, "NO_LEADER", text, not_executed=True)
-            error = error_of(fault, endpoint=endpoint, attempts=call.attempts, time_is_up=True)
+            error = error_from_fault(fault, endpoint=endpoint, attempts=call.attempts, time_is_up=True)
         call.future.set_exception(error)
         self._abandon(call)
 
@@ -234,10 +240,10 @@ class Pipeline:
             call_error = error
             perhaps_done = call.perhaps_done or (call.is_in_flight and not call.is_read)
             if isinstance(error, Closed):
-                call_error = closed_in_flight(perhaps_done=perhaps_done, attempts=call.attempts)
+                call_error = closed_in_flight_error(perhaps_done=perhaps_done, attempts=call.attempts)
             elif perhaps_done:
                 fault = call.fault or Fault(FaultKind.UNREACHABLE, "UNREACHABLE", str(error), not_executed=False)
-                call_error = outcome_unknown(fault, endpoint=None, attempts=call.attempts)
+                call_error = outcome_unknown_error(fault, endpoint=None, attempts=call.attempts)
             self._fail(call, call_error)
 
     # Running the stream.
@@ -251,7 +257,7 @@ class Pipeline:
                     self._wake_sender.clear()
                     await self._wake_sender.wait()
                 try:
-                    self._token_metadata = await self._pool.login.ensure()
+                    self._token_metadata = await self._pool.login.ensure_logged_in()
                     endpoint = await self._pick_endpoint()
                 except RaftkvError as error:
                     self._fail_all(error)
@@ -264,7 +270,9 @@ class Pipeline:
                 if pause_s:
                     await asyncio.sleep(pause_s)
         finally:
-            self._shutdown_error = SessionsUnsupported() if self.unsupported else closed_in_flight(perhaps_done=False)
+            self._shutdown_error = (
+                SessionsUnsupported() if self.unsupported else closed_in_flight_error(perhaps_done=False)
+            )
             self._fail_all(self._shutdown_error)
 
     async def _pick_endpoint(self) -> Endpoint:
@@ -363,8 +371,8 @@ class Pipeline:
 
     def _needs_new_token(self, fault: Fault) -> bool:
         """Return whether the stream's token was rejected and can be renewed. If so, arrange to close the stream."""
-        # `on_refused` returns False if the client has no credentials.
-        if fault.kind is not FaultKind.TOKEN or not self._pool.login.on_refused(self._token_metadata):
+        # `request_relogin` returns False if the client has no credentials.
+        if fault.kind is not FaultKind.TOKEN_REJECTED or not self._pool.login.request_relogin(self._token_metadata):
             return False
         self._is_token_rejected = True
         self._wake_sender.set()
@@ -423,7 +431,7 @@ class Pipeline:
                 # If the client's own event loop was blocked, the missing response proves nothing.
                 was_loop_blocked = self._loop.time() - probe_started_at > 1.5 * timeout_s
                 if not is_alive and not was_loop_blocked and endpoint.response_count == responses_before:
-                    self._pool.on_no_answer(endpoint, connection_epoch, silent=True)
+                    self._pool.record_no_response(endpoint, connection_epoch, timed_out=True)
                     raise EOFError
                 silent_s_at_probe = silent_s
 
@@ -542,7 +550,7 @@ class Pipeline:
 
     def _on_message(self, endpoint: Endpoint, connection_epoch: int, message: session_pb2.SessionResponses) -> None:
         self._has_ever_responded = True
-        endpoint.answered(connection_epoch)
+        endpoint.record_response(connection_epoch)
         self._pool.router.mark_alive(endpoint)
         for response in message.responses:
             self._on_response(endpoint, response)
@@ -552,7 +560,7 @@ class Pipeline:
             method, payload = self._sample_response
             self._sample_response, self._stream_had_success = None, True
             with contextlib.suppress(DecodeError):  # `Pipeline.call` parses it again and raises the error
-                self._pool.observe(endpoint, method.parse(payload).header)
+                self._pool.record_response_header(endpoint, method.parse(payload).header)
         if self._queue or self._reads or self._cancelled_ids or self._is_token_rejected:
             self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
 
@@ -620,7 +628,7 @@ class Pipeline:
         call.perhaps_done = call.perhaps_done or not (call.is_read or fault.not_executed)
         pause_s = max(backoff_s(call.retry, call.backoff_count, self._pool.random.random()), fault.retry_after_s)
         is_out_of_time = False
-        if fault.kind is FaultKind.QUOTA:  # the write would exceed the quota of a key prefix
+        if fault.kind is FaultKind.QUOTA_EXCEEDED:  # the write would exceed the quota of a key prefix
             # The cluster caches one result for each sequence number, and this rejection is that result. So no earlier
             # attempt has had any effect. A retry needs a new number, or it would just get the cached rejection.
             self._release_seq(call)
@@ -641,7 +649,7 @@ class Pipeline:
         self._loop.call_later(pause_s, self._requeue, call)
 
     def _give_up(self, endpoint: Endpoint, call: PendingCall, fault: Fault, *, outcome_known: bool) -> None:
-        make_error = error_of if outcome_known else outcome_unknown
+        make_error = error_from_fault if outcome_known else outcome_unknown_error
         self._fail(call, make_error(fault, endpoint=endpoint.address, attempts=call.attempts))
 
     def _requeue(self, call: PendingCall) -> None:
@@ -679,12 +687,12 @@ class Pipeline:
             return
 
 
-def pipeline_of(pool: Pool, purpose: Purpose = Purpose.SESSION) -> Pipeline:
+def get_or_create_pipeline(pool: Pool, purpose: RoutingPurpose = RoutingPurpose.SESSION) -> Pipeline:
     """Return the pool's pipeline for this purpose, creating it on first use."""
-    name = "pipeline" if purpose is Purpose.SESSION else "pipeline of stale reads"
-    pipeline = pool.singletons.get(name)
+    name = "pipeline" if purpose is RoutingPurpose.SESSION else "pipeline of stale reads"
+    pipeline = pool.shared_objects.get(name)
     if pipeline is None:
-        pipeline = pool.singletons[name] = Pipeline(pool, purpose)
-        pool.before_close.append(pipeline.close)
+        pipeline = pool.shared_objects[name] = Pipeline(pool, purpose)
+        pool.disconnect_callbacks.append(pipeline.close)
     assert isinstance(pipeline, Pipeline)
     return pipeline

@@ -56,10 +56,10 @@ class Retry:
 class Action(enum.Enum):
     """What to do about a failed attempt."""
 
-    AGAIN = enum.auto()
+    RETRY = enum.auto()
     RAISE = enum.auto()  # the request was not executed, and is not retried
     TIME_IS_UP = enum.auto()  # the request was not executed, and there is no time for another attempt
-    UNKNOWN = enum.auto()  # the request may have been executed
+    OUTCOME_UNKNOWN = enum.auto()  # the request may have been executed
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,34 +72,34 @@ class Decision:
 
 
 _RAISE = Decision(Action.RAISE)
-_OUTCOME_UNKNOWN = Decision(Action.UNKNOWN)
+_OUTCOME_UNKNOWN = Decision(Action.OUTCOME_UNKNOWN)
 _TIME_IS_UP = Decision(Action.TIME_IS_UP)
 
 
-def decide(
+def decide_retry(
     fault: Fault,
     *,
-    mutation: bool,
+    is_mutation: bool,
     attempts: int,
-    waits: int,
-    other_ready: bool,
+    backoff_count: int,
+    can_fail_over: bool,
     remaining_s: float | None,
     policy: Retry | None,
-    uniform: Callable[[], float],
+    random_fraction: Callable[[], float],
 ) -> Decision:
     """Decide what to do about one failed attempt.
 
     Args:
         fault: why the attempt failed.
-        mutation: whether the request changes anything.
+        is_mutation: whether the request changes anything.
         attempts: how many attempts were made, including this one (>= 1).
-        waits: how many times this request has already backed off.
-        other_ready: whether there is a connected endpoint that this request has not tried yet.
+        backoff_count: how many times this request has already backed off.
+        can_fail_over: whether there is a connected endpoint that this request has not tried yet.
         remaining_s: the time until the call's deadline, or None if it has no deadline.
         policy: the backoff settings, or None to disable retries.
-        uniform: returns a random number from [0, 1).
+        random_fraction: returns a random number from [0, 1).
     """
-    if mutation and not fault.not_executed:  # the write may have been executed
+    if is_mutation and not fault.not_executed:  # the write may have been executed
         return _OUTCOME_UNKNOWN
     if policy is None or is_permanent(fault, policy, attempts):
         return _RAISE
@@ -109,22 +109,24 @@ def decide(
         return _RAISE
     if fault.kind is FaultKind.OTHER and attempts >= UNCLASSIFIED_ATTEMPTS_MAX:
         return _RAISE
-    if other_ready and fault.kind.needs_other_endpoint:
-        return Decision(Action.AGAIN, delay_s=0.0)
-    delay_s = max(backoff_s(policy, waits, uniform()), fault.retry_after_s)
+    if can_fail_over and fault.kind.needs_other_endpoint:
+        return Decision(Action.RETRY, delay_s=0.0)
+    delay_s = max(backoff_s(policy, backoff_count, random_fraction()), fault.retry_after_s)
     if remaining_s is not None and delay_s >= remaining_s:
         return _TIME_IS_UP
-    return Decision(Action.AGAIN, delay_s)
+    return Decision(Action.RETRY, delay_s)
 
 
 def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
     """Return whether the error must be raised even if the call has time left. `attempts` includes the failed one."""
-    if fault.kind is not FaultKind.QUOTA:
+    if fault.kind is not FaultKind.QUOTA_EXCEEDED:
         return fault.kind.is_final
     return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
 
 
-def decide_login(earlier_rejections: int, remaining_s: float | None, uniform: Callable[[], float]) -> Decision:
+def decide_login_retry(
+    earlier_rejections: int, remaining_s: float | None, random_fraction: Callable[[], float]
+) -> Decision:
     """Decide when to resend a request whose auth token was rejected.
 
     The user's `Retry` policy does not apply, because the node has not processed the request.
@@ -133,23 +135,23 @@ def decide_login(earlier_rejections: int, remaining_s: float | None, uniform: Ca
         earlier_rejections: how many times this request was rejected for its token before. Several rejections are
             possible, because etcd may invalidate tokens on every permission change.
     """
-    delay_s = backoff_s(Retry(), earlier_rejections - 1, uniform()) if earlier_rejections else 0.0
-    return _TIME_IS_UP if remaining_s is not None and delay_s >= remaining_s else Decision(Action.AGAIN, delay_s)
+    delay_s = backoff_s(Retry(), earlier_rejections - 1, random_fraction()) if earlier_rejections else 0.0
+    return _TIME_IS_UP if remaining_s is not None and delay_s >= remaining_s else Decision(Action.RETRY, delay_s)
 
 
-def backoff_s(policy: Retry, waits: int, jitter: float) -> float:
-    """Return a "full jitter" delay: the fraction `jitter` of a bound that grows exponentially with `waits`.
+def backoff_s(policy: Retry, backoff_count: int, jitter: float) -> float:
+    """Return a "full jitter" delay: the fraction `jitter` of a bound that grows exponentially with `backoff_count`.
 
     Args:
         jitter: a random number from [0, 1).
     """
     # The exponent is limited, because 2.0 ** 5000 would raise OverflowError after a long outage.
-    bound = min(policy.backoff_max_s, policy.backoff_initial_s * policy.backoff_factor ** min(waits, 64))
+    bound = min(policy.backoff_max_s, policy.backoff_initial_s * policy.backoff_factor ** min(backoff_count, 64))
     return bound * jitter
 
 
 def attempt_timeout_s(
-    attempts: int, *, attempt_s: float | None, remaining_s: float | None, other_ready: bool
+    attempts: int, *, attempt_s: float | None, remaining_s: float | None, can_fail_over: bool
 ) -> float | None:
     """Return the timeout for the next attempt of a read. After a timeout, the read tries another endpoint.
 
@@ -160,9 +162,9 @@ def attempt_timeout_s(
         attempts: how many attempts were made before this one.
         attempt_s: the timeout of the first attempt.
         remaining_s: the time until the call's deadline, or None if it has no deadline.
-        other_ready: whether another endpoint is connected.
+        can_fail_over: whether another endpoint is connected.
     """
-    if attempt_s is None or not other_ready:
+    if attempt_s is None or not can_fail_over:
         return remaining_s
     bound = attempt_s * 2.0 ** min(attempts, 32)
     return bound if remaining_s is None else min(bound, remaining_s)

@@ -104,12 +104,12 @@ async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) 
     Raises:
         StreamBroken: the node cannot be reached.
     """
-    if not endpoint.is_direct:
+    if not endpoint.uses_builtin_rpc:
         return ChannelStream(endpoint, metadata)
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     try:
-        connection = await connect(endpoint.address, DIAL_TIMEOUT_S, LIMITS, endpoint.secured)
+        connection = await connect(endpoint.address, DIAL_TIMEOUT_S, LIMITS, endpoint.tls_settings)
     except OSError as error:
         code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {str(error) or 'no response'}"
         raise StreamBroken(code, fault_from_status(code, text, trailers=None)) from None
@@ -198,7 +198,7 @@ class ChannelStream:
             except asyncio.CancelledError:
                 if being_cancelled():  # the current task itself is being cancelled
                     raise
-                return  # the stream was cancelled by `abandon_streams`
+                return  # the stream was cancelled by `cancel_streams`
             except grpc.aio.AioRpcError as error:
                 raise _as_stream_broken(error) from None
             if not isinstance(message, session_pb2.SessionResponses):

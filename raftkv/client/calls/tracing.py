@@ -16,7 +16,7 @@ traceparent: ContextVar[str] = ContextVar("traceparent", default="")
 """The W3C header for the call in progress; empty for an untraced call."""
 
 
-def arrival_us(steps: Sequence[TraceStep], call_duration_us: int) -> int:
+def estimate_request_delay_us(steps: Sequence[TraceStep], call_duration_us: int) -> int:
     """Estimate the microseconds from the start of the call until the request reached the node.
 
     `call_duration_us` is measured by the client. `steps` are reported by the node, and `steps[0]` covers all of the
@@ -70,7 +70,7 @@ class CallTracer:
             raise
         else:
             if steps := response.header.steps:  # etcd and older nodes report none
-                arrived_ns = start_ns + 1000 * arrival_us(steps, (time.time_ns() - start_ns) // 1000)
+                arrived_ns = start_ns + 1000 * estimate_request_delay_us(steps, (time.time_ns() - start_ns) // 1000)
                 server_span = self._add_span(span, steps[0], arrived_ns)
                 for step in steps[1:]:
                     self._add_span(server_span, step, arrived_ns)

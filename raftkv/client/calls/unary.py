@@ -20,19 +20,19 @@ from raftkv.client.calls.faults import (
     Fault,
     FaultKind,
     add_timeout_to_error,
-    closed_in_flight,
-    error_of,
+    closed_in_flight_error,
+    error_from_fault,
     fault_from_rpc_error,
-    outcome_unknown,
+    outcome_unknown_error,
 )
 from raftkv.client.calls.learning import update_routing_after_fault
-from raftkv.client.calls.retry import Action, Decision, Retry, attempt_timeout_s, decide, decide_login
+from raftkv.client.calls.retry import Action, Decision, Retry, attempt_timeout_s, decide_login_retry, decide_retry
 from raftkv.client.calls.tracing import traceparent  # the W3C trace header of the current context
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
@@ -55,11 +55,11 @@ async def invoke(
     method: Method[RequestT, ResponseT],
     request: RequestT,
     *,
-    purpose: Purpose,
+    purpose: RoutingPurpose,
     timeout: Timeout,
     retry: Retry | None,
 ) -> ResponseT:
-    """Make one call, with as many attempts as the retry policy (`decide`) allows.
+    """Make one call, with as many attempts as the retry policy (`decide_retry`) allows.
 
     Args:
         purpose: the kind of request, which determines its routing and whether it is a mutation.
@@ -75,7 +75,9 @@ async def invoke(
     pool.call_count += 1
     router = pool.router
     deadline = None if timeout.total is None else loop.time() + timeout.total
-    is_mutation = purpose is Purpose.WRITE or purpose is Purpose.LEADER  # LEADER: a transfer of leadership
+    is_mutation = (
+        purpose is RoutingPurpose.WRITE or purpose is RoutingPurpose.LEADER
+    )  # LEADER: a transfer of leadership
     retry_state: _RetryState | None = None
     trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
     needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
@@ -99,7 +101,7 @@ async def invoke(
             if pool.monitor.is_idle:
                 pool.monitor.wake()  # resumes the background check for stalled calls
             metadata = pool.login.metadata if needs_token else ()
-            endpoint.inflight += 1
+            endpoint.unary_calls_in_flight += 1
             try:
                 response = await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata + trace_metadata)
             except grpc.aio.AioRpcError as error:
@@ -109,11 +111,11 @@ async def invoke(
                 _raise_if_closed(pool, endpoint, is_mutation, retry_state)
                 raise
             else:
-                endpoint.answered(connection_epoch)
-                pool.observe(endpoint, response.header)
+                endpoint.record_response(connection_epoch)
+                pool.record_response_header(endpoint, response.header)
                 return response
             finally:
-                endpoint.inflight -= 1
+                endpoint.unary_calls_in_flight -= 1
             if retry_state is None:
                 retry_state = _RetryState()
             if needs_token and await _handle_rejected_token(
@@ -149,11 +151,11 @@ def _next_timeout_s(
         0 if retry_state is None else retry_state.failure_count,
         attempt_s=timeout.attempt,
         remaining_s=remaining_s,
-        other_ready=pool.router.any_ready_except(avoid),
+        can_fail_over=pool.router.any_ready_except(avoid),
     )
 
 
-async def wait_for_endpoint(pool: Pool, purpose: Purpose, timeout: Timeout, deadline: float | None) -> Endpoint:
+async def wait_for_endpoint(pool: Pool, purpose: RoutingPurpose, timeout: Timeout, deadline: float | None) -> Endpoint:
     """Wait for a connected endpoint and return it. Raise Unavailable on a timeout."""
     assert pool.loop is not None
     timeouts_s = [limit for limit in (timeout.connect,) if limit is not None]
@@ -172,14 +174,14 @@ async def wait_for_endpoint(pool: Pool, purpose: Purpose, timeout: Timeout, dead
             raise error_class(pool.unreachable_message(), code="UNREACHABLE")
 
 
-async def _log_in(pool: Pool, purpose: Purpose, timeout: Timeout, deadline: float | None) -> None:
+async def _log_in(pool: Pool, purpose: RoutingPurpose, timeout: Timeout, deadline: float | None) -> None:
     # If no endpoint is connected, wait for a connection before the login, so that `Timeout.connect` applies.
     if not pool.router.any_ready():
         endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
         # A half-open circuit breaker admits only a few trial calls, and picking the endpoint may have reserved one.
         # No call is sent here, so release that reservation.
         endpoint.breaker.release_trial(endpoint.breaker.connection_epoch)
-    await pool.login.ensure(deadline)
+    await pool.login.ensure_logged_in(deadline)
 
 
 async def _handle_rejected_token(
@@ -197,13 +199,17 @@ async def _handle_rejected_token(
     """
     assert pool.loop is not None
     fault = fault_from_rpc_error(error)
-    if fault.kind is not FaultKind.TOKEN or not fault.not_executed or not pool.login.on_refused(sent_metadata):
+    if (
+        fault.kind is not FaultKind.TOKEN_REJECTED
+        or not fault.not_executed
+        or not pool.login.request_relogin(sent_metadata)
+    ):
         return False
-    endpoint.answered(connection_epoch)
-    decision = decide_login(
+    endpoint.record_response(connection_epoch)
+    decision = decide_login_retry(
         retry_state.token_rejections, None if deadline is None else deadline - pool.loop.time(), pool.random.random
     )
-    if decision.action is not Action.AGAIN:
+    if decision.action is not Action.RETRY:
         _raise_final_error(pool, endpoint, fault, decision, retry_state, error)
     retry_state.token_rejections += 1
     pool.retry_count += 1
@@ -249,17 +255,17 @@ async def _back_off_or_raise(
     retry_state.failure_count += 1
     retry_state.tried_endpoints.add(endpoint)
     update_routing_after_fault(pool, endpoint, connection_epoch, fault)
-    decision = decide(
+    decision = decide_retry(
         fault,
-        mutation=is_mutation,
+        is_mutation=is_mutation,
         attempts=retry_state.failure_count,
-        waits=retry_state.backoff_count,
-        other_ready=pool.router.any_ready_except(retry_state.tried_endpoints),
+        backoff_count=retry_state.backoff_count,
+        can_fail_over=pool.router.any_ready_except(retry_state.tried_endpoints),
         remaining_s=None if deadline is None else deadline - pool.loop.time(),
         policy=retry,
-        uniform=pool.random.random,
+        random_fraction=pool.random.random,
     )
-    will_retry = decision.action is Action.AGAIN
+    will_retry = decision.action is Action.RETRY
     pool.hooks.fire(
         "attempt_failed",
         AttemptFailed(
@@ -289,14 +295,14 @@ def _raise_final_error(
     retry_state: _RetryState,
     error: grpc.aio.AioRpcError,
 ) -> NoReturn:
-    if decision.action is Action.UNKNOWN:  # the write may or may not have been executed
+    if decision.action is Action.OUTCOME_UNKNOWN:  # the write may or may not have been executed
         pool.unknown_outcome_count += 1
-        raise outcome_unknown(fault, endpoint=endpoint.address, attempts=retry_state.failure_count) from error
+        raise outcome_unknown_error(fault, endpoint=endpoint.address, attempts=retry_state.failure_count) from error
     time_is_up = decision.action is Action.TIME_IS_UP
-    if time_is_up and fault.kind in (FaultKind.SILENT, FaultKind.TIMEOUT) and pool.all_nodes_not_serving():
+    if time_is_up and fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and pool.all_nodes_not_serving():
         text = "no node can serve requests: the cluster has no leader or no quorum"
         fault = replace(fault, kind=FaultKind.NO_LEADER, code="NO_LEADER", text=text)
-    raise error_of(
+    raise error_from_fault(
         fault, endpoint=endpoint.address, attempts=retry_state.failure_count, time_is_up=time_is_up
     ) from error
 
@@ -310,4 +316,4 @@ def _raise_if_closed(pool: Pool, endpoint: Endpoint, is_mutation: bool, retry_st
     task = asyncio.current_task()
     if pool.closed and (task is None or not task.cancelling()):
         attempts = 1 if retry_state is None else retry_state.failure_count + 1
-        raise closed_in_flight(perhaps_done=is_mutation, endpoint=endpoint.address, attempts=attempts) from None
+        raise closed_in_flight_error(perhaps_done=is_mutation, endpoint=endpoint.address, attempts=attempts) from None

@@ -16,7 +16,7 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from raftkv.client.errors import ConfigError
-from raftkv.user_text import split_list, unquoted, variable  # `variable` reads an environment variable
+from raftkv.user_text import read_env_variable, split_list, unquoted
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
 DEFAULT_PORT: Final = 2379
@@ -47,7 +47,7 @@ def resolve_endpoints(
     source = "endpoints"
     if endpoints is None:
         for name in ENDPOINT_VARIABLES:
-            if env_value := variable(name, environment):
+            if env_value := read_env_variable(name, environment):
                 endpoints, source = env_value, name
                 break
         else:
@@ -194,7 +194,7 @@ def _parse_without_user(url: str) -> ParsedUrl:
     options: dict[str, str] = {}
     for name, value in parse_qsl(parts.query, keep_blank_values=True):
         if name not in URL_OPTIONS:
-            raise ConfigError("url", f"unknown option {name!r}{suggestion(name, URL_OPTIONS)}")
+            raise ConfigError("url", f"unknown option {name!r}{did_you_mean_hint(name, URL_OPTIONS)}")
         if name in options:
             raise ConfigError("url", f"option {name!r} is given twice")
         options[name] = value
@@ -202,7 +202,7 @@ def _parse_without_user(url: str) -> ParsedUrl:
     return ParsedUrl(endpoints, unquote(parts.path.removeprefix("/")), options)
 
 
-def suggestion(name: str, valid_names: Sequence[str]) -> str:
+def did_you_mean_hint(name: str, valid_names: Sequence[str]) -> str:
     """Return a hint to append to an error about an unknown `name`: the closest match, or all valid names."""
     matches = get_close_matches(name, valid_names, n=1)
     return f" (did you mean {matches[0]!r}?)" if matches else f" (valid names: {', '.join(valid_names)})"

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.client.errors import ConfigError
-from raftkv.user_text import variable  # reads an environment variable; "" if it is unset
+from raftkv.user_text import read_env_variable
 
 VARIABLE_PREFIXES: Final = ("RAFTKV_", "ETCDCTL_")
 
@@ -20,11 +20,11 @@ class Credentials:
     password: str = field(repr=False)
 
     def __post_init__(self) -> None:
-        check_text("user", self.user)
-        check_text("password", self.password)
+        check_nonempty_text("user", self.user)
+        check_nonempty_text("password", self.password)
 
 
-def check_text(name: str, value: object) -> None:
+def check_nonempty_text(name: str, value: object) -> None:
     """Raise ConfigError unless `value` is a non-empty string that UTF-8 can encode.
 
     The error mentions the setting's `name`, but never its value.
@@ -54,12 +54,14 @@ def split_user(text: str, password: str | None) -> tuple[str, str | None]:
     return (name, inline_password) if colon and password is None else (text, password)
 
 
-def from_environment(user: str | None = None, password: str | None = None) -> tuple[str | None, str | None]:
+def user_and_password_from_environment(
+    user: str | None = None, password: str | None = None
+) -> tuple[str | None, str | None]:
     """Return (name, password) from the arguments, falling back to the RAFTKV_ and then the ETCDCTL_ variables.
 
     `user`, RAFTKV_USER and ETCDCTL_USER have the form `NAME[:PASSWORD]`. Either result may be None.
     """
-    users = [user, *(variable(f"{prefix}USER") for prefix in VARIABLE_PREFIXES)]
+    users = [user, *(read_env_variable(f"{prefix}USER") for prefix in VARIABLE_PREFIXES)]
     # `variable` would strip quotes and spaces, which may be part of a password. So read the passwords directly, and
     # strip only the line ending that an env file may leave behind.
     passwords = [password, *(os.environ.get(f"{prefix}PASSWORD", "").rstrip("\r\n") for prefix in VARIABLE_PREFIXES)]

@@ -106,15 +106,15 @@ class Endpoint:
         "health",
         "health_check",
         "health_watch",
-        "inflight",
-        "is_direct",
-        "is_foreign",
+        "is_in_other_cluster",
         "is_learner",
         "member_id",
         "open_streams",
         "response_count",
-        "secured",
         "suspect",
+        "tls_settings",
+        "unary_calls_in_flight",
+        "uses_builtin_rpc",
     )
 
     def __init__(
@@ -130,13 +130,13 @@ class Endpoint:
         rpc_tls: ClientTls | None = None,
     ) -> None:
         self.address: Final = address
-        self.secured: Final = rpc_tls
-        self.is_direct: Final = not (options or interceptors or is_proxied(address))
+        self.tls_settings: Final = rpc_tls
+        self.uses_builtin_rpc: Final = not (options or interceptors or is_proxied(address))
         """Whether the channel uses `raftkv.rpc` instead of grpc.aio."""
         # The cast is safe, because `Channel` implements the parts of `grpc.aio.Channel` that the SDK uses.
         self.channel: Final[grpc.aio.Channel] = (
             cast("grpc.aio.Channel", Channel(address, LIMITS, rpc_tls))
-            if self.is_direct
+            if self.uses_builtin_rpc
             else _grpc_channel(address, options, interceptors, tls)
         )
         self._get_state = self.channel.get_state
@@ -147,11 +147,11 @@ class Endpoint:
         self.health = Health.UNKNOWN  # the status that the node reports through gRPC's health service
         self.suspect = False  # the last request got no response, and the node has not responded since
         self.cluster_id = 0  # 0 if not known yet
-        self.is_foreign = False  # the node belongs to another cluster and is never used
+        self.is_in_other_cluster = False  # the node belongs to another cluster and is never used
         # `EndpointRouter` has a counter, its *generation*, which increases on cluster events such as a leader change.
         # This is the generation in which this node last responded, or -1 if it never has.
         self.alive_generation = -1
-        self.inflight = 0
+        self.unary_calls_in_flight = 0
         self.response_count = 0  # the total number of responses and stream messages received
         self.is_learner = False  # a non-voting member, which refuses most requests
         self.open_streams: set[Cancellable] = set()  # including the long calls of `open_call`
@@ -195,7 +195,7 @@ class Endpoint:
     def open_stream(
         self, method: StreamMethod[RequestT, StreamedT], metadata: Sequence[tuple[str, str]] = ()
     ) -> grpc.aio.StreamStreamCall[RequestT, StreamedT]:
-        """Open a bidirectional stream, which `abandon_streams` may cancel. The caller must call `close_stream`."""
+        """Open a bidirectional stream, which `cancel_streams` may cancel. The caller must call `close_stream`."""
         multicallable = self._bidi_streams.get(method)
         if multicallable is None:
             multicallable = self._bidi_streams[method] = self.channel.stream_stream(
@@ -221,7 +221,7 @@ class Endpoint:
         self.open_streams.discard(call)
         call.cancel()
 
-    def abandon_streams(self) -> None:
+    def cancel_streams(self) -> None:
         """Cancel all streams, so that their owners reopen them on another node if possible.
 
         This is used when the node is unresponsive, partitioned, stopping, a learner, or in a different cluster.
@@ -241,7 +241,7 @@ class Endpoint:
 
         grpc.aio reveals the reason only when a call fails. The health check below fails immediately.
         """
-        if self.is_direct:
+        if self.uses_builtin_rpc:
             self.connect_error = cast("Channel", self.channel).connect_error
             return
         try:
@@ -256,7 +256,7 @@ class Endpoint:
         On a slow network, the response may be stuck behind a large message. So any incoming data counts as a response.
         This works only with `raftkv.rpc`, because grpc.aio does not report partly received messages.
         """
-        connection = cast("Channel", self.channel).connection if self.is_direct else None
+        connection = cast("Channel", self.channel).connection if self.uses_builtin_rpc else None
         arrivals_before = connection.arrivals if connection else 0  # counts the socket reads
         try:
             await self.health_check(health.LIVENESS, timeout=timeout_s)
@@ -266,7 +266,7 @@ class Endpoint:
             return error.code() is not grpc.StatusCode.UNAVAILABLE
         return True
 
-    def answered(self, connection_epoch: int) -> None:
+    def record_response(self, connection_epoch: int) -> None:
         """Record that a request sent in `connection_epoch` got a response, which may be an error."""
         self.response_count += 1
         self.breaker.succeeded(connection_epoch)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from raftkv.client.connections.addresses import suggestion
+from raftkv.client.connections.addresses import did_you_mean_hint
 from raftkv.client.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -74,7 +74,7 @@ class Hooks:
         self._by_event: dict[str, tuple[Hook, ...]] = {}
         for event, hook_or_hooks in (hooks or {}).items():
             if event not in EVENTS:
-                raise ConfigError("event_hooks", f"unknown event {event!r}{suggestion(event, EVENTS)}")
+                raise ConfigError("event_hooks", f"unknown event {event!r}{did_you_mean_hint(event, EVENTS)}")
             callbacks = tuple(hook_or_hooks) if isinstance(hook_or_hooks, Sequence) else (hook_or_hooks,)
             for callback in callbacks:
                 if not callable(callback):

@@ -63,7 +63,7 @@ class Login:
         self._done_event: asyncio.Event | None = None  # signals the end of the login in progress; None while idle
         self._last_login_error: RaftkvError | None = None  # the error of the last login
 
-    def on_refused(self, sent_metadata: TokenMetadata) -> bool:
+    def request_relogin(self, sent_metadata: TokenMetadata) -> bool:
         """Record that a node rejected the token in `sent_metadata` as invalid or missing.
 
         Return whether the client has credentials to log in with.
@@ -74,7 +74,7 @@ class Login:
             self.is_required = True
         return True
 
-    async def ensure(self, deadline: float | None = None) -> TokenMetadata:
+    async def ensure_logged_in(self, deadline: float | None = None) -> TokenMetadata:
         """Return the auth metadata for a call, logging in first if necessary.
 
         Args:
@@ -98,7 +98,7 @@ class Login:
     def start_if_required(self) -> None:
         """Start a background login if one is required.
 
-        Do nothing if the cluster rejected the previous login. Only `ensure` tries again in that case.
+        Do nothing if the cluster rejected the previous login. Only `ensure_logged_in` tries again in that case.
         """
         if (
             self.is_required

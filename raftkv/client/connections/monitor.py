@@ -102,7 +102,7 @@ class ClusterMonitor:
         The node is checked every `ABANDON_AFTER_S`. If it has recovered, it keeps its streams. Otherwise the streams
         are cancelled, but only once another node is healthy and proven, so that they have somewhere to go.
         """
-        self.probe_unproven()
+        self.probe_unproven_nodes()
         if endpoint not in self._abandon_timers:
             assert self._pool.loop is not None
             self._abandon_timers[endpoint] = self._pool.loop.call_later(
@@ -113,8 +113,8 @@ class ClusterMonitor:
         del self._abandon_timers[endpoint]
         if self._pool.closed or endpoint.health is not Health.NOT_SERVING:
             return
-        if self._pool.router.is_another_proven(endpoint):
-            endpoint.abandon_streams()  # their owners reopen them on another node
+        if self._pool.router.has_other_proven_node(endpoint):
+            endpoint.cancel_streams()  # their owners reopen them on another node
         else:
             self.on_not_serving(endpoint)
 
@@ -128,15 +128,15 @@ class ClusterMonitor:
         self._has_calls.set()
 
     def probe_after_failover(self) -> None:
-        """Call `probe_unproven` after `FAILOVER_S`, because a connection has just broken.
+        """Call `probe_unproven_nodes` after `FAILOVER_S`, because a connection has just broken.
 
         If the leader has died, immediate probes from all clients would slow down the election and the reconnects.
         """
         pool = self._pool
         assert pool.loop is not None
-        pool.loop.call_later(FAILOVER_S, lambda: None if pool.closed else self.probe_unproven())
+        pool.loop.call_later(FAILOVER_S, lambda: None if pool.closed else self.probe_unproven_nodes())
 
-    def probe_unproven(self) -> None:
+    def probe_unproven_nodes(self) -> None:
         """Probe every connected node that has not responded in the current generation."""
         pool = self._pool
         for endpoint in pool.endpoints:
@@ -200,10 +200,10 @@ class ClusterMonitor:
                         probe_requested.clear()  # probes requested in the meantime are no longer needed
                     continue
                 LOG.info("raftkv client: %s has stopped responding", endpoint.address)
-                endpoint.abandon_streams()
+                endpoint.cancel_streams()
                 endpoint.connection_failed(connection_epoch)  # makes the node suspect, unless it has reconnected since
-                pool.router.invalidate()
-                self.probe_unproven()
+                pool.router.start_new_generation()
+                self.probe_unproven_nodes()
             while endpoint.suspect:
                 if endpoint.is_ready():
                     connection_epoch = endpoint.breaker.connection_epoch
@@ -215,7 +215,7 @@ class ClusterMonitor:
                         pool.router.clear_route_cache()
                         pool.wake_waiters()
                         break
-                    endpoint.abandon_streams()
+                    endpoint.cancel_streams()
                     endpoint.connection_failed(connection_epoch)
                 await asyncio.sleep(SUSPECT_PROBE_PAUSE_S)
 
@@ -228,14 +228,14 @@ class ClusterMonitor:
         pool = self._pool
         previous_counts: dict[Endpoint, int] = {}  # each endpoint's `response_count` at the previous check
         while True:
-            if not any(endpoint.inflight for endpoint in pool.endpoints):
+            if not any(endpoint.unary_calls_in_flight for endpoint in pool.endpoints):
                 previous_counts.clear()
                 self._has_calls.clear()
                 self.is_idle = True
                 await self._has_calls.wait()
             await asyncio.sleep(STALL_CHECK_S)
             for endpoint in pool.endpoints:
-                if not endpoint.inflight:
+                if not endpoint.unary_calls_in_flight:
                     previous_counts.pop(endpoint, None)
                     continue
                 if previous_counts.get(endpoint) == endpoint.response_count:
@@ -257,16 +257,16 @@ class ClusterMonitor:
         pause_s = DISCOVERY_PAUSE_S
         while True:
             # With etcd, the client delays writes while it waits for an unreachable leader to be replaced.
-            is_leader_known = pool.router.leader_id != 0 and not pool.router.leader_gone
+            is_leader_known = pool.router.leader_id != 0 and not pool.router.is_awaiting_etcd_leader
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if is_leader_known else pause_s):
                     await self._discovery_requested.wait()
             self._discovery_requested.clear()
             ready_endpoints = [
-                endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_foreign
+                endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_in_other_cluster
             ]
             # While writes are delayed, skip suspect nodes. A frozen node would hold up the round until its timeout.
-            if pool.router.leader_gone:
+            if pool.router.is_awaiting_etcd_leader:
                 ready_endpoints = [endpoint for endpoint in ready_endpoints if not endpoint.suspect]
             unidentified = [endpoint for endpoint in ready_endpoints if endpoint.member_id == 0]
             # Wait for every response, because the fastest node may be partitioned and report an old leader.
@@ -285,7 +285,7 @@ class ClusterMonitor:
         try:
             status = await endpoint.unary(STATUS)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            if error.code() in BAD_TOKEN_CODES and pool.login.on_refused(metadata):
+            if error.code() in BAD_TOKEN_CODES and pool.login.request_relogin(metadata):
                 pool.login.start_if_required()
             return  # the next round retries
         header = status.header
@@ -298,23 +298,23 @@ class ClusterMonitor:
         if pool.cluster_id:
             for candidate in pool.endpoints:
                 self._exclude_if_in_other_cluster(candidate)
-            if endpoint.is_foreign:
+            if endpoint.is_in_other_cluster:
                 return
         if status.isLearner is not endpoint.is_learner:
             endpoint.is_learner = status.isLearner
             pool.router.clear_route_cache()
         if status.leader and not header.leader and not pool.is_raftkv_cluster:
             pool.router.set_etcd(is_etcd=True)  # etcd's headers never name the leader
-        pool.observe(endpoint, header)
+        pool.record_response_header(endpoint, header)
         pool.record_leader(max(status.raftTerm, header.raft_term), status.leader)
         if header.raft_term >= pool.router.term:
             pool.router.mark_alive(endpoint)
-        if not pool.router.leader_gone:
+        if not pool.router.is_awaiting_etcd_leader:
             pool.wake_waiters()
 
     def _exclude_if_in_other_cluster(self, endpoint: Endpoint) -> None:
         pool = self._pool
-        if endpoint.is_foreign or endpoint.cluster_id in (0, pool.cluster_id):
+        if endpoint.is_in_other_cluster or endpoint.cluster_id in (0, pool.cluster_id):
             return
         LOG.error(
             "raftkv client: %s belongs to another cluster (%x, not %x); it will not be used",
@@ -322,8 +322,8 @@ class ClusterMonitor:
             endpoint.cluster_id,
             pool.cluster_id,
         )
-        endpoint.is_foreign = True
-        endpoint.abandon_streams()
+        endpoint.is_in_other_cluster = True
+        endpoint.cancel_streams()
         pool.router.clear_route_cache()
         # If the member id is set, the pool has already used a response from this node. So the cached term and leader
         # may be those of the other cluster.

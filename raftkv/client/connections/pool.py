@@ -39,7 +39,7 @@ from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, 
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.login import Authenticate, Login
 from raftkv.client.connections.monitor import ClusterMonitor
-from raftkv.client.connections.routing import EndpointRouter, Purpose
+from raftkv.client.connections.routing import EndpointRouter, RoutingPurpose
 from raftkv.client.connections.tls import TLS
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.options import Routing
@@ -127,11 +127,11 @@ class Pool:
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
         self._pid = 0  # the process that opened the pool; 0 if not open yet
         self.is_raftkv_cluster = False  # set once a response header names the leader, which etcd never does
-        self.singletons: dict[str, Any] = {}  # named objects shared with clones, such as the lease renewer
+        self.shared_objects: dict[str, Any] = {}  # named objects shared with clones, such as the lease renewer
         # `close` runs these callbacks first, while calls are still possible.
-        self.on_close: list[Callable[[], None]] = []
+        self.close_start_callbacks: list[Callable[[], None]] = []
         # `close` awaits these after it has begun to reject new calls, and before it cancels the background tasks.
-        self.before_close: list[Callable[[], Awaitable[None]]] = []
+        self.disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
         self._awaited_by_close: set[asyncio.Future[None]] = set()  # one for each unfinished `spawn_awaited_by_close`
         self._group: asyncio.TaskGroup | None = None
         # Arguments of `_spawn` for tasks that were requested before the task group exists.
@@ -278,7 +278,7 @@ class Pool:
             prefer_leader: route the stream like a write. That prefers a healthy leader if the cluster is etcd.
         """
         while True:
-            endpoint = self.router.pick(Purpose.WRITE if prefer_leader else Purpose.STALE_READ, avoid)
+            endpoint = self.router.pick(RoutingPurpose.WRITE if prefer_leader else RoutingPurpose.STALE_READ, avoid)
             if endpoint is not None:
                 return endpoint
             await self.wait_ready(timeout_s=None)
@@ -296,7 +296,7 @@ class Pool:
         if self.loop is not asyncio.get_running_loop():
             raise ConfigError("event loop", "a client must be closed in the event loop where it was used")
         if self._failure is None:
-            for callback in self.on_close:
+            for callback in self.close_start_callbacks:
                 callback()
         if self._awaited_by_close and self._failure is None:
             await asyncio.wait(self._awaited_by_close, timeout=CLOSE_WAIT_S)
@@ -306,7 +306,7 @@ class Pool:
         if self.closed:  # another task closed the pool in the meantime
             return
         self.closed = True
-        for callback in self.before_close:
+        for callback in self.disconnect_callbacks:
             await callback()
         self.login.close()
         self.wake_waiters()
@@ -328,7 +328,7 @@ class Pool:
         try:
             if self.router.any_ready():
                 return True
-            if all(endpoint.is_foreign for endpoint in self.endpoints):
+            if all(endpoint.is_in_other_cluster for endpoint in self.endpoints):
                 raise Unavailable("no endpoint belongs to the cluster that answered first")
             async with asyncio.timeout(timeout_s):
                 await waiter
@@ -347,13 +347,13 @@ class Pool:
         assert self.loop is not None
         hold_deadline = self.loop.time() + HOLD_WRITES_S
         deadline = hold_deadline if timeout_s is None else min(hold_deadline, self.loop.time() + timeout_s)
-        while self.router.leader_gone:
+        while self.router.is_awaiting_etcd_leader:
             now = self.loop.time()
             if now >= hold_deadline:
                 self.router.release_held_writes()
                 self.wake_waiters()
             if now >= deadline:
-                return not self.router.leader_gone
+                return not self.router.is_awaiting_etcd_leader
             self.find_leader()
             waiter = self.loop.create_future()
             self._waiters.append(waiter)
@@ -375,15 +375,15 @@ class Pool:
             remaining_s = None if deadline is None else deadline - loop.time()
             if (remaining_s is not None and remaining_s <= 0) or not await self.wait_ready(remaining_s):
                 raise DeadlineExceeded(self.unreachable_message(), code="UNREACHABLE")
-        await self.login.ensure(deadline)
+        await self.login.ensure_logged_in(deadline)
 
-    def observe(self, endpoint: Endpoint, header: common_pb2.ResponseHeader) -> None:
+    def record_response_header(self, endpoint: Endpoint, header: common_pb2.ResponseHeader) -> None:
         """Update the revision, the endpoint's member id and the leader from a response header.
 
         `client.cluster.status()` queries every endpoint, so a response may come from a node of a different cluster.
         Such a response is ignored, because its term and member ids mean nothing in our cluster.
         """
-        if endpoint.is_foreign:
+        if endpoint.is_in_other_cluster:
             return
         self.highest_revision = max(self.highest_revision, header.revision)
         member_id = header.member_id
@@ -408,36 +408,36 @@ class Pool:
     def record_leader(self, term: int, leader_id: int) -> None:
         """Record the leader of `term`. A `leader_id` of 0 means that the responding node knows no leader."""
         generation = self.router.generation
-        if self.router.observe(term, leader_id):
+        if self.router.record_leader(term, leader_id):
             self._on_new_leader()
         if self.router.generation != generation:  # the term or leader changed, so recheck which nodes are alive
-            self.monitor.probe_unproven()
+            self.monitor.probe_unproven_nodes()
 
-    def on_no_answer(self, endpoint: Endpoint, connection_epoch: int, *, silent: bool) -> None:
+    def record_no_response(self, endpoint: Endpoint, connection_epoch: int, *, timed_out: bool) -> None:
         """Record that a request got no response.
 
         Args:
             connection_epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. That counter
                 increases whenever the endpoint reconnects or recovers.
-            silent: True for a timeout, and False for a broken connection.
+            timed_out: True for a timeout, and False for a broken connection.
         """
         was_suspect = endpoint.suspect  # suspect: the node missed a response and has not responded since
-        if silent:
+        if timed_out:
             endpoint.record_timeout(connection_epoch)
         else:
             endpoint.connection_failed(connection_epoch)
         if endpoint.suspect:
             self.monitor.probe_soon(endpoint)
             if not was_suspect:
-                self.router.invalidate()
-                if silent:
-                    self.monitor.probe_unproven()
+                self.router.start_new_generation()
+                if timed_out:
+                    self.monitor.probe_unproven_nodes()
                 else:
                     self.monitor.probe_after_failover()  # immediate probes could slow down an election
 
     def all_nodes_not_serving(self) -> bool:
         """Return whether every connected node reports NOT_SERVING."""
-        ready = [endpoint for endpoint in self.endpoints if endpoint.is_ready() and not endpoint.is_foreign]
+        ready = [endpoint for endpoint in self.endpoints if endpoint.is_ready() and not endpoint.is_in_other_cluster]
         return bool(ready) and all(endpoint.health is Health.NOT_SERVING for endpoint in ready)
 
     def unreachable_message(self) -> str:
@@ -461,7 +461,7 @@ class Pool:
         if status is Health.NOT_SERVING:
             # Recheck the other nodes too, because their reports may be outdated. For example, a frozen leader cannot
             # send a new report, so it still appears to be SERVING.
-            self.router.invalidate()
+            self.router.start_new_generation()
             self.router.mark_alive(endpoint)
             self.monitor.on_not_serving(endpoint)
         self.router.clear_route_cache()
@@ -470,7 +470,7 @@ class Pool:
         """Immediately stop using a node that has reported that it is shutting down."""
         endpoint.health = Health.NOT_SERVING  # until the node reports otherwise or is connected again
         self.router.clear_route_cache()
-        endpoint.abandon_streams()
+        endpoint.cancel_streams()
 
     def find_leader(self) -> None:
         """Schedule a leader discovery, because the cached leader is outdated."""
@@ -513,7 +513,7 @@ class Pool:
             LOG.info("raftkv client: lost the connection to %s", endpoint.address)
             self.monitor.on_disconnected(endpoint)
             endpoint.health = Health.UNKNOWN
-            self.router.invalidate()
+            self.router.start_new_generation()
             self.monitor.probe_after_failover()
             if not any(candidate.is_ready() for candidate in self.endpoints):
                 self._set_state(ConnectionState.SUSPENDED)

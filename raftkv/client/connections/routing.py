@@ -34,7 +34,7 @@ from raftkv.client.connections.health import Health
 from raftkv.client.options import Routing
 
 
-class Purpose(enum.Enum):
+class RoutingPurpose(enum.Enum):
     """The kind of a request, which determines where it is routed."""
 
     READ = enum.auto()  # a linearizable read
@@ -59,7 +59,7 @@ class EndpointRouter:
         "_routing",
         "_uses_etcd_routing",
         "generation",
-        "leader_gone",
+        "is_awaiting_etcd_leader",
         "leader_id",
         "term",
     )
@@ -68,31 +68,31 @@ class EndpointRouter:
         self._endpoints: Final = tuple(endpoints)
         self._routing: Final = routing
         self._random: Final = rng
-        self._cached_choices: dict[Purpose, Endpoint] = {}
+        self._cached_choices: dict[RoutingPurpose, Endpoint] = {}
         # Whether a request prefers the leader (True), prefers another node (False), or takes any node (None).
-        self._leader_preferred: Final[dict[Purpose, bool | None]] = {
-            Purpose.READ: {"auto": True, "leader": True, "any": None}[routing],
-            Purpose.WRITE: {"auto": False, "leader": True, "any": None}[routing],
-            Purpose.SESSION: {"auto": True, "leader": True, "any": None}[routing],
-            Purpose.STALE_READ: {"auto": False, "leader": True, "any": None}[routing],
-            Purpose.LEADER: True,
+        self._leader_preferred: Final[dict[RoutingPurpose, bool | None]] = {
+            RoutingPurpose.READ: {"auto": True, "leader": True, "any": None}[routing],
+            RoutingPurpose.WRITE: {"auto": False, "leader": True, "any": None}[routing],
+            RoutingPurpose.SESSION: {"auto": True, "leader": True, "any": None}[routing],
+            RoutingPurpose.STALE_READ: {"auto": False, "leader": True, "any": None}[routing],
+            RoutingPurpose.LEADER: True,
         }
         self.term = 0  # the highest Raft term seen in a response
         self.leader_id = 0  # member id of the leader in `term`; 0 if not known
         # The current generation. Each endpoint's `alive_generation` is the generation in which it last responded.
         self.generation = 0
-        self.leader_gone = False  # True while writes wait for etcd to elect a new leader
+        self.is_awaiting_etcd_leader = False  # True while writes wait for etcd to elect a new leader
         self._uses_etcd_routing = False  # True if the cluster is etcd and the routing is "auto"
         # The (term, leader id) at the time of the last `release_held_writes`. Writes are not held again for that pair.
         self._leader_at_last_release = (0, 0)
 
-    def observe(self, term: int, leader_id: int) -> bool:
+    def record_leader(self, term: int, leader_id: int) -> bool:
         """Record the leader that a response reported, and return whether it is a new leader."""
         if term < self.term or (term == self.term and (leader_id in (0, self.leader_id))):
             return False
         leader_changed = leader_id != self.leader_id
         if leader_id:
-            self.leader_gone = False
+            self.is_awaiting_etcd_leader = False
         self.generation += 1
         self.term = term
         self.leader_id = leader_id
@@ -110,31 +110,33 @@ class EndpointRouter:
         """Clear the cached choices. Call this when an endpoint's health, member id or connection changes."""
         self._cached_choices.clear()
 
-    def invalidate(self) -> None:
+    def start_new_generation(self) -> None:
         """Start a new generation, in which every node must respond again to count as alive."""
         self.generation += 1
         self._cached_choices.clear()
-        self.must_hold_writes()  # updates `leader_gone`
+        self.must_hold_writes()  # updates `is_awaiting_etcd_leader`
 
     def must_hold_writes(self) -> bool:
         """Return whether writes have to wait because etcd's leader is gone and the next one is not known yet."""
         if (
             self._uses_etcd_routing
-            and not self.leader_gone
+            and not self.is_awaiting_etcd_leader
             and self._leader_at_last_release != (self.term, self.leader_id)
         ):
             leader = self.leader()
             # An endpoint whose member id is not known yet may be the leader.
             candidates = [leader] if leader is not None else [node for node in self._endpoints if not node.member_id]
             # A node is `suspect` if it failed to respond to a request and has not responded since.
-            self.leader_gone = not self.leader_id or any(node.suspect or not node.is_ready() for node in candidates)
-        return self.leader_gone
+            self.is_awaiting_etcd_leader = not self.leader_id or any(
+                node.suspect or not node.is_ready() for node in candidates
+            )
+        return self.is_awaiting_etcd_leader
 
     def set_etcd(self, is_etcd: bool) -> None:
         """Record whether the cluster is etcd."""
         if is_etcd is not self._uses_etcd_routing and self._routing == "auto":
             self._uses_etcd_routing = is_etcd
-            self._leader_preferred[Purpose.WRITE] = is_etcd
+            self._leader_preferred[RoutingPurpose.WRITE] = is_etcd
             self._cached_choices.clear()
 
     def release_held_writes(self) -> None:
@@ -143,7 +145,7 @@ class EndpointRouter:
         Call this when no new leader has appeared in time. The old leader may still be alive, even though this client
         cannot reach it.
         """
-        self.leader_gone = False
+        self.is_awaiting_etcd_leader = False
         self._leader_at_last_release = (self.term, self.leader_id)
 
     def mark_alive(self, endpoint: Endpoint) -> None:
@@ -151,8 +153,8 @@ class EndpointRouter:
         if endpoint.alive_generation != self.generation:
             endpoint.alive_generation = self.generation
             self._cached_choices.clear()
-        if self.leader_gone and endpoint is self.leader() and endpoint.is_ready() and not endpoint.suspect:
-            self.leader_gone = False
+        if self.is_awaiting_etcd_leader and endpoint is self.leader() and endpoint.is_ready() and not endpoint.suspect:
+            self.is_awaiting_etcd_leader = False
 
     def leader(self) -> Endpoint | None:
         """Return the leader, if it is known and among the endpoints."""
@@ -162,7 +164,7 @@ class EndpointRouter:
                     return endpoint
         return None
 
-    def pick(self, purpose: Purpose, avoid: Collection[Endpoint] = ()) -> Endpoint | None:
+    def pick(self, purpose: RoutingPurpose, avoid: Collection[Endpoint] = ()) -> Endpoint | None:
         """Choose an endpoint, and ask its circuit breaker to admit a call. Return None if no endpoint is connected.
 
         Args:
@@ -180,7 +182,7 @@ class EndpointRouter:
             return endpoint
         return self._choose(purpose, avoid)
 
-    def should_move(self, purpose: Purpose, endpoint: Endpoint) -> bool:
+    def should_move(self, purpose: RoutingPurpose, endpoint: Endpoint) -> bool:
         """Return whether a stream at `endpoint` should move to another node because the leader has changed."""
         prefers_leader, leader = self._leader_preferred[purpose], self.leader()
         if prefers_leader is None or leader is None:
@@ -191,14 +193,14 @@ class EndpointRouter:
             return self._is_proven(leader)
         return any(node is not leader and self._is_proven(node) for node in self._endpoints)
 
-    def is_another_proven(self, endpoint: Endpoint) -> bool:
+    def has_other_proven_node(self, endpoint: Endpoint) -> bool:
         """Return whether another node is *proven*, meaning that it can serve and has responded in this generation."""
         return any(other is not endpoint and self._is_proven(other) for other in self._endpoints)
 
     def _is_proven(self, endpoint: Endpoint) -> bool:
         return (
             endpoint.alive_generation == self.generation
-            and not endpoint.is_foreign
+            and not endpoint.is_in_other_cluster
             and not endpoint.is_learner
             and _is_healthy(endpoint)
         )
@@ -209,9 +211,9 @@ class EndpointRouter:
 
     def any_ready_except(self, avoid: Collection[Endpoint]) -> bool:
         """Return whether an endpoint that is not in `avoid` is connected."""
-        return any(node not in avoid and not node.is_foreign and node.is_ready() for node in self._endpoints)
+        return any(node not in avoid and not node.is_in_other_cluster and node.is_ready() for node in self._endpoints)
 
-    def _choose(self, purpose: Purpose, avoid: Collection[Endpoint]) -> Endpoint | None:
+    def _choose(self, purpose: RoutingPurpose, avoid: Collection[Endpoint]) -> Endpoint | None:
         prefers_leader = self._leader_preferred[purpose]
         best_endpoints: list[Endpoint] = []
         best_rank: tuple[int, ...] = ()
@@ -219,7 +221,7 @@ class EndpointRouter:
             node.health is Health.NOT_SERVING and node.alive_generation == self.generation for node in self._endpoints
         )
         for endpoint in self._endpoints:
-            if endpoint.is_foreign or not endpoint.is_ready():
+            if endpoint.is_in_other_cluster or not endpoint.is_ready():
                 continue
             is_leader = endpoint.member_id != 0 and endpoint.member_id == self.leader_id
             # The lowest rank wins, and the most important criterion comes first. An open circuit breaker does not

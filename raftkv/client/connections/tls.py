@@ -20,7 +20,7 @@ from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
 from raftkv.rpc.dialing import ClientTls
 from raftkv.rpc.tls import CERTIFICATE, PRIVATE_KEY, load_certificate, read_pem
-from raftkv.user_text import variable  # reads an environment variable; "" if it is unset
+from raftkv.user_text import read_env_variable
 
 Pem = str | os.PathLike[str] | bytes
 """The path of a PEM file, or its contents as bytes."""
@@ -101,12 +101,12 @@ def tls_from_environment() -> TLS | None:
     Return None unless the environment names an https:// endpoint. The endpoints come from RAFTKV_ENDPOINTS, or from
     ETCDCTL_ENDPOINTS if the former is not set.
     """
-    endpoints_text = next(filter(None, map(variable, ENDPOINT_VARIABLES)), "")
+    endpoints_text = next(filter(None, map(read_env_variable, ENDPOINT_VARIABLES)), "")
     if "https://" not in endpoints_text.lower():
         return None
 
     def path_from(name: str) -> str | None:
-        return next(filter(None, (variable(prefix + name) for prefix in VARIABLE_PREFIXES)), None)
+        return next(filter(None, (read_env_variable(prefix + name) for prefix in VARIABLE_PREFIXES)), None)
 
     return TLS(ca=path_from("CACERT"), cert=path_from("CERT"), key=path_from("KEY"))
 

@@ -21,7 +21,7 @@ from typing import Final, Generic, Self, TypeVar
 
 from raftkv.client import callbacks
 from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg
@@ -145,7 +145,7 @@ class Acquisition(abc.ABC):
         """Mark the lock as held and start monitoring it. Raise LockLost if it is already lost."""
         self.raise_if_lost()
         self._acquired = True
-        self._remove_lease_callback = self.lease.on_lost(lambda: self.lose(self.lease.why_lost))
+        self._remove_lease_callback = self.lease.on_lost(lambda: self.mark_lost(self.lease.why_lost))
         # Delay the watch on the key by a third of the ttl, so that a briefly held lock avoids the cost of a watch.
         watch_timer = asyncio.get_running_loop().call_later(self.lease.ttl_s / 3, self._start_key_watch)
         self._stop_key_watch = watch_timer.cancel
@@ -168,9 +168,9 @@ class Acquisition(abc.ABC):
                 continue
             reason = await self.lease.why_key_is_gone()  # asks the cluster whether the lease still exists
             self._lost_reason = "" if self.lease.lost.is_set() else reason
-            self.lose(reason)
+            self.mark_lost(reason)
 
-    def lose(self, reason: str) -> None:
+    def mark_lost(self, reason: str) -> None:
         """Mark the lock lost, and call the callbacks that were passed to `when_lost`."""
         if self.lost.is_set():
             return
@@ -185,7 +185,7 @@ class Acquisition(abc.ABC):
     def when_lost(self, callback: Callable[[], None]) -> None:
         """Call `callback` in the event loop when the lock is lost; immediately if it is lost already."""
         if self.lost.is_set():
-            callbacks.call(callback)
+            callbacks.call_and_log_errors(callback)
         else:
             self._lost_callbacks.add(callback)
 
@@ -281,7 +281,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
         Raises LockLost before the lock is acquired and after it is released.
         """
-        return self._current().fence
+        return self._current_acquisition().fence
 
     @property
     def key(self) -> bytes:
@@ -291,12 +291,12 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
         Raises LockLost before the lock is acquired and after it is released.
         """
-        return self._current().key
+        return self._current_acquisition().key
 
     @property
     def lost(self) -> asyncio.Event:
         """Set when the lock is lost. A release does not set this event."""
-        return self._current().lost
+        return self._current_acquisition().lost
 
     def remaining(self) -> float:
         """Seconds for which the lock is certainly still held; 0.0 when it is lost. Does not block."""
@@ -304,20 +304,20 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     def check(self) -> None:
         """Raise LockLost unless the lock is certainly held. Does not block."""
-        self._current().check()
+        self._current_acquisition().check()
 
     def guard(self) -> Guard:
         """Return a guard. A write that lists it in `guards` succeeds only while this lock is held.
 
         Raises LockLost if the lock is already lost.
         """
-        return self._current().guard()
+        return self._current_acquisition().guard()
 
     def when_lost(self, callback: Callable[[], None]) -> None:
         """Call `callback` in the event loop when this acquisition is lost; immediately if it is lost already."""
-        self._current().when_lost(callback)
+        self._current_acquisition().when_lost(callback)
 
-    def _current(self) -> AcquisitionT:
+    def _current_acquisition(self) -> AcquisitionT:
         if self._acquisition is None:
             raise self._lost_error_class(f"{self._noun_in_errors} {self._name!r} is not held", code="LOCK_LOST")
         return self._acquisition
@@ -328,7 +328,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     async def acquire(self) -> Self:
         """Wait for the lock and hold it until `release`."""
 
-    @bounded_by_enclosing_deadline  # obeys the caller's `with deadline(...)` block
+    @cancel_on_caller_deadline  # obeys the caller's `with deadline(...)` block
     async def _acquire(self, timeout_s: float | None) -> None:
         previous = self._acquisition
         if previous is not None and previous.state is not LockState.LOST:
@@ -353,7 +353,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
             Unavailable, OutcomeUnknown: the cluster did not confirm the release. The client briefly retries it in the
                 background, even if this call is cancelled. If the retries fail too, the lease expires.
         """
-        acquisition = self._current()
+        acquisition = self._current_acquisition()
         self._acquisition = None
         if acquisition.state is LockState.LOST:
             self._abandon(acquisition)
@@ -383,7 +383,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         await self.acquire()
         self._body_task = asyncio.current_task()
         self._cancelled_body = False
-        acquisition = self._current()
+        acquisition = self._current_acquisition()
 
         def cancel_body() -> None:
             body_task = self._body_task

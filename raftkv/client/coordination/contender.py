@@ -30,7 +30,7 @@ from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
@@ -59,7 +59,7 @@ BACKOFF: Final = Retry()  # supplies the delays between attempts of the `Lock` R
 CONFIRM_BEFORE_TIMEOUT_S: Final = 1.0
 
 
-def oldest_key(prefix: bytes) -> kv_pb2.RangeRequest:
+def oldest_key_request(prefix: bytes) -> kv_pb2.RangeRequest:
     """Return a request for the lock holder's key, which is the oldest key under `prefix` (`<name>/`)."""
     return RangeRequest(
         key=prefix,
@@ -255,14 +255,14 @@ class Contender(Acquisition):
             create_revision=0,
         )
         put = kv_pb2.PutRequest(key=self.key, value=self.value, lease=self.lease.chosen)
-        read_oldest = kv_pb2.RequestOp(request_range=oldest_key(self.prefix))
+        read_oldest = kv_pb2.RequestOp(request_range=oldest_key_request(self.prefix))
         request = kv_pb2.TxnRequest(
             compare=[absence_check],
             success=[kv_pb2.RequestOp(request_put=put), read_oldest],
             failure=[kv_pb2.RequestOp(request_range=RangeRequest(key=self.key)), read_oldest],
         )
         # `call_repeatable` retries after an unknown outcome. That is safe, because no other client writes our key.
-        response = await call_repeatable(self._context, TXN, request, Purpose.WRITE, budget)
+        response = await call_repeatable(self._context, TXN, request, RoutingPurpose.WRITE, budget)
         if response.succeeded:
             self.fence = response.header.revision
         elif our_kvs := response.responses[0].response_range.kvs:
@@ -280,9 +280,9 @@ class Contender(Acquisition):
         Returns:
             Whether our key is the oldest, and the revision that was read.
         """
-        read_oldest = kv_pb2.RequestOp(request_range=oldest_key(self.prefix))
+        read_oldest = kv_pb2.RequestOp(request_range=oldest_key_request(self.prefix))
         request = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_range=RangeRequest(key=self.key)), read_oldest])
-        response = await self._context.call(TXN, request, Purpose.READ, DEFAULT)
+        response = await self._context.call(TXN, request, RoutingPurpose.READ, DEFAULT)
         our_kvs = response.responses[0].response_range.kvs
         if not our_kvs or our_kvs[0].create_revision != self.fence:
             self._lost_reason = KEY_GONE_REASON
@@ -299,8 +299,8 @@ class Contender(Acquisition):
         failure_count = 0
         while pool.is_raftkv_cluster:
             pool.ensure_open()
-            metadata = await pool.login.ensure()  # the auth token
-            endpoint = pool.router.pick(Purpose.READ) or await pool.pick_for_stream()
+            metadata = await pool.login.ensure_logged_in()  # the auth token
+            endpoint = pool.router.pick(RoutingPurpose.READ) or await pool.pick_for_stream()
             try:
                 if await self._call_lock_rpc(endpoint, request, metadata):
                     return True
@@ -310,7 +310,7 @@ class Contender(Acquisition):
                     self._lost_reason = KEY_GONE_REASON
                     raise self.not_held_error() from None
                 # If the auth token was rejected and the client has credentials, it logs in again before the retry.
-                will_log_in = fault.kind is FaultKind.TOKEN and pool.login.on_refused(metadata)
+                will_log_in = fault.kind is FaultKind.TOKEN_REJECTED and pool.login.request_relogin(metadata)
                 # Give up on the RPC after a permanent or unclassified error.
                 if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
                     return False
@@ -346,8 +346,8 @@ class Contender(Acquisition):
         finally:
             endpoint.close_stream(call)
             endpoint.breaker.release_trial(epoch)  # a half-open breaker may now admit another trial call
-        endpoint.answered(epoch)
-        pool.observe(endpoint, response.header)  # records the revision, term and leader
+        endpoint.record_response(epoch)
+        pool.record_response_header(endpoint, response.header)  # records the revision, term and leader
         return True
 
     async def _wait_by_watch(self) -> bool:
@@ -361,7 +361,7 @@ class Contender(Acquisition):
             max_create_revision=self.fence - 1,
             keys_only=True,
         )
-        response = await self._context.call(RANGE, predecessor_request, Purpose.READ, DEFAULT)
+        response = await self._context.call(RANGE, predecessor_request, RoutingPurpose.READ, DEFAULT)
         if response.kvs:
             await self._wait_until_deleted(response.kvs[0].key, response.header.revision + 1)
         is_first, _ = await self._check_if_first()

@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from raftkv._pb import kv_pb2
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON
-from raftkv.client.coordination.contender import Contender, oldest_key
+from raftkv.client.coordination.contender import Contender, oldest_key_request
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import WatchCalls
@@ -77,9 +77,9 @@ class Election:
     async def _read_leader(self, timeout: TimeoutArg) -> tuple[KeyValue | None, int]:
         """Return the result of `leader`, and the revision at which it was read."""
         context = self._context
-        response = await context.call(RANGE, oldest_key(self._prefix()), Purpose.READ, timeout)
-        # `namespace.item` converts a protobuf key-value pair and strips the client's namespace prefix.
-        leader_kv = context.namespace.item(response.kvs[0]) if response.kvs else None
+        response = await context.call(RANGE, oldest_key_request(self._prefix()), RoutingPurpose.READ, timeout)
+        # `namespace.unprefixed_item` converts a protobuf key-value pair and strips the client's namespace prefix.
+        leader_kv = context.namespace.unprefixed_item(response.kvs[0]) if response.kvs else None
         return leader_kv, response.header.revision
 
     def _prefix(self) -> bytes:
@@ -140,9 +140,9 @@ class Leadership(Lock):
         put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
         # The guard's comparison holds only while the key that won the election still exists.
         request = kv_pb2.TxnRequest(compare=[contender.guard().compare()], success=[kv_pb2.RequestOp(request_put=put)])
-        response = await self._context.call(TXN, request, Purpose.WRITE, timeout)
+        response = await self._context.call(TXN, request, RoutingPurpose.WRITE, timeout)
         if not response.succeeded:
-            contender.lose(KEY_GONE_REASON)
+            contender.mark_lost(KEY_GONE_REASON)
             raise NotLeading(f"this candidate is no longer the leader of {self._name!r}", code="LOCK_LOST")
 
     async def resign(self, *, timeout: TimeoutArg = DEFAULT) -> None:

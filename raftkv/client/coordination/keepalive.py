@@ -47,7 +47,7 @@ LATE_RESPONSE_FRACTION: Final = 1 / 2  # how long a stream is still read after t
 SLEEP_MAX_S: Final = 0.5  # bounds every sleep, so that a lost lease is noticed soon after a system suspend
 CLIENT_CLOSED_REASON: Final = "the client was closed"
 REVOKED_REASON: Final = "its lease was revoked"
-PAUSE_S: Final = 0.1  # the delay before reopening the stream
+REOPEN_DELAY_S: Final = 0.1  # the delay before reopening the stream
 LOGIN_RETRY_DELAY_S: Final = 1.0  # the retry delay after the cluster has rejected the password
 
 _Stream = grpc.aio.StreamStreamCall[lease_pb2.LeaseKeepAliveRequest, lease_pb2.LeaseKeepAliveResponse]
@@ -90,22 +90,22 @@ class LeaseKeepAlive:
         self._kept_alive: dict[int, _TrackedLease] = {}  # by lease id
         self._not_kept_alive: dict[int, _TrackedLease] = {}  # never renewed, only marked lost at their deadlines
         self._changed = asyncio.Event()  # wakes `_send_renewals`
-        self._next_check = math.inf  # when `_send_renewals` wakes next if nothing changes
+        self._next_wake_at = math.inf  # when `_send_renewals` wakes next if nothing changes
         self._running = False  # whether the background tasks have been started
-        self._reopen_delay_s = PAUSE_S
+        self._reopen_delay_s = REOPEN_DELAY_S
         self._has_timed_out = False  # whether the latest stream was replaced because a renewal timed out
         self._renew_one_at_a_time = False  # whether to send one renewal at a time, because a lease is suspect
         self.failure = ""  # why renewals are currently failing; empty if there is no known problem
         self._granting: set[Lease] = set()  # leases that were requested and not granted yet
         self.closing = False  # once the client is closing, no new leases may be requested
-        pool.on_close.append(self._revoke_all)
+        pool.close_start_callbacks.append(self._revoke_all)
 
     def add(self, lease: Lease) -> None:
         """Keep `lease` alive from now on."""
         # `lease.confirmed` is the send time of the grant, or of the latest confirmed renewal.
         renew_at = lease.confirmed + lease.ttl_s * RENEW_INTERVAL_FRACTION
         self._kept_alive[lease.id] = _TrackedLease(lease, renew_at, first_deadline=clock.now() + lease.ttl_s)
-        if renew_at < self._next_check:
+        if renew_at < self._next_wake_at:
             self._changed.set()
         self._ensure_running()
 
@@ -168,20 +168,20 @@ class LeaseKeepAlive:
         failed_endpoints: tuple[Endpoint, ...] = ()
         while True:
             while not self._kept_alive:
-                self._next_check = math.inf
+                self._next_wake_at = math.inf
                 self._changed.clear()
                 await self._changed.wait()
             try:
-                metadata = await self._pool.login.ensure()  # logs in if necessary
+                metadata = await self._pool.login.ensure_logged_in()  # logs in if necessary
                 endpoint = await self._pool.pick_for_stream(failed_endpoints, prefer_leader=self._has_timed_out)
             except AuthError as error:
                 self.failure = error.message
                 await asyncio.sleep(LOGIN_RETRY_DELAY_S)
                 continue
             except RaftkvError:
-                await asyncio.sleep(PAUSE_S)
+                await asyncio.sleep(REOPEN_DELAY_S)
                 continue
-            self._reopen_delay_s, self._has_timed_out = PAUSE_S, False
+            self._reopen_delay_s, self._has_timed_out = REOPEN_DELAY_S, False
             may_reuse_node: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self._pool.spawn(self._renew_via(endpoint, metadata, may_reuse_node), "lease stream")
             failed_endpoints = () if await asyncio.shield(may_reuse_node) else (endpoint,)
@@ -211,7 +211,7 @@ class LeaseKeepAlive:
                     await self._send_renewals(call)
                 except _RenewalTimeout:
                     self.failure = f"{endpoint.address} did not answer"
-                    self._pool.on_no_answer(endpoint, epoch, silent=True)  # silent: a timeout, not a broken connection
+                    self._pool.record_no_response(endpoint, epoch, timed_out=True)
                     self._reopen_delay_s, self._has_timed_out = 0.0, True
                     may_reuse_node.set_result(True)
                     for lease_id, tracked in self._kept_alive.items():
@@ -243,11 +243,11 @@ class LeaseKeepAlive:
 
     def _on_fault(self, fault: Fault, metadata: TokenMetadata) -> None:
         """Handle the failure of a stream that was opened with the auth `metadata`."""
-        self._reopen_delay_s = max(PAUSE_S, fault.retry_after_s)
-        if fault.kind is FaultKind.TOKEN:  # the auth token was rejected, so log in again
-            self._pool.login.on_refused(metadata)
+        self._reopen_delay_s = max(REOPEN_DELAY_S, fault.retry_after_s)
+        if fault.kind is FaultKind.TOKEN_REJECTED:  # the auth token was rejected, so log in again
+            self._pool.login.request_relogin(metadata)
             self._pool.login.start_if_required()
-        elif fault.kind is FaultKind.DENIED:  # a permission is missing
+        elif fault.kind is FaultKind.PERMISSION_DENIED:  # a permission is missing
             unconfirmed = [tracked for tracked in self._kept_alive.values() if tracked.sent_at]
             for tracked in unconfirmed:
                 tracked.is_suspect = True
@@ -282,7 +282,7 @@ class LeaseKeepAlive:
                     await _renew(call, tracked.lease.id, ttl_s * RENEW_TIMEOUT_FRACTION)
                 else:
                     wake_at = min(wake_at, tracked.renew_at)
-            self._next_check = wake_at
+            self._next_wake_at = wake_at
             try:
                 async with asyncio.timeout(max(0.0, wake_at - clock.now())):
                     await self._changed.wait()
@@ -306,8 +306,8 @@ class LeaseKeepAlive:
                 raise EOFError from None  # the pool cancelled the stream because the node is unhealthy
             if not isinstance(response, lease_pb2.LeaseKeepAliveResponse):
                 raise EOFError
-            endpoint.answered(epoch)
-            self._pool.observe(endpoint, response.header)  # records the revision, term and leader
+            endpoint.record_response(epoch)
+            self._pool.record_response_header(endpoint, response.header)  # records the revision, term and leader
             # `ttl_ms` is raftkv's more precise form of `TTL`. etcd does not set it.
             ttl_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
             if overdue_renewals:

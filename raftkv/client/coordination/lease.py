@@ -30,10 +30,10 @@ from typing import TYPE_CHECKING, Any, Final, Self
 
 from raftkv._pb import lease_pb2
 from raftkv.client import callbacks, clock
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.keepalive import REVOKED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.repeatable import ATTEMPTS_MAX, TimeoutBudget, call_repeatable, track_unknown_outcomes
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, no_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.errors import (
     Closed,
     ConditionFailed,
@@ -153,7 +153,7 @@ class LeaseCalls:
             request = lease_pb2.LeaseRevokeRequest(ID=id)
         except ValueError as error:
             raise encoding_error(error) from None
-        await self._context.call(LEASE_REVOKE, request, Purpose.WRITE, timeout)
+        await self._context.call(LEASE_REVOKE, request, RoutingPurpose.WRITE, timeout)
 
     async def lease_info(self, id: int, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
         """Return the remaining time of a lease, and its keys.
@@ -167,7 +167,7 @@ class LeaseCalls:
             request = lease_pb2.LeaseTimeToLiveRequest(ID=id, keys=keys)
         except ValueError as error:
             raise encoding_error(error) from None
-        response = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, timeout)
+        response = await self._context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, timeout)
         if response.TTL < 0:
             raise LeaseNotFound(f"lease {id:x} does not exist", code="LEASE_NOT_FOUND")
         # `ttl_ms` is raftkv's more precise form of `TTL`. etcd does not set it.
@@ -176,7 +176,7 @@ class LeaseCalls:
 
     async def leases(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[int, ...]:
         """Return the ids of all leases. Same as etcd v3 `LeaseLeases`."""
-        response = await self._context.call(LEASE_LEASES, lease_pb2.LeaseLeasesRequest(), Purpose.READ, timeout)
+        response = await self._context.call(LEASE_LEASES, lease_pb2.LeaseLeasesRequest(), RoutingPurpose.READ, timeout)
         return tuple(lease.ID for lease in response.leases)
 
 
@@ -222,7 +222,7 @@ class Lease:
         self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
         self.lost: Final = asyncio.Event()
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def grant(self) -> Self:
         """Request the lease; `async with` and `await` do the same. Raises the same errors as `grant_lease`."""
         return await self._grant(TimeoutBudget(timeout_from(self._timeout, self._context.timeout)))
@@ -263,7 +263,7 @@ class Lease:
         """Start renewing an existing lease. Raise LeaseNotFound if it no longer exists."""
         request = lease_pb2.LeaseTimeToLiveRequest(ID=self.chosen)
         with keepalive.granting(self):
-            info = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, budget.remaining())
+            info = await self._context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
         if info.TTL < 0:
             raise LeaseNotFound(f"lease {self.chosen:x} does not exist", code="LEASE_NOT_FOUND")
         if not self.lost.is_set():  # `lost` is set if the lease was abandoned during the call above
@@ -336,7 +336,7 @@ class Lease:
         """
         if not self.lost.is_set():
             return self._lost_callbacks.add(callback)
-        callbacks.call(callback)
+        callbacks.call_and_log_errors(callback)
         return lambda: None
 
     @property
@@ -393,7 +393,7 @@ class Lease:
         # This is cleanup, so it must run even if an enclosing deadline has passed.
         with no_deadline(), contextlib.suppress(LeaseNotFound):
             # `call_repeatable` also retries after an unknown outcome.
-            await call_repeatable(self._context, LEASE_REVOKE, request, Purpose.WRITE, budget)
+            await call_repeatable(self._context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
 
     def abandon(self) -> None:
         """Stop renewals and revoke the lease in the background. A closing client briefly awaits the revocation."""
@@ -411,7 +411,7 @@ class Lease:
         """Return why a key attached to this lease no longer exists, based on a quick query to the cluster."""
         request = lease_pb2.LeaseTimeToLiveRequest(ID=self.id)
         try:
-            info = await self._context.call(LEASE_TIME_TO_LIVE, request, Purpose.READ, REASON_TIMEOUT_S)
+            info = await self._context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, REASON_TIMEOUT_S)
         except RaftkvError:
             return "its key is gone"
         return "its key was deleted" if info.TTL >= 0 else REVOKED_REASON
@@ -431,7 +431,7 @@ class Lease:
     async def _revoke_quietly(self, id: int) -> None:
         request = lease_pb2.LeaseRevokeRequest(ID=id)
         try:
-            await self._context.call(LEASE_REVOKE, request, Purpose.WRITE, REVOKE_TIMEOUT_S)
+            await self._context.call(LEASE_REVOKE, request, RoutingPurpose.WRITE, REVOKE_TIMEOUT_S)
         except RaftkvError:
             return  # the lease is no longer renewed, so it will expire anyway
 
@@ -464,9 +464,9 @@ def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
 
     The object is stored in the connection `pool`. A client therefore shares it with the clones made by `with_options`.
     """
-    keepalive = context.pool.singletons.get("keepalive")
+    keepalive = context.pool.shared_objects.get("keepalive")
     if keepalive is None:
-        keepalive = context.pool.singletons["keepalive"] = LeaseKeepAlive(context.pool)
+        keepalive = context.pool.shared_objects["keepalive"] = LeaseKeepAlive(context.pool)
     assert isinstance(keepalive, LeaseKeepAlive)
     return keepalive
 
@@ -495,7 +495,7 @@ async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id:
     with track_unknown_outcomes() as unknown_outcomes:
         for _ in range(ATTEMPTS_MAX):
             try:
-                response = await context.call(LEASE_GRANT, request, Purpose.WRITE, budget.remaining())
+                response = await context.call(LEASE_GRANT, request, RoutingPurpose.WRITE, budget.remaining())
             except OutcomeUnknown as error:
                 unknown_outcomes.append(error)
                 if budget.is_expired:
@@ -505,7 +505,7 @@ async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id:
                     raise
                 # An earlier attempt created the lease, but its response was lost. Ask for the granted ttl.
                 info_request = lease_pb2.LeaseTimeToLiveRequest(ID=lease_id)
-                info = await context.call(LEASE_TIME_TO_LIVE, info_request, Purpose.READ, budget.remaining())
+                info = await context.call(LEASE_TIME_TO_LIVE, info_request, RoutingPurpose.READ, budget.remaining())
                 if info.TTL >= 0:  # a negative TTL means that the lease has expired, so the loop grants it again
                     return LeaseGrant(lease_id, float(info.grantedTTL))
             else:

@@ -117,7 +117,7 @@ class Lock(BaseLock[Contender]):
         Raises:
             LockLost: the lock is not held.
         """
-        acquisition = self._current()
+        acquisition = self._current_acquisition()
         acquisition.check()
         self._acquisition = None
         acquisition.let_run_out()  # stops renewing the lease, without revoking it

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from raftkv.client.calls.faults import closed_in_flight
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.calls.faults import closed_in_flight_error
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import Closed, OutcomeUnknown, Unavailable
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
@@ -67,7 +67,7 @@ def track_unknown_outcomes() -> Iterator[list[OutcomeUnknown]]:
         raise
     except Closed as error:
         if unknown_outcomes:
-            raise closed_in_flight(perhaps_done=True, endpoint=error.endpoint, attempts=error.attempts) from error
+            raise closed_in_flight_error(perhaps_done=True, endpoint=error.endpoint, attempts=error.attempts) from error
         raise
 
 
@@ -75,7 +75,7 @@ async def call_repeatable(
     context: ClientContext,
     method: Method[RequestT, ResponseT],
     request: RequestT,
-    purpose: Purpose,
+    purpose: RoutingPurpose,
     budget: TimeoutBudget,
 ) -> ResponseT:
     """Make an idempotent call, and retry it after OutcomeUnknown. Other errors are not retried.

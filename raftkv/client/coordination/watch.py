@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, Literal, Self, TypeAlias
 
 from raftkv._pb import watch_pb2
 from raftkv.client.coordination.watch_stream import WATCH_CLOSED_MESSAGE, WatchQueue, WatchStream, find_watch_group
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidRequest
 from raftkv.client.keys import Text, encoding_error  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
@@ -80,7 +80,7 @@ class WatchCalls:
             )
         context = self._context
         # `span` converts the arguments to etcd's key range, and adds the client's namespace prefix.
-        start_key, range_end = context.namespace.span(key, end, prefix)
+        start_key, range_end = context.namespace.key_range(key, end, prefix)
         try:
             request = watch_pb2.WatchCreateRequest(
                 key=start_key,
@@ -144,7 +144,7 @@ class Watch:
 
             weakref.finalize(self, on_collected)
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def __aenter__(self) -> Self:
         self._start()
         queue = self._queue
@@ -211,7 +211,7 @@ class Watch:
                 self._revision = batch.revision
                 yield batch
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def _next_batch(self) -> WatchBatch:
         self._start()
         try:

@@ -34,7 +34,13 @@ import grpc
 import grpc.aio
 
 from raftkv._pb import common_pb2, watch_pb2
-from raftkv.client.calls.faults import Fault, FaultKind, error_of, fault_from_cancel_reason, fault_from_rpc_error
+from raftkv.client.calls.faults import (
+    Fault,
+    FaultKind,
+    error_from_fault,
+    fault_from_cancel_reason,
+    fault_from_rpc_error,
+)
 from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.cancelling import being_cancelled
@@ -51,7 +57,10 @@ if TYPE_CHECKING:
 QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
 WATCH_CLOSED_MESSAGE: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
 BACKOFF: Final = Retry()  # the default retry policy, which sets the pause before a gRPC stream is reopened
-AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN, FaultKind.DENIED)  # the auth token was rejected, or a permission is missing
+AUTH_FAULT_KINDS: Final = (
+    FaultKind.TOKEN_REJECTED,
+    FaultKind.PERMISSION_DENIED,
+)  # the auth token was rejected, or a permission is missing
 
 _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
@@ -71,8 +80,8 @@ def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchC
     `namespace` holds the prefix that the client adds to all its keys.
     """
     groups: weakref.WeakValueDictionary[object, WatchGroup]
-    # `singletons` holds the objects that a client shares with its clones (see `AsyncClient.with_options`).
-    groups = pool.singletons.setdefault("watches", weakref.WeakValueDictionary())
+    # `shared_objects` holds the objects that a client shares with its clones (see `AsyncClient.with_options`).
+    groups = pool.shared_objects.setdefault("watches", weakref.WeakValueDictionary())
     group_key = (namespace.prefix, request.key, request.range_end, request.prev_kv, frozenset(request.filters))
     group = groups.get(group_key)
     if group is None:
@@ -198,10 +207,10 @@ class WatchQueue:
         """Resume from `next_revision`, on the shared stream if possible, and otherwise on a new stream."""
         group = self._own_stream.group
         shared_stream = group.shared_stream if group is not None else None
-        if shared_stream is not None and shared_stream.serves_from(self.next_revision):
+        if shared_stream is not None and shared_stream.can_deliver_from(self.next_revision):
             shared_stream.add(self)
         else:
-            self._own_stream = self._own_stream.copy_from(self.next_revision)
+            self._own_stream = self._own_stream.copy_starting_at(self.next_revision)
             self.begin()
 
 
@@ -241,7 +250,7 @@ class WatchStream:
         # stream no longer counts as caught up.
         self._catch_up_revision: int | None = 0
 
-    def copy_from(self, next_revision: int) -> WatchStream:
+    def copy_starting_at(self, next_revision: int) -> WatchStream:
         """Return a new stream for the same events that starts at `next_revision`."""
         request = watch_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
@@ -271,7 +280,7 @@ class WatchStream:
             self._stop_sharing()
             self._cancel()
 
-    def serves_from(self, revision: int) -> bool:
+    def can_deliver_from(self, revision: int) -> bool:
         """Return whether this stream is connected and has not delivered `revision` yet."""
         return self.address != "" and self.next_revision <= revision
 
@@ -304,7 +313,7 @@ class WatchStream:
         if group.shared_stream is None:
             if may_become_shared and self._queues:
                 group.shared_stream = self
-        elif group.shared_stream is not self and group.shared_stream.serves_from(self.next_revision):
+        elif group.shared_stream is not self and group.shared_stream.can_deliver_from(self.next_revision):
             for queue in tuple(self._queues):
                 if queue.is_reader_keeping_up:
                     self.remove(queue)
@@ -321,7 +330,7 @@ class WatchStream:
         try:
             while self.failure is None:
                 try:
-                    self._metadata = await self._pool.login.ensure()  # logs in if necessary
+                    self._metadata = await self._pool.login.ensure_logged_in()  # logs in if necessary
                     endpoint = await self._pool.pick_for_stream(failed_endpoints)
                     failed_endpoints = () if await self._watch_at(endpoint) else (endpoint,)
                 except RaftkvError as error:
@@ -354,8 +363,8 @@ class WatchStream:
                 response = await call.read()
                 if not isinstance(response, watch_pb2.WatchResponse):
                     break
-                endpoint.answered(epoch)
-                self._pool.observe(endpoint, response.header)  # records the revision, term and leader
+                endpoint.record_response(epoch)
+                self._pool.record_response_header(endpoint, response.header)  # records the revision, term and leader
                 if not await self._handle(response, endpoint.address):
                     break
         except grpc.aio.AioRpcError as error:
@@ -379,9 +388,9 @@ class WatchStream:
         """Fail the watch if the fault is permanent. Otherwise, `_run` retries with a new gRPC stream."""
         self._retry_after_s = fault.retry_after_s
         # If the auth token was rejected and the client has credentials, it logs in again before the retry.
-        will_log_in = fault.kind is FaultKind.TOKEN and self._pool.login.on_refused(self._metadata)
+        will_log_in = fault.kind is FaultKind.TOKEN_REJECTED and self._pool.login.request_relogin(self._metadata)
         if fault.kind.is_final and not will_log_in:
-            self.failure = error_of(fault, endpoint=address, attempts=1)
+            self.failure = error_from_fault(fault, endpoint=address, attempts=1)
 
     async def _send_request(self, call: _Stream) -> None:
         """Send the request that creates the watch. This must happen before anything reads from `call`."""
@@ -451,7 +460,9 @@ class WatchStream:
         return WatchBatch(tuple(self._event(event) for event in events), revision)
 
     def _event(self, event: common_pb2.Event) -> Event:
-        # `namespace.item` converts a protobuf key-value pair and strips the client's namespace prefix.
-        previous: KeyValue | None = self._namespace.item(event.prev_kv) if event.HasField("prev_kv") else None
+        # `namespace.unprefixed_item` converts a protobuf key-value pair and strips the client's namespace prefix.
+        previous: KeyValue | None = (
+            self._namespace.unprefixed_item(event.prev_kv) if event.HasField("prev_kv") else None
+        )
         kind: Literal["put", "delete"] = "put" if event.type == common_pb2.Event.PUT else "delete"
-        return Event(kind, self._namespace.item(event.kv), previous, event.expired)
+        return Event(kind, self._namespace.unprefixed_item(event.kv), previous, event.expired)

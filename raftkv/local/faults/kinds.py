@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from raftkv.durations import parse_seconds, seconds_text
+from raftkv.durations import format_duration, parse_seconds
 from raftkv.local.errors import LocalClusterError
 
 ResolveTarget = Callable[[str], Awaitable[list[str]]]
@@ -52,7 +52,7 @@ def _parse_bytes(text: str) -> float | None:
     return float(match[1]) * (1 << 10 * " KMG".index(match[2] or " ")) if match else None
 
 
-TIME = Unit(parse_seconds, seconds_text, minimum=0.001, maximum=60, expected="a time from 1ms to 60s")
+TIME = Unit(parse_seconds, format_duration, minimum=0.001, maximum=60, expected="a time from 1ms to 60s")
 PROBABILITY = Unit(
     lambda text: float(text[:-1]) / 100 if text.endswith("%") else float(text),
     lambda share: f"{share * 100:.3g} %",
@@ -71,7 +71,7 @@ RATE = Unit(
 )
 OFFSET = Unit(
     _parse_offset,
-    lambda seconds: f"is {seconds_text(abs(seconds))} {'ahead' if seconds > 0 else 'behind'}",
+    lambda seconds: f"is {format_duration(abs(seconds))} {'ahead' if seconds > 0 else 'behind'}",
     minimum=-8760 * 3600,  # one year
     maximum=8760 * 3600,
     expected=_CLOCK_AMOUNT_HELP,
@@ -99,7 +99,7 @@ class InjectedFaultKind:
     """The default amount."""
 
 
-KINDS = {
+INJECTED_FAULTS = {
     "partition": InjectedFaultKind(
         "Split the nodes into groups that cannot reach each other.", "nothing passes {where}", is_network=True
     ),
@@ -160,30 +160,30 @@ class Fault:
         return dataclasses.asdict(self)
 
 
-def read_amount(kind: str, amount: str | float | None) -> tuple[float, Unit | None]:
+def parse_amount(kind: str, amount: str | float | None) -> tuple[float, Unit | None]:
     """Parse a fault's amount and return (value, unit). Raise LocalClusterError for an invalid kind or amount."""
-    if kind not in KINDS:
-        raise LocalClusterError(f"unknown fault kind {kind!r}; choose from {', '.join(KINDS)}")
-    unit = KINDS[kind].unit
+    if kind not in INJECTED_FAULTS:
+        raise LocalClusterError(f"unknown fault kind {kind!r}; choose from {', '.join(INJECTED_FAULTS)}")
+    unit = INJECTED_FAULTS[kind].unit
     if unit is None:
         if amount is not None:
             raise LocalClusterError(f"{kind} takes no amount")
         return 0.0, None
     if unit is RATE and isinstance(amount, str) and amount.strip().startswith(("+", "-")):
         unit = OFFSET
-    return unit.parse_checked(kind, KINDS[kind].default if amount is None else amount), unit
+    return unit.parse_checked(kind, INJECTED_FAULTS[kind].default if amount is None else amount), unit
 
 
 async def make_fault(kind: str, target: str, amount: str | float | None, resolve: ResolveTarget) -> Fault:
     """Build a `Fault` from user input, with the placeholder id 0. Raise LocalClusterError for invalid input."""
-    value, unit = read_amount(kind, amount)
+    value, unit = parse_amount(kind, amount)
     links: list[tuple[str, str]] = []
-    if KINDS[kind].is_network:
+    if INJECTED_FAULTS[kind].is_network:
         nodes, links, target_description = await _parse_network_target(kind, target, resolve)
     else:
         nodes = await resolve(target)
         target_description = ",".join(nodes)
-    text = KINDS[kind].text.format(where=target_description, amount=unit.format(value) if unit else "")
+    text = INJECTED_FAULTS[kind].text.format(where=target_description, amount=unit.format(value) if unit else "")
     return Fault(
         id=0,
         kind=kind,

@@ -2,7 +2,7 @@
 
 This example cuts a client off from the first node:
 
-    async with Proxy.before(cluster.endpoints) as proxies:
+    async with Proxy.in_front_of(cluster.endpoints) as proxies:
         client = AsyncClient([proxy.address for proxy in proxies])
         proxies[0].link.set(Conditions(is_cut=True))
 """
@@ -107,7 +107,7 @@ class Proxy:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def before(cls, targets: Sequence[str], host: str = "127.0.0.1") -> AsyncIterator[list[Self]]:
+    async def in_front_of(cls, targets: Sequence[str], host: str = "127.0.0.1") -> AsyncIterator[list[Self]]:
         """Run a proxy in front of each target, on free ports, and yield the proxies."""
         async with contextlib.AsyncExitStack() as stack:
             reservation = ports.reserve_free(len(targets), host)

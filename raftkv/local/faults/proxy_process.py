@@ -87,7 +87,7 @@ class ProxyProcess:
 async def _serve() -> None:
     reader, writer = await asyncio.open_unix_connection(sock=socket.fromfd(0, socket.AF_UNIX, socket.SOCK_STREAM))
     targets, host = json.loads(await reader.readline())
-    async with Proxy.before(targets, host) as proxies:
+    async with Proxy.in_front_of(targets, host) as proxies:
         writer.write(json.dumps([proxy.port for proxy in proxies]).encode() + b"\n")
         async for line in reader:
             for proxy, conditions in zip(proxies, json.loads(line), strict=True):

@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
 from raftkv.client import DEFAULT, Client, Guard, KeyValue, LockLost, NotLeading, RaftkvError
-from raftkv.client.blocking.coordination import BlockingBaseLock, BlockingLeadership, in_loop
+from raftkv.client.blocking.coordination import BlockingBaseLock, BlockingLeadership, as_coroutine
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Default, TimeoutArg
 from raftkv.client.txn import Op
@@ -280,7 +280,7 @@ class LeaderTask(Generic[T]):
             if self._candidate is not None and not self._candidate.held:
                 self._candidate._wrapped.abandon()  # leaves the election in the background
 
-        self._client.loop_thread.run(in_loop(withdraw))
+        self._client.loop_thread.run(as_coroutine(withdraw))
 
     def _register_candidate(self, candidate: BlockingLeadership) -> None:
         """Record `candidate` just before it campaigns, or raise NotLeading if the task was stopped.
@@ -422,7 +422,7 @@ class Registration:
         try:
             self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
-            self._loop_thread.release_if_interrupted(self._wrapped._abandon, failure)
+            self._loop_thread.schedule_release(self._wrapped._abandon, failure)
             raise
 
 

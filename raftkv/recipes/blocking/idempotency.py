@@ -55,7 +55,7 @@ def once(
                         record = request.encode(call_synchronous(function, *args, **kwargs))
                     client.loop_thread.run(request.store(record, wait=wait_until_stored))
             except BaseException:
-                client.loop_thread.release_if_interrupted(request.end)
+                client.loop_thread.schedule_release(request.end)
                 raise
             return cast("R", request.decode(record))
 

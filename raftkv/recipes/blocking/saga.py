@@ -14,13 +14,13 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final
 
 from raftkv.client import Client
-from raftkv.client.blocking.coordination import in_loop
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline
+from raftkv.client.blocking.coordination import as_coroutine
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.names import check_count
 from raftkv.recipes.saga import saga
-from raftkv.recipes.saga.execution import STORE_WAIT_S
+from raftkv.recipes.saga.execution import STORE_RESULT_WAIT_S
 from raftkv.recipes.saga.saga import Resolution, SagaId
 from raftkv.recipes.saga.state import SagaState
 from raftkv.recipes.saga.steps import Step, StepAttempt
@@ -76,15 +76,15 @@ class Saga:
             tasks[0].add_done_callback(lambda _: jobs.put(None))
 
         try:
-            self._loop_thread.run(in_loop(start_saga_task))
+            self._loop_thread.run(as_coroutine(start_saga_task))
             # After a successful step, allow time to store its result even if the caller's deadline has passed.
             step_succeeded = False
-            while (job := _next_job(jobs, min_wait_s=STORE_WAIT_S if step_succeeded else 0.0)) is not None:
+            while (job := _next_job(jobs, min_wait_s=STORE_RESULT_WAIT_S if step_succeeded else 0.0)) is not None:
                 raise_if_expired()
                 step_succeeded = job.run()
         except BaseException:
             # Cancel the task in the loop thread, without waiting.
-            self._loop_thread.release_if_interrupted(lambda: [task.cancel() for task in tasks])
+            self._loop_thread.schedule_release(lambda: [task.cancel() for task in tasks])
             raise
         return tasks[0].result()
 
@@ -110,7 +110,7 @@ class Saga:
 
             self._loop_thread.run(self._until_stopped(lambda: self._wrapped._work(concurrency, call_step)))
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def _until_stopped(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         work_task, stop_task = in_background(work()), in_background(self._stopped.wait())
         try:
@@ -124,7 +124,7 @@ class Saga:
 
     def stop(self) -> None:
         """Stop `work` permanently. Callable from any thread. `work` returns once the running steps have finished."""
-        self._loop_thread.run(in_loop(self._stopped.set))
+        self._loop_thread.run(as_coroutine(self._stopped.set))
 
     def state(self, id: SagaId) -> SagaState | None:
         """Return a saga's state, or None if the saga does not exist."""

@@ -30,7 +30,7 @@ from raftkv.recipes.transactions import pause_after_conflict
 LOG: Final = logging.getLogger("raftkv")
 PAUSE_MAX_S: Final = 60.0
 # The time allowed for storing the result of a step that finished after the caller's deadline.
-STORE_WAIT_S: Final = 1.0
+STORE_RESULT_WAIT_S: Final = 1.0
 CONFLICTS_MAX: Final = 100  # this many consecutive conflicts count as one failure, so a step cannot retry forever
 TAKEOVERS_MAX: Final = 10  # after this many workers have died at one step, assume that the step crashes them
 
@@ -138,7 +138,7 @@ class Execution:
         """Call `_save` for a successful step.
 
         If the caller's deadline passed during the step, this task may be about to be cancelled. Delay that cancellation
-        by up to `STORE_WAIT_S`. Otherwise the result would be lost, and the step would run again.
+        by up to `STORE_RESULT_WAIT_S`. Otherwise the result would be lost, and the step would run again.
         """
         if remaining_s() > 0:
             return await self._save(new_state, attempt)
@@ -146,7 +146,7 @@ class Execution:
         try:
             return await asyncio.shield(save_task)
         except asyncio.CancelledError:
-            await asyncio.wait([save_task], timeout=STORE_WAIT_S)
+            await asyncio.wait([save_task], timeout=STORE_RESULT_WAIT_S)
             raise
         finally:
             save_task.cancel()

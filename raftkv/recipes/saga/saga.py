@@ -35,7 +35,7 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import bounded_by_enclosing_deadline, current_scope, enforce_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, current_scope, enforce_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
@@ -130,7 +130,7 @@ class Saga:
         async for item in self._client.scan(self._keys.states_prefix, page_size=100, serializable=False):
             yield saga_state.from_json(item.value)
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def wait(self, id: SagaId, *, timeout: float | None = None) -> SagaState:
         """Wait until a saga exists and is completed, compensated or stuck. Raise DeadlineExceeded after `timeout`."""
         if timeout is not None:
@@ -195,7 +195,7 @@ class Saga:
         self._check_steps()
         return saga_state.initial_state(id_as_text(id, parameter="id"), data, tuple(self._steps))
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def _compare_and_swap(
         self, old_state: SagaState | None, revision: int, new_state: SagaState
     ) -> SagaState | None:
@@ -251,7 +251,7 @@ class Saga:
         finally:
             ownership.release_in_background()
 
-    @bounded_by_enclosing_deadline
+    @cancel_on_caller_deadline
     async def _work(self, concurrency: int, call_step: StepCaller) -> None:
         check_count("concurrency", concurrency, CONCURRENCY_MAX)
         self._check_steps()

@@ -97,7 +97,7 @@ class LeaseManager:
             host: this node.
             clock: monotonic, in seconds. It may stand still while the machine sleeps.
             incarnation: a number that no earlier process of this node has used; the starting value for request ids.
-            is_abandoned: takes a waiter (see `ask`) and returns whether its caller has stopped waiting.
+            is_abandoned: takes a waiter (see `submit_request`) and returns whether its caller has stopped waiting.
         """
         self._host = host
         self.lessor = Lessor(clock)  # `lessor.term` is the term in which this node leads; 0 while demoted
@@ -111,7 +111,7 @@ class LeaseManager:
 
     # Requests of this node's clients.
 
-    def ask(self, lease: int, waiter: object, *, renew: bool) -> None:
+    def submit_request(self, lease: int, waiter: object, *, renew: bool) -> None:
         """Renew a lease or query its remaining TTL. `LeaseHost.resolve` receives the result along with `waiter`."""
         self._requests.add(lease, waiter, renew=renew)
         # On the leader, postpone the expiry now, because the keepalive may have to queue behind an in-flight request.
@@ -119,7 +119,7 @@ class LeaseManager:
             self.lessor.postpone_expiry(lease)
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """The number of pending requests, including abandoned requests that are not purged yet."""
         return len(self._requests)
 
@@ -169,7 +169,7 @@ class LeaseManager:
             self._requests.forget_abandoned()
         self._start_round()
 
-    def work(self) -> None:
+    def propose_due_work(self) -> None:
         """On the leader, propose the expiries and checkpoints that are due. Call this ten times per second."""
         term, host = self.lessor.term, self._host
         if not term:

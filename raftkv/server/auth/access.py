@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterator
 
 from raftkv._pb.kv_pb2 import TxnRequest
 from raftkv.rpc.methods import Context
-from raftkv.server.auth.tokens import NewerThanState, Tokens
+from raftkv.server.auth.tokens import TokenNewerThanState, Tokens
 from raftkv.server.errors import RequestError
 from raftkv.server.jwt_settings import load_jwt_settings
 from raftkv.server.node_api import NodeApi
@@ -106,7 +106,7 @@ class Caller:
         return rights
 
     @property
-    def account(self) -> int | str:
+    def rate_limit_key(self) -> int | str:
         """The key for rate limits: the user id, or the IP address if there is no user."""
         identity = self._find_identity() if self._node.machine.auth.enabled else None
         return int(IDENTITY.unpack(identity)[0]) if identity else self.host  # field 0 is the user id
@@ -179,13 +179,13 @@ class Access:
             return Caller(node, context.peer_host, common_name=common_name)
         try:
             identity = self.tokens.identity_of(token.removeprefix("Bearer "), node.machine.auth)
-        except NewerThanState:
+        except TokenNewerThanState:
             caller = Caller(node, context.peer_host, has_token=True)
             caller.has_newer_token = True
             return caller
         return Caller(node, context.peer_host, identity, has_token=True)
 
-    async def admit(self, context: Context, needs: RequiredLogin, deadline: float | None) -> Caller:
+    async def authorize(self, context: Context, needs: RequiredLogin, deadline: float | None) -> Caller:
         """Return the caller if it satisfies `needs`. If the token is newer than this node's state, catch up first.
 
         Raises:

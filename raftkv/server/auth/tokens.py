@@ -29,7 +29,7 @@ evicted, its TTL counts from the login again."""
 _SIMPLE_TOKEN = re.compile(r"([0-9a-f]{1,16}\.){4}[0-9a-f]{32}")
 
 
-class NewerThanState(Exception):
+class TokenNewerThanState(Exception):
     """The token names an auth revision that this node has not applied."""
 
 
@@ -67,7 +67,7 @@ class Tokens:
         """Return the identity in a token, or None if the token is invalid or has expired.
 
         Raises:
-            NewerThanState: this node must catch up before it can verify the token.
+            TokenNewerThanState: this node must catch up before it can verify the token.
         """
         verified = self._cache.get(token)
         if verified is None:
@@ -96,7 +96,7 @@ class Tokens:
         if cluster_id != self._cluster_id:
             return None
         if revision > auth.revision:
-            raise NewerThanState
+            raise TokenNewerThanState
         user = auth.users_by_id.get(user_id)
         if user is None or not user.token_key or not hmac.compare_digest(signature, _signature(user, body)):
             return None
@@ -113,7 +113,7 @@ class Tokens:
         except (jwt.PyJWTError, KeyError, TypeError, ValueError):
             return None
         if revision > auth.revision:
-            raise NewerThanState
+            raise TokenNewerThanState
         return None if user is None or revision < 0 else _VerifiedToken(IDENTITY.pack(user.id, revision), expires)
 
 

@@ -118,7 +118,7 @@ class RaftLogWriter:
         """Return whether the caller should write directly with `write`, instead of queuing the write for the thread."""
         return (
             not self._unfinished_jobs
-            and persist.install is None  # no snapshot to install
+            and persist.snapshot_to_install is None  # no snapshot to install
             and self._average_s < FAST_WRITE_S
             and time.perf_counter() >= self._thread_only_until
             and sum([len(entry.data) for entry in persist.entries]) <= SMALL_BYTES
@@ -234,7 +234,7 @@ class RaftLogWriter:
             self._thread_only_until = started_at + duration_s + AFTER_STALL_S
 
     def _install(self, job: _InstallJob) -> None:
-        meta = job.persist.install
+        meta = job.persist.snapshot_to_install
         assert meta is not None, "an install job must include the snapshot's metadata"
         self._log.install(meta, job.persist.hard_state, job.state_name)
         if job.persist.entries:

@@ -21,16 +21,16 @@ from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.config import NodeConfig, address_of, founding_conf, has_port, member_id
-from raftkv.server.logs.exceptions import location_of, text_of
+from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
-from raftkv.state.keys import CURRENT
+from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.storage import store_identity
 from raftkv.storage.data_dir import make_private, remove_leftovers, remove_node
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged
 from raftkv.storage.keys import Identity
-from raftkv.storage.log_opening import knows_members, watermark_path
+from raftkv.storage.log_opening import log_has_members, watermark_path
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.watermark import Watermark
@@ -58,7 +58,7 @@ def must_join(config: NodeConfig) -> bool:
     path = config.data_dir / "log"
     # Every LevelDB database has a file named CURRENT. A node has joined once its log records a membership.
     return bool(config.join or config.initial_cluster_state == "existing") and not (
-        (path / "CURRENT").exists() and knows_members(path)
+        (path / "CURRENT").exists() and log_has_members(path)
     )
 
 
@@ -102,7 +102,7 @@ class NodeStorage:
             self.log.bootstrap(founding_conf(config.initial_cluster, config.initial_cluster_token))
         # The watermark is a file next to the log. It names the log's owner, and shows whether the log was truncated.
         watermark = watermark_path(self.directory / "log")
-        is_new = self.log.boots == 1  # `boots` counts how often the log has been opened
+        is_new = self.log.boot_count == 1
         claim = store_identity.claim(self.directory, watermark, new=is_new)  # reads or creates the directory's id
         self.store = claim.store
         """The unique id of this data directory. It lets the cluster detect a replaced disk."""
@@ -151,13 +151,12 @@ class NodeStorage:
 
     def renew_store(self) -> Store:
         """Give this directory a new id. Call this if the directory has lost entries that the node had acknowledged."""
-        self.store = store_identity.renew(self.directory, watermark_path(self.directory / "log"), self.store)
+        self.store = store_identity.assign_new_id(self.directory, watermark_path(self.directory / "log"), self.store)
         return self.store
 
     def _open_state(self, *, create: bool) -> StateStore:
-        # Each existing key has a record with the prefix `CURRENT`. `filtered` keeps a Bloom filter over these records,
-        # which speeds up lookups of missing keys.
-        return StateStore.open(self.directory / self.log.state_name, create=create, filtered=CURRENT)
+        # A Bloom filter over the existing keys speeds up lookups of missing keys.
+        return StateStore.open(self.directory / self.log.state_name, create=create, filter_prefix=LIVE_KEY_PREFIX)
 
     def _check_state(self) -> None:
         """Raise if the applied index is outside the log. That happens if the state or log was lost or rolled back."""
@@ -266,7 +265,7 @@ def exit_fatal(error: BaseException, name: str) -> None:
     """Like `NodeStorage.exit_fatal`, but usable before the data directory is open. `name` is the node's name."""
     kind = "storage failed" if isinstance(error, NodeFatal) else "unexpected error"
     location = "" if isinstance(error, NodeFatal) else f" at {location_of(error)}"
-    text = fill_in_node_name(text_of(error), name)
+    text = fill_in_node_name(safe_message_of(error), name)
     try:
         os.write(sys.stderr.fileno(), f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n".encode())
     finally:  # the write may fail too, if stderr is a file on the failing disk

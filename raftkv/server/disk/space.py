@@ -122,7 +122,7 @@ class SpaceManager:
         is_leader = self._is_leader()
         now = time.monotonic()
         if self._auto_compaction is not None and not self._is_compacting:
-            revision = self._auto_compaction.work(now, machine.revision, leads=is_leader)
+            revision = self._auto_compaction.due_revision(now, machine.revision, is_leader=is_leader)
             if revision is not None:
                 self._start_auto_compaction(self._auto_compaction, revision)
         size = machine.size
@@ -212,7 +212,7 @@ class SpaceManager:
                 return
             result = done.result()
             if not isinstance(result, Refusal) or result.code is RefusalCode.COMPACTED:
-                schedule.done(time.monotonic(), revision)
+                schedule.record_compaction(time.monotonic(), revision)
 
         future.add_done_callback(on_done)
 

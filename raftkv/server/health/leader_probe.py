@@ -63,7 +63,7 @@ class LeaderProbe:
         self._on_gone = on_gone
         self._is_probing = False
 
-    def suspect(self, peer: NodeId) -> None:
+    def probe_if_leader(self, peer: NodeId) -> None:
         """Probe `peer` if it is the leader.
 
         Call this when a stream to or from `peer` breaks, or when another node has lost contact with `peer`.

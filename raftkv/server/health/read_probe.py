@@ -23,9 +23,9 @@ from raftkv.server.pending_requests import Waiter
 
 PAUSE_S: Final = 1.0
 """The pause between two reads."""
-SILENCE_S: Final = 2.0
-SILENCE_ELECTIONS: Final = 5
-"""The probe reports a problem after max(SILENCE_S, SILENCE_ELECTIONS * election timeout) seconds
+STALL_S: Final = 2.0
+STALL_ELECTION_TIMEOUTS: Final = 5
+"""The probe reports a problem after max(STALL_S, STALL_ELECTION_TIMEOUTS * election timeout) seconds
 without progress."""
 UPDATE_GAP_MAX_S: Final = 0.2
 """A long gap between two `update` calls means that the process was not running. To exclude that time, a gap
@@ -53,7 +53,7 @@ class ReadProbe:
         self._node_id = node_id
         self._start_read = read
         self._update_gap_max_s = max(UPDATE_GAP_MAX_S, 2 * update_interval_s)
-        self._stall_timeout_s = max(SILENCE_S, SILENCE_ELECTIONS * config.election_ms / 1000)
+        self._stall_timeout_s = max(STALL_S, STALL_ELECTION_TIMEOUTS * config.election_ms / 1000)
         # A read that takes longer than this is reported as a problem, even if it makes progress.
         self._total_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
         self._updated_at = time.monotonic()

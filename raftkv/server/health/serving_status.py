@@ -42,8 +42,8 @@ class ServingStatus:
         *,
         stopping: bool,
         restoring: bool,
-        not_counted: str,
-        unanswered: str,
+        replica_problem: str,
+        read_probe_problem: str,
     ) -> None:
         """Recompute the reasons.
 
@@ -53,10 +53,10 @@ class ServingStatus:
                 the disk is idle.
             stopping: whether the node is stopping.
             restoring: whether the state machine lags far behind the log, or is being replaced.
-            not_counted: the reason to report if this node's votes are ignored or its state is corrupt, else "".
-            unanswered: the reason to report if the node's periodic test read fails (see `read_probe`), else "".
+            replica_problem: the reason to report if this node's votes are ignored or its state is corrupt, else "".
+            read_probe_problem: the reason to report if the node's periodic test read fails (see `read_probe`), else "".
         """
-        reasons = {reason for reason in (not_counted, unanswered) if reason}
+        reasons = {reason for reason in (replica_problem, read_probe_problem) if reason}
         if stopping:
             reasons.add(STOPPING)
         if self._lacks_leader(leader):

@@ -146,7 +146,7 @@ class Metrics:
         )
         yield _gauge("raftkv_watches", "Watches at this node.", len(watches))
         yield _gauge(
-            "raftkv_watches_behind", "Watches that are catching up or blocked by a slow client.", watches.behind
+            "raftkv_watches_behind", "Watches that are catching up or blocked by a slow client.", watches.behind_count
         )
         yield _gauge("raftkv_leases", "Leases in the cluster.", len(machine.leases))
         yield _gauge(

@@ -94,7 +94,7 @@ class Probes:
         try:
             self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
         except (NodeFatal, StateDamaged) as error:
-            self._node.fatal(error)  # exits the process
+            self._node.exit_fatal(error)  # exits the process
             return "the state cannot be read"
         return ""
 

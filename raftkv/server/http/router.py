@@ -35,7 +35,7 @@ class HttpRouter:
         self._gateway = gateway
         self._origins = origins
 
-    def connection(self, on_lost: Callable[[HttpConnection], None], over_limit_error: str) -> HttpConnection:
+    def create_connection(self, on_lost: Callable[[HttpConnection], None], over_limit_error: str) -> HttpConnection:
         """Create the protocol object for a new HTTP/1 connection.
 
         Args:

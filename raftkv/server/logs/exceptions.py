@@ -18,7 +18,7 @@ from structlog.typing import EventDict
 
 FRAMES_MAX: Final = 12
 """Only this many innermost frames of each exception are logged."""
-FAULTS_MAX: Final = 5
+EXCEPTIONS_MAX: Final = 5
 """The maximum number of exceptions in one log line, including causes and members of exception groups."""
 TEXT_MAX: Final = 500
 """An exception message is truncated to this many characters."""
@@ -44,7 +44,7 @@ def has_safe_message(error: BaseException) -> bool:
     )
 
 
-def text_of(error: BaseException) -> str:
+def safe_message_of(error: BaseException) -> str:
     """Return the exception's message if it is safe to log, and otherwise a placeholder that gives its length."""
     text = " ".join(str(error).split())
     if isinstance(error, BaseExceptionGroup):
@@ -79,7 +79,7 @@ def _describe(error: BaseException, role: str) -> _ExceptionFields:
         {"filename": frame.f_code.co_filename, "lineno": line, "name": frame.f_code.co_name}
         for frame, line in walk_tb(error.__traceback__)
     ]
-    fields: _ExceptionFields = {"exc_type": type(error).__name__, "exc_value": text_of(error)}
+    fields: _ExceptionFields = {"exc_type": type(error).__name__, "exc_value": safe_message_of(error)}
     if role:
         fields["role"] = role
     return {**fields, "frames": frames[-FRAMES_MAX:]}
@@ -95,7 +95,7 @@ def _with_causes(error: BaseException) -> Iterator[tuple[BaseException, str]]:
     """
     seen: set[int] = set()
     queue = [(error, "")]
-    while queue and len(seen) < FAULTS_MAX:
+    while queue and len(seen) < EXCEPTIONS_MAX:
         exception, role = queue.pop(0)
         if id(exception) in seen:
             continue

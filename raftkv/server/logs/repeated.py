@@ -1,6 +1,6 @@
-"""`Repeated`, which rate-limits the log lines for a recurring problem.
+"""`RateLimitedLog`, which rate-limits the log lines for a recurring problem.
 
-    failures = Repeated(log, "peer_unreachable", distinct_by=("address", "reason"))
+    failures = RateLimitedLog(log, "peer_unreachable", distinct_by=("address", "reason"))
     failures.add(address=address, reason="connection refused")      # on every occurrence
     log.info("peer_connected", **failures.end())                    # when the problem is resolved
 
@@ -27,7 +27,7 @@ COMBINATIONS_MAX: Final = 8
 """At most this many distinct combinations of field values are logged immediately. Others wait for a reminder."""
 
 
-class Repeated:
+class RateLimitedLog:
     """Tracks and logs one recurring problem. Use it only on an event loop."""
 
     def __init__(

@@ -12,7 +12,7 @@ from typing import Final
 from structlog.typing import FilteringBoundLogger
 
 from raftkv.replica.effects import Apply
-from raftkv.server.logs.repeated import Repeated
+from raftkv.server.logs.repeated import RateLimitedLog
 
 APPLY_SLOW_S: Final = 0.1
 """The default of etcd's `--warning-apply-duration`."""
@@ -24,8 +24,8 @@ class SlowLog:
 
     def __init__(self, log: FilteringBoundLogger) -> None:
         # With `distinct_by=()`, all warnings for an event share one rate limit.
-        self._slow_applies = Repeated(log, "apply_slow", distinct_by=())
-        self._slow_writes = Repeated(log, "disk_slow", distinct_by=())
+        self._slow_applies = RateLimitedLog(log, "apply_slow", distinct_by=())
+        self._slow_writes = RateLimitedLog(log, "disk_slow", distinct_by=())
 
     def record_apply(self, seconds: float, applies: Sequence[Apply]) -> None:
         """Log a slow apply of entries (one per `Apply`). Call this only if `seconds` exceeds `APPLY_SLOW_S`."""

@@ -13,13 +13,13 @@ from collections import Counter
 import structlog
 
 from raftkv.server.logs.exceptions import location_of
-from raftkv.server.logs.repeated import Repeated
+from raftkv.server.logs.repeated import RateLimitedLog
 
 internal_errors: Counter[str] = Counter()
 """The number of unexpected errors, by RPC method."""
 
 _log = structlog.get_logger()
-_repeated: dict[str, Repeated] = {}  # the rate-limited logger for each error id
+_repeated: dict[str, RateLimitedLog] = {}  # the rate-limited logger for each error id
 
 
 def log_error(error: Exception, method: str, request_bytes: int | None) -> str:
@@ -37,7 +37,7 @@ def log_error(error: Exception, method: str, request_bytes: int | None) -> str:
     error_id = hashlib.blake2b(f"{type(error).__name__} {location}".encode(), digest_size=4).hexdigest()
     if error_id not in _repeated:
         # The first occurrence in each method bypasses the rate limit.
-        _repeated[error_id] = Repeated(_log, "internal_error", distinct_by=("method",), level=logging.ERROR)
+        _repeated[error_id] = RateLimitedLog(_log, "internal_error", distinct_by=("method",), level=logging.ERROR)
     size_field = {} if request_bytes is None else {"request_bytes": request_bytes}
     _repeated[error_id].add(
         error_id=error_id, method=method, error=type(error).__name__, place=location, **size_field, exc_info=error

@@ -11,7 +11,7 @@ These fields have the same meaning in every line: ts, level, event, node, term, 
 since and count. Event names are short and in snake_case.
 
 Logs never contain clients' keys or values, because that data may be confidential. The `exceptions` module removes such
-data from exceptions, and `watch_loop` removes it from asyncio's error reports.
+data from exceptions, and `log_loop_errors` removes it from asyncio's error reports.
 
 No line exceeds `LINE_BYTES_MAX`.
 """
@@ -215,7 +215,7 @@ def _on_thread_exception(hook_args: threading.ExceptHookArgs) -> None:
     structlog.get_logger().error("internal_error", thread=thread, exc_info=hook_args.exc_value)
 
 
-def watch_loop(loop: asyncio.AbstractEventLoop) -> None:
+def log_loop_errors(loop: asyncio.AbstractEventLoop) -> None:
     """Log errors from the loop's callbacks and unawaited tasks, in the same form as other internal errors."""
 
     def on_exception(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:

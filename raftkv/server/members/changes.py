@@ -93,7 +93,7 @@ class MemberChanges:
     def __init__(self, node: NodeApi) -> None:
         self._node = node
         # The handlers, keyed by their method name in the gRPC Cluster service.
-        self.by_name: dict[str, ChangeHandler] = {
+        self.handlers_by_method: dict[str, ChangeHandler] = {
             "MemberAdd": self._with_urls_locked(self._add),
             "MemberRemove": self._remove,
             "MemberUpdate": self._with_urls_locked(self._update),
@@ -233,7 +233,7 @@ class MemberChanges:
 
     async def _reject_node_with_data(self, address: str) -> None:
         """Raise if the node at `address` already belongs to a cluster, because such a node cannot join."""
-        remote_cluster_id = await self._node.cluster_at(address)
+        remote_cluster_id = await self._node.cluster_id_at(address)
         if remote_cluster_id == self._node.cluster_id:
             raise InvalidField(
                 "peerURLs",

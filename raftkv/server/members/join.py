@@ -32,9 +32,9 @@ from raftkv.server.config import NodeConfig, address_of
 from raftkv.server.disk.node_storage import JoinInfo
 from raftkv.server.errors import RequestError
 from raftkv.server.grpc_errors import status_for_error
-from raftkv.server.logs.repeated import Repeated
+from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.node_api import NodeApi
-from raftkv.server.peers.link_log import reason_of
+from raftkv.server.peers.link_log import describe_connection_error
 from raftkv.server.peers.links import DIAL_TIMEOUT_S
 from raftkv.server.tls import NodeTls
 
@@ -75,7 +75,7 @@ async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
             "there, or use --join"
         )
     # Logs the failed attempts, rate-limited for each address and reason.
-    failures = Repeated(log, "waiting_for_cluster", distinct_by=("address", "reason"))
+    failures = RateLimitedLog(log, "waiting_for_cluster", distinct_by=("address", "reason"))
     while True:
         for address in _contact_addresses(config):
             try:
@@ -96,7 +96,7 @@ async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
                     raise JoinRefused(f"{address} refused to let this node join: {status.reason}") from status
                 failures.add(address=address, reason=status.reason)
             except OSError as error:  # includes timeouts and failed DNS lookups
-                failures.add(address=address, reason=reason_of(error))
+                failures.add(address=address, reason=describe_connection_error(error))
         await asyncio.sleep(RETRY_S)
 
 

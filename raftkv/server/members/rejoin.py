@@ -13,11 +13,11 @@ import asyncio
 import structlog
 
 from raftkv._pb.cluster_pb2 import MemberReplaceRequest
-from raftkv.server.grpc_errors import Relayed
-from raftkv.server.logs.repeated import Repeated
+from raftkv.server.grpc_errors import RelayedError
+from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.members.store_check import NOT_ON_RECORD, StoreCheck
 from raftkv.server.node_api import NodeApi
-from raftkv.server.peers.link_log import reason_of
+from raftkv.server.peers.link_log import describe_connection_error
 
 RETRY_S = 1.0
 """The pause between two requests."""
@@ -36,16 +36,16 @@ async def rejoin(node: NodeApi, store_check: StoreCheck) -> None:
     """
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
-    failures = Repeated(log, "rejoin_refused")  # a rate-limited log event
+    failures = RateLimitedLog(log, "rejoin_refused")  # a rate-limited log event
     while store_check.reason == NOT_ON_RECORD:  # `reason` says why this node's votes are ignored
         if node.leader:
             try:
                 deadline = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S
                 await node.ask_leader("MemberReplace", request, deadline)
-            except Relayed as error:  # the leader has refused, or has not answered in time
-                failures.add(reason=error.answer.text)
+            except RelayedError as error:  # the leader has refused, or has not answered in time
+                failures.add(reason=error.status.text)
             except OSError as error:
-                failures.add(reason=reason_of(error))
+                failures.add(reason=describe_connection_error(error))
             else:
                 log.info("rejoining")
         await asyncio.sleep(RETRY_S)

@@ -15,7 +15,7 @@ from raftkv._pb.cluster_pb2 import MemberListResponse
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial
-from raftkv.server.grpc_errors import ErrorStatus, Relayed, status_for_error
+from raftkv.server.grpc_errors import ErrorStatus, RelayedError, status_for_error
 from raftkv.server.members.changes import MemberChanges
 from raftkv.server.members.join import MEMBERS_PATH, call_node
 from raftkv.server.node_api import NodeApi
@@ -38,7 +38,7 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
         request: the bytes of the request.
         deadline: when to stop waiting, as `loop.time()`.
     Raises:
-        Relayed: the leader rejected the request, or its response did not arrive.
+        RelayedError: the leader rejected the request, or its response did not arrive.
         OSError: the leader cannot be reached; nothing was sent.
     """
     address = peers.address(leader)
@@ -54,7 +54,7 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
             call.half_close()
             response = await call.read()
     except CallStatus as status:  # the call ended with a gRPC error
-        raise Relayed(ErrorStatus.relayed(status.code, status.reason, status.trailers)) from status
+        raise RelayedError(ErrorStatus.relayed(status.code, status.reason, status.trailers)) from status
     except TimeoutError as error:
         raise _timeout_error() from error
     finally:
@@ -64,11 +64,11 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
     return response
 
 
-def _timeout_error() -> Relayed:
-    return Relayed(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", trailers=()))
+def _timeout_error() -> RelayedError:
+    return RelayedError(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", trailers=()))
 
 
-async def cluster_at(dial: Dial, address: str) -> int:
+async def cluster_id_at(dial: Dial, address: str) -> int:
     """Return the cluster id of the node at a peer address, or 0 if it is unreachable or has no cluster."""
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
@@ -88,7 +88,7 @@ class MemberChangeService:
     async def change(self, call: Call) -> None:
         """Handle one forwarded request."""
         self._peer_service.check_caller(call)  # raises unless the caller is a member of this cluster
-        handler = self._changes.by_name.get(call.headers.get(_METHOD_HEADER, ""))
+        handler = self._changes.handlers_by_method.get(call.headers.get(_METHOD_HEADER, ""))
         timeout_ms_text = call.headers.get(_TIMEOUT_HEADER, "")
         if handler is None or not timeout_ms_text.isdecimal():
             raise CallStatus(

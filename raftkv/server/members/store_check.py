@@ -7,7 +7,7 @@ replicates the log, but its votes are ignored until it is readmitted; see `raftk
 Nodes learn each other's stores from the *greeting*, the handshake that opens every peer stream. A store that is not on
 record is reported in log messages, the health service and the member list.
 
-A greeting also states the sender's *feature level*: the newest log entry format it supports. Ours is `LEVEL`.
+A greeting also states the sender's *feature level*: the newest log entry format it supports. Ours is `FEATURE_LEVEL`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId, Store, StoreId
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.peers.greeting import LEVEL, RESTRICTIONS_LEVEL, Greeting
-from raftkv.server.peers.links import NO_MEMBER, Peers
+from raftkv.server.peers.greeting import FEATURE_LEVEL, RESTRICTIONS_LEVEL, Greeting
+from raftkv.server.peers.links import NOT_A_MEMBER_SUFFIX, Peers
 
 # The reasons why a member's votes may be ignored. These strings are shown in the member list.
 NOT_ON_RECORD = "store not on record"
@@ -73,8 +73,8 @@ class StoreCheck:
             term=raft.term,
             last=raft.log.durable,  # the last log index on disk
             blank=not raft.conf.members(),  # true if this node has not received any membership yet
-            recorded=recorded_store_id,  # the store id that this node has on record for the peer
-            recorded_last=recorded_last_index,  # the index that the peer's log is known to have reached
+            recorded_store_id=recorded_store_id,  # the store id that this node has on record for the peer
+            recorded_last_index=recorded_last_index,  # the index that the peer's log is known to have reached
             address=self._config.advertise_peer,
         )
 
@@ -103,19 +103,21 @@ class StoreCheck:
             # The sender's store has lost entries. Reconnect, so that the sender learns this from a new greeting.
             self._peers.redial(sender)
         self._on_address(sender, greeting.address)
-        # The sender knows that the store `greeting.recorded` once had entries up to `greeting.recorded_last`. If that
-        # is this node's store, and its log is shorter, then this node has lost entries.
-        if greeting.recorded == raft.store.id and greeting.recorded_last > raft.log.durable:
+        # The sender has recorded a store id for this node, and the last log index that it saw in that store. If this
+        # node has the same store but a shorter log, then this node has lost entries.
+        if greeting.recorded_store_id == raft.store.id and greeting.recorded_last_index > raft.log.durable:
             self._renew_store(sender)
-        elif greeting.recorded and not raft.store_records:  # this node has no record yet, but the sender has one
-            self._conflicting_store_id = greeting.recorded if greeting.recorded != raft.store.id else 0
+        elif greeting.recorded_store_id and not raft.store_records:  # only the sender has a record
+            self._conflicting_store_id = (
+                greeting.recorded_store_id if greeting.recorded_store_id != raft.store.id else 0
+            )
             raft.is_disk_replaced = self._conflicting_store_id != 0
         self.update()
         return ""
 
     def on_refused(self, peer: NodeId, reason: str) -> None:
         """Record that `peer` has rejected this node's stream."""
-        if reason.endswith(NO_MEMBER):  # the peer does not know this node as a member
+        if reason.endswith(NOT_A_MEMBER_SUFFIX):  # the peer does not know this node as a member
             self._refused_by.add(peer)
             self.update()
 
@@ -130,7 +132,7 @@ class StoreCheck:
     def feature_level(self) -> int:
         """The highest feature level that all members are known to support."""
         peer_ids = set(self._raft.conf.members()) - {self._raft.node_id}
-        return min([LEVEL, *(self._peer_feature_levels.get(member, 0) for member in peer_ids)])
+        return min([FEATURE_LEVEL, *(self._peer_feature_levels.get(member, 0) for member in peer_ids)])
 
     def has_started(self, member: NodeId) -> bool:
         """Return whether the member has been started, as far as this node knows."""

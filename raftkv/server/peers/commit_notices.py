@@ -60,7 +60,7 @@ class CommitNotices:
         self._appended_at = self._loop.time()
         self._appended_after_pause = self._appended_at - self._committed_at > self._pause_s
 
-    def client_is_active(self) -> None:
+    def on_linearizable_read(self) -> None:
         """Record a linearizable read. If it closely follows a commit, raise the pause threshold.
 
         A client that alternates between writes and reads leaves a gap after each write. Unless the threshold is raised,
@@ -125,7 +125,7 @@ class LocalReaders:
             self.is_active = True
             self._on_change(True)
 
-    def work(self) -> None:
+    def deactivate_if_idle(self) -> None:
         """Become inactive after `READER_IDLE_S` without reads or watches. Called several times per second."""
         if self.is_active and not self._has_watches and self._loop.time() > self._active_until:
             self.is_active = False

@@ -12,7 +12,7 @@ The greeting consists of the gRPC headers below. Older versions send only the fi
     raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
     raftkv-yours      the called node's store id and last log index, as recorded in the caller's membership; optional
     raftkv-version    version of the caller's program
-    raftkv-level      which log entries the caller understands; see LEVEL
+    raftkv-level      which log entries the caller understands; see FEATURE_LEVEL
     raftkv-address    where the caller listens for peers
 """
 
@@ -26,7 +26,7 @@ from raftkv.raft.types import UNKNOWN_STORE, Index, Store, StoreId, Term
 
 BLANK = "blank"
 """The value of `raftkv-log` for a node that does not know the cluster's members yet."""
-LEVEL = 3
+FEATURE_LEVEL = 3
 """The feature level of this raftkv version. The level says which kinds of log entries the version understands.
 
 Raise the level when you add a kind of entry that older versions would apply differently. Nodes propose such entries
@@ -47,9 +47,9 @@ class Greeting:
     term: Term = 0
     last: Index = 0  # the last index of the caller's durable log
     blank: bool = False  # whether the caller knows no members yet
-    recorded: StoreId = 0
+    recorded_store_id: StoreId = 0
     """The store id that the membership records for the called node, or 0 if unknown."""
-    recorded_last: Index = 0
+    recorded_last_index: Index = 0
     """The called node's last log index when its store was recorded. If its log is shorter now, it has lost entries."""
     version: str = ""
     """The caller's raftkv version; empty if the caller predates feature level 1."""
@@ -65,11 +65,11 @@ class Greeting:
             ("raftkv-store", ".".join([f"{store_id:x}" for store_id in (self.store.id, *self.store.origins)])),
             ("raftkv-log", BLANK if self.blank else f"{self.term:x}.{self.last:x}"),
             ("raftkv-version", raftkv.__version__),
-            ("raftkv-level", f"{LEVEL:x}"),
+            ("raftkv-level", f"{FEATURE_LEVEL:x}"),
             ("raftkv-address", self.address),
         ]
-        if self.recorded:
-            headers.append(("raftkv-yours", f"{self.recorded:x}.{self.recorded_last:x}"))
+        if self.recorded_store_id:
+            headers.append(("raftkv-yours", f"{self.recorded_store_id:x}.{self.recorded_last_index:x}"))
         return tuple(headers)
 
     @classmethod
@@ -84,14 +84,14 @@ class Greeting:
         store_id, *previous_ids = _parse_hex_numbers(headers["raftkv-store"])
         log = headers.get("raftkv-log", BLANK)
         term, last = (0, 0) if log == BLANK else _parse_hex_numbers(log)
-        recorded, recorded_last = _parse_hex_numbers(headers.get("raftkv-yours", "0.0"))
+        recorded_store_id, recorded_last_index = _parse_hex_numbers(headers.get("raftkv-yours", "0.0"))
         return cls(
             store=Store(store_id, origins=tuple(previous_ids)),
             term=term,
             last=last,
             blank=log == BLANK,
-            recorded=recorded,
-            recorded_last=recorded_last,
+            recorded_store_id=recorded_store_id,
+            recorded_last_index=recorded_last_index,
             version=headers.get("raftkv-version", ""),
             address=headers.get("raftkv-address", ""),
             level=int(headers.get("raftkv-level", "1"), 16),

@@ -10,10 +10,10 @@ import structlog
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.server.logs.repeated import Repeated
+from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.peers import codec
 from raftkv.server.peers.greeting import Greeting
-from raftkv.server.peers.links import NO_MEMBER, PeerHandler
+from raftkv.server.peers.links import NOT_A_MEMBER_SUFFIX, PeerHandler
 
 
 class IncomingStreams:
@@ -97,7 +97,7 @@ class PeerService:
         self._handler = handler
         self._streams = streams
         # A rejected peer keeps retrying, so repeats of this log event (same peer and reason) are rate-limited.
-        self._refusal_log = Repeated(structlog.get_logger(), "stream_refused", distinct_by=("peer", "reason"))
+        self._refusal_log = RateLimitedLog(structlog.get_logger(), "stream_refused", distinct_by=("peer", "reason"))
 
     async def stream(self, call: Call) -> None:
         """Serve one peer's stream until it ends."""
@@ -135,7 +135,7 @@ class PeerService:
             await call.read()
         finally:
             self._streams.closed(sender, call)
-            self._handler.on_broken(sender)
+            self._handler.on_stream_lost(sender)
         call.send(raft_pb2.PeerClosed().SerializeToString())
 
     def check_caller(self, call: Call) -> NodeId:
@@ -158,7 +158,7 @@ class PeerService:
         elif receiver != self._node_id:
             reason = f"this is node {self._node_id:x}, not {receiver:x}"
         elif not self._may_be_member(sender):
-            reason = f"node {sender:x} {NO_MEMBER}"
+            reason = f"node {sender:x} {NOT_A_MEMBER_SUFFIX}"
         if reason:
             raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, reason)
         return sender

@@ -2,7 +2,7 @@
 
 peer_connected      the stream was opened; the event summarizes any failures logged before it
 peer_disconnected   the stream broke, and why
-peer_unreachable    no stream could be opened for `PATIENCE_S` or longer
+peer_unreachable    no stream could be opened for `UNREACHABLE_GRACE_S` or longer
 peer_refused        the peer refuses the stream, for example because it belongs to another cluster
 peer_reset          this node reset the stream because the peer was not reading from it
 """
@@ -21,9 +21,9 @@ import structlog
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.tls import failure_text
-from raftkv.server.logs.repeated import Repeated
+from raftkv.server.logs.repeated import RateLimitedLog
 
-PATIENCE_S: Final = 1.0
+UNREACHABLE_GRACE_S: Final = 1.0
 """How long a peer must be unreachable before a warning is logged. The peer may still be starting."""
 CLOSED_REASON: Final = "the connection was closed"
 """The reason that the RPC layer reports when the peer has closed the connection."""
@@ -31,7 +31,7 @@ CLOSED_HINT: Final = "is this a node's peer port, and is TLS disabled on it?"
 """Appended to the reason when the peer accepts a connection but closes it without responding."""
 
 
-def reason_of(error: OSError) -> str:
+def describe_connection_error(error: OSError) -> str:
     """Return a short description of a connection error."""
     if isinstance(error, ssl.SSLError):
         return failure_text(error)
@@ -55,14 +55,16 @@ class LinkLog:
         """
         self._get_peer_name = name
         self._log = structlog.get_logger().bind(peer=f"{peer:x}")
-        # A `Repeated` logs one kind of event and rate-limits its repeats. An event is a repeat if its
+        # A `RateLimitedLog` logs one kind of event and rate-limits its repeats. An event is a repeat if its
         # `distinct_by` fields match an earlier event.
-        self._connected_log = Repeated(self._log, "peer_connected", distinct_by=("address",), level=logging.INFO)
-        self._disconnected_log = Repeated(self._log, "peer_disconnected")
-        self._unreachable_log = Repeated(
-            self._log, "peer_unreachable", distinct_by=("address", "reason"), grace_period_s=PATIENCE_S
+        self._connected_log = RateLimitedLog(self._log, "peer_connected", distinct_by=("address",), level=logging.INFO)
+        self._disconnected_log = RateLimitedLog(self._log, "peer_disconnected")
+        self._unreachable_log = RateLimitedLog(
+            self._log, "peer_unreachable", distinct_by=("address", "reason"), grace_period_s=UNREACHABLE_GRACE_S
         )
-        self._refused_log = Repeated(self._log, "peer_refused", distinct_by=("address", "reason"), level=logging.ERROR)
+        self._refused_log = RateLimitedLog(
+            self._log, "peer_refused", distinct_by=("address", "reason"), level=logging.ERROR
+        )
 
     def connected(self, address: str) -> None:
         """Log that the peer has accepted the stream."""
@@ -84,7 +86,7 @@ class LinkLog:
 
     def unreachable(self, address: str, error: OSError | CallStatus) -> None:
         """Log that the peer could not be reached."""
-        reason = error.reason if isinstance(error, CallStatus) else reason_of(error)
+        reason = error.reason if isinstance(error, CallStatus) else describe_connection_error(error)
         if reason == CLOSED_REASON:
             reason = f"{reason}: {CLOSED_HINT}"
         self._unreachable_log.add(name=self._get_peer_name(), address=address, reason=reason)

@@ -39,9 +39,9 @@ DIAL_TIMEOUT_S = 1.0
 """The timeout for one connection attempt."""
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 0.3
 """The bounds of the reconnect backoff, which doubles after each failed or rejected attempt."""
-REMOVED_S = 1.0
+CLOSE_AFTER_REMOVAL_S = 1.0
 """How long the stream to a removed member stays open, so that the member can learn that its removal is committed."""
-NO_MEMBER: Final = "is no member"
+NOT_A_MEMBER_SUFFIX: Final = "is no member"
 """A peer rejects streams from nodes that were removed or never added. Its error message then ends with this text."""
 ADDRESSES_MAX = 8
 """The maximum number of addresses kept per peer. The least preferred addresses are discarded first."""
@@ -65,7 +65,7 @@ class PeerHandler(Protocol):
     def on_connected(self, peer: NodeId) -> None:
         """Handle a newly opened stream to `peer`."""
 
-    def on_broken(self, peer: NodeId) -> None:
+    def on_stream_lost(self, peer: NodeId) -> None:
         """Handle the loss of a stream to or from `peer`."""
 
     def on_refused(self, peer: NodeId, reason: str) -> None:
@@ -205,7 +205,7 @@ class Link:
             finally:
                 self._call = None
                 self._outbox.clear()
-                self._handler.on_broken(self.peer)
+                self._handler.on_stream_lost(self.peer)
         finally:
             connection.abort("this node closed the connection")
 
@@ -257,11 +257,13 @@ class Peers:
     def update(self, spawn: Spawn, addresses: Mapping[NodeId, Sequence[str]]) -> None:
         """Maintain a link to each peer in `addresses`.
 
-        The links to all other peers are closed after `REMOVED_S`. `spawn` starts the task of a new link.
+        The links to all other peers are closed after `CLOSE_AFTER_REMOVAL_S`. `spawn` starts the task of a new link.
         """
         for peer in self._links:
             if peer not in addresses and peer not in self._removal_timers:
-                self._removal_timers[peer] = asyncio.get_running_loop().call_later(REMOVED_S, self._remove_link, peer)
+                self._removal_timers[peer] = asyncio.get_running_loop().call_later(
+                    CLOSE_AFTER_REMOVAL_S, self._remove_link, peer
+                )
         for peer, peer_addresses in addresses.items():
             if peer in self._removal_timers:
                 self._removal_timers.pop(peer).cancel()
@@ -289,7 +291,7 @@ class Peers:
         """Return the links to all peers."""
         return list(self._links.values())
 
-    def knows(self, peer: NodeId) -> bool:
+    def has_link(self, peer: NodeId) -> bool:
         """Return whether there is a link to `peer`, connected or not."""
         return peer in self._links
 

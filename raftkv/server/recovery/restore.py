@@ -17,11 +17,18 @@ from itertools import chain
 from pathlib import Path
 
 from raftkv.raft.types import ConfState, Index, Term
-from raftkv.server.config import address_of, closest, cluster_id, founding_conf, member_id
+from raftkv.server.config import address_of, cluster_id, did_you_mean_hint, founding_conf, member_id
 from raftkv.server.errors import ConfigError
-from raftkv.server.recovery.survivors import Found, recover_state
+from raftkv.server.recovery.survivors import OldClusterSummary, recover_state
 from raftkv.state.keys import StateHeader
-from raftkv.state.restoring import BUMP_MAX, BUMP_MIN, BumpOverflow, head_of, renew, summarize
+from raftkv.state.restoring import (
+    BUMP_MAX,
+    BUMP_MIN,
+    BumpOverflow,
+    convert_for_new_cluster,
+    read_state_header,
+    summarize,
+)
 from raftkv.state.store import StateDamaged
 from raftkv.storage.backup import ShowProgress, open_backup
 from raftkv.storage.engine import error_text
@@ -53,7 +60,7 @@ class RestoreConfig:
         if not members:
             raise ConfigError("initial_cluster", "names no member; it must list all nodes of the new cluster")
         if self.name not in members:
-            hint = closest(self.name, members)
+            hint = did_you_mean_hint(self.name, members)
             raise ConfigError("name", f"{self.name!r} is not in --initial-cluster: {', '.join(members)}{hint}")
         if not self.initial_cluster_token or len(self.initial_cluster_token) > 256:
             raise ConfigError("initial_cluster_token", "must have 1 to 256 characters")
@@ -100,21 +107,21 @@ class RecoverConfig:
         # Check the given fields now, with placeholders for the empty ones.
         self._restore_config(self.name or next(iter(members)), members)
 
-    def complete(self, found: Found) -> RestoreConfig:
-        """Fill in the empty fields from `found`, which describes the old cluster.
+    def complete(self, old_cluster: OldClusterSummary) -> RestoreConfig:
+        """Fill in the empty fields from `old_cluster`, which describes the old cluster.
 
         Raises:
             ConfigError: a field is empty, and the surviving directories do not contain its value.
         """
-        name = self.name or found.name
-        member_names = ", ".join(sorted(found.members)) or "none"
+        name = self.name or old_cluster.name
+        member_names = ", ".join(sorted(old_cluster.members)) or "none"
         if not name:
             raise ConfigError(
                 "name", f"is required because the log that records it cannot be read; the members were: {member_names}"
             )
         if self.initial_cluster:
             return self._restore_config(name, self.initial_cluster)
-        member = found.members.get(name)
+        member = old_cluster.members.get(name)
         if member is None or not member.peer_urls:
             problem = f"is required: the old cluster had no peer address for {name!r}; its members were: {member_names}"
             raise ConfigError("initial_cluster", problem)
@@ -146,7 +153,7 @@ class Restored:
 class Recovered:
     """The result of `recover`: a description of the old cluster, the settings used, and the new node's ids."""
 
-    found: Found
+    old_cluster: OldClusterSummary
     config: RestoreConfig
     restored: Restored
 
@@ -178,12 +185,14 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
 
     def renew_state(state: StateStore) -> tuple[Index, Term]:
         """Convert the backup's state for the new cluster, and return its new applied (index, term)."""
-        old_head = head_of(state)
+        old_head = read_state_header(state)
         if old_head.applied_index != backup.meta.index:
             raise SnapshotFailed(
                 f"{file}: claims to be at index {backup.meta.index}, but its state is at {old_head.applied_index}"
             )
-        new_head = renew(state, config.bump_revision)  # adds `bump_revision` to the revision, index and term
+        new_head = convert_for_new_cluster(
+            state, config.bump_revision
+        )  # adds `bump_revision` to the revision, index and term
         heads.extend((old_head, new_head))
         return new_head.applied_index, new_head.applied_term
 
@@ -224,7 +233,7 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
         heads: list[StateHeader] = []  # `renew_state` stores the new head here
 
         def renew_state(state: StateStore) -> tuple[Index, Term]:
-            heads.append(renew(state, config.bump_revision))
+            heads.append(convert_for_new_cluster(state, config.bump_revision))
             return heads[0].applied_index, heads[0].applied_term
 
         create_log(staging_dir, restore_config.identity, restore_config.conf, renew_state)

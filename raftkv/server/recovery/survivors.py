@@ -22,7 +22,7 @@ from raftkv._pb import raft_pb2
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.types import ConfState, EntryKind
 from raftkv.server.peers.codec import conf_from_wire
-from raftkv.state.keys import CURRENT
+from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import replay, summarize
 from raftkv.state.store import StateDamaged
@@ -30,7 +30,7 @@ from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.snapshots import DISK_RESERVE_BYTES
 from raftkv.storage.state_store import StateStore
-from raftkv.storage.surviving import RECOVERY_ADVICE, Survivor, reading, surviving
+from raftkv.storage.surviving import RECOVERY_ADVICE, Survivor, errors_naming_original, lock_survivor
 
 _REPLAY_BYTES = 1 << 20
 """About this many bytes of log entries are applied in one write."""
@@ -47,7 +47,7 @@ class LogPosition:
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class OldClusterSummary:
     """A report on the state that was recovered from the old cluster."""
 
     path: Path
@@ -63,7 +63,7 @@ class Found:
     last_term: int
     uncommitted: int
     """How many entries were applied although the survivor did not know whether they were committed."""
-    written_s: float
+    last_written_at: float
     """The Unix time at which the log was last written."""
     leases: int
     sessions: int
@@ -73,7 +73,7 @@ class Found:
     """The last published attributes of each member, by name."""
     cluster_size: int
     """How many members the old cluster had, according to the state."""
-    majority: bool
+    has_majority: bool
     """Whether the directories belong to a majority of the voters. If so, no acknowledged write is missing."""
     others: Sequence[LogPosition]
     """The directories that were not used."""
@@ -100,7 +100,7 @@ class _Candidate:
         return LogPosition(self.survivor.path, log.identity.name, log.term(last), last)
 
 
-def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: str) -> Found:
+def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: str) -> OldClusterSummary:
     """Rebuild the state of the most up-to-date survivor in the directory `staging_dir / state_name`.
 
     Args:
@@ -115,8 +115,8 @@ def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: st
     scratch_dir = staging_dir / "copies"
     scratch_dir.mkdir()
     with ExitStack() as stack:
-        # `surviving` locks a directory for reading.
-        survivors = [stack.enter_context(surviving(path)) for path in directories]
+        # `lock_survivor` locks a directory for reading.
+        survivors = [stack.enter_context(lock_survivor(path)) for path in directories]
         _check_disk_space(survivors, staging_dir)
         candidates = [
             _open_candidate(survivor, scratch_dir / str(number), stack) for number, survivor in enumerate(survivors)
@@ -146,7 +146,7 @@ def _open_candidate(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> 
     # The first attempt requires a provably complete log. The second attempt accepts a truncated log.
     for must_be_complete in (True, False):
         try:
-            candidate.log = survivor.open_log(scratch_dir, proven=must_be_complete)
+            candidate.log = survivor.open_log(scratch_dir, require_complete=must_be_complete)
         except StoreDamaged as error:
             if (text := f"{error.path}: {error.fault}") not in candidate.damage:
                 candidate.damage.append(text)
@@ -178,7 +178,7 @@ def _check_comparable(candidates: Sequence[_Candidate]) -> None:
             raise StoreForeign(path, problem, "specify directories from a single cluster")
 
 
-def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: Path) -> Found:
+def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: Path) -> OldClusterSummary:
     """Copy the state of `best` to `target`, and apply the log of `best` to it.
 
     If the state is damaged but the log was never compacted, the state is rebuilt from the log alone.
@@ -208,7 +208,7 @@ def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: P
 
 def _replay(
     best: _Candidate, candidates: Sequence[_Candidate], target: Path, source_path: Path, notes: Sequence[str]
-) -> Found:
+) -> OldClusterSummary:
     """Apply the log to the state in `target`, then read the whole state for the report.
 
     Args:
@@ -235,7 +235,7 @@ def _replay(
         conf = _membership(machine, log)
         surviving_node_ids = {candidate.log.identity.node_id for candidate in candidates if candidate.log is not None}
         identity = None if log is None else log.identity
-        return Found(
+        return OldClusterSummary(
             path=best.survivor.path,
             name=identity.name if identity else "",
             cluster_id=identity.cluster_id if identity else 0,
@@ -244,13 +244,13 @@ def _replay(
             last_index=summary.head.applied_index,
             last_term=summary.head.applied_term,
             uncommitted=summary.head.applied_index - commit_index,
-            written_s=best.survivor.written_s(),
+            last_written_at=best.survivor.written_s(),
             leases=len(machine.leases),
             sessions=len(machine.sessions),
             alarms=len(machine.alarms),
             members={member.name: member for member in machine.members.values()},
             cluster_size=len(conf.members()),
-            majority=2 * len(surviving_node_ids.intersection(conf.voters)) > len(conf.voters)
+            has_majority=2 * len(surviving_node_ids.intersection(conf.voters)) > len(conf.voters)
             and not conf_changed
             and not damage,
             others=[candidate.position for candidate in candidates if candidate is not best],
@@ -262,9 +262,11 @@ def _replay(
 @contextmanager
 def _opened_state(target: Path, source_path: Path) -> Iterator[StateStore]:
     try:
-        # `reading` rewrites errors to name `source_path` instead of the copy. `filtered=CURRENT` keeps a Bloom filter
-        # over the existing keys, which speeds up lookups.
-        with reading(target, source_path), closing(StateStore.open(target, create=False, filtered=CURRENT)) as state:
+        # Errors name `source_path` instead of the copy. A Bloom filter over the existing keys speeds up lookups.
+        with (
+            errors_naming_original(target, source_path),
+            closing(StateStore.open(target, create=False, filter_prefix=LIVE_KEY_PREFIX)) as state,
+        ):
             yield state
     except StateDamaged as error:
         raise StoreDamaged(source_path, str(error), RECOVERY_ADVICE) from error

@@ -6,8 +6,8 @@ a rate-limited *log* of the recent changes under the prefix.
 The sampler mirrors a small *window* of the store's live keys, starting at the page's first key. Scanning the store for
 each sample would be slow, because LevelDB steps over every overwritten or deleted entry that it has not compacted yet.
 
-In the store, `CURRENT + key` holds a live key's *metadata*. The metadata starts with the id of the latest change.
-`RECORD + change id` holds the *record* of that change: a fixed-size header, the key, and the value.
+In the store, `LIVE_KEY_PREFIX + key` holds a live key's *metadata*, which starts with the id of the latest change.
+`RECORD_PREFIX + change id` holds the *record* of that change: a fixed-size header, the key, and the value.
 """
 
 from __future__ import annotations
@@ -16,7 +16,14 @@ from collections.abc import Iterable
 
 from raftkv._pb.samples_pb2 import Sample, SampleRequest
 from raftkv.server.samples.sampler import READ_BYTES_MAX, Sampler, StoreWrites, VersionEncoder, add_version, scan_step
-from raftkv.state.keys import CHANGE_ID_BYTES, CURRENT, RECORD, RECORD_HEAD, RECORD_HEAD_BYTES, prefix_end
+from raftkv.state.keys import (
+    CHANGE_ID_BYTES,
+    LIVE_KEY_PREFIX,
+    RECORD_HEAD,
+    RECORD_HEAD_BYTES,
+    RECORD_PREFIX,
+    prefix_end,
+)
 from raftkv.state.machine import StateMachine
 
 CHANGES_MAX = 50
@@ -26,15 +33,15 @@ CHANGES_PER_SAMPLE = 5
 
 
 class KeySampler(Sampler):
-    """Samples keys. The bounds of the prefix and of the window are store keys, so they include `CURRENT`."""
+    """Samples keys. The bounds of the prefix and of the window are store keys, so they include `LIVE_KEY_PREFIX`."""
 
     def __init__(self, machine: StateMachine, request: SampleRequest) -> None:
         self._machine = machine
         self._limit = request.limit
-        self._prefix_start = CURRENT + request.prefix
+        self._prefix_start = LIVE_KEY_PREFIX + request.prefix
         self._prefix_end = prefix_end(self._prefix_start)
-        self._unlogged_key = CURRENT + request.unlogged_key  # changes of this key are omitted from the log
-        self._window_start = self._window_end = max(self._prefix_start, CURRENT + request.start)
+        self._unlogged_key = LIVE_KEY_PREFIX + request.unlogged_key  # changes of this key are omitted from the log
+        self._window_start = self._window_end = max(self._prefix_start, LIVE_KEY_PREFIX + request.start)
         self._window: dict[bytes, bytes] = {}  # the metadata of every live key between these bounds, by store key
         self._window_size = 2 * request.limit + 1  # the spare keys can replace deleted ones without a new scan
         self._versions = VersionEncoder(machine)  # the encoder skips key versions that the client already has
@@ -81,7 +88,7 @@ class KeySampler(Sampler):
         change_ids = [self._window[store_key][:CHANGE_ID_BYTES] for store_key in store_keys[: self._limit]]
         sample.version_ids.extend(change_ids)
         if len(store_keys) > self._limit:
-            sample.next_key = store_keys[self._limit].removeprefix(CURRENT)
+            sample.next_key = store_keys[self._limit].removeprefix(LIVE_KEY_PREFIX)
         sample.has_skipped_changes = self._has_skipped_changes
         self._versions.encode(sample, change_ids)
         self._has_changed = self._versions.has_backlog  # versions that did not fit go into the next sample
@@ -92,22 +99,22 @@ class KeySampler(Sampler):
         return any(store_key != self._unlogged_key for store_key in store_keys if end > store_key >= start)
 
     def _log_changes(self, writes: StoreWrites) -> None:
-        prefix = self._prefix_start.removeprefix(CURRENT)
+        prefix = self._prefix_start.removeprefix(LIVE_KEY_PREFIX)
         for store_key, record in writes.items():
             # Records sort after all other entries. The `startswith` test can run past the key into the value: the key
             # "a" with the value "b" matches the prefix "ab". The length test below rejects such a key.
-            if store_key < RECORD or record is None or not record.startswith(prefix, RECORD_HEAD_BYTES):
+            if store_key < RECORD_PREFIX or record is None or not record.startswith(prefix, RECORD_HEAD_BYTES):
                 continue
             *_, key_bytes, _ = RECORD_HEAD.unpack_from(record)  # `key_bytes` is the key's length
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_bytes]
-            if key_bytes < len(prefix) or CURRENT + key == self._unlogged_key:
+            if key_bytes < len(prefix) or LIVE_KEY_PREFIX + key == self._unlogged_key:
                 continue
             if not self._change_tokens or self._logged_bytes > READ_BYTES_MAX:
                 self._has_skipped_changes = True
                 return
             self._change_tokens -= 1
             self._logged_bytes += key_bytes
-            add_version(self._next_sample.changes, store_key.removeprefix(RECORD), record)
+            add_version(self._next_sample.changes, store_key.removeprefix(RECORD_PREFIX), record)
 
     def _window_covers_page(self) -> bool:
         """Return whether the window has all keys of the page, and the first key of the next page if there is one."""

@@ -4,8 +4,8 @@ Each update is a *sample*. `observe` is called with every applied batch of write
 
 A *store key* is a key in the node's database, as opposed to a user's key. Leases use two kinds of store keys:
 
-    LEASE + lease id                     the lease itself
-    LEASE_KEY + lease id + user's key    a key that is attached to the lease
+    LEASE_PREFIX + lease id                         the lease itself
+    KEYS_BY_LEASE_PREFIX + lease id + user's key    a key that is attached to the lease
 """
 
 from __future__ import annotations
@@ -23,7 +23,14 @@ from raftkv.server.samples.sampler import (
     StoreWrites,
     split_attachment,
 )
-from raftkv.state.keys import LEASE, LEASE_ID, LEASE_KEY, LEASES, LEASES_END, prefix_end
+from raftkv.state.keys import (
+    KEYS_BY_LEASE_PREFIX,
+    LEASE_DATA_END,
+    LEASE_DATA_PREFIX,
+    LEASE_ID,
+    LEASE_PREFIX,
+    prefix_end,
+)
 from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
 
@@ -58,9 +65,9 @@ class LeaseSampler(Sampler):
         self._has_changed = True
 
     def observe(self, writes: StoreWrites) -> None:
-        # The range [LEASES, LEASES_END) covers both kinds of store keys. Both have the lease id at the same offset.
-        for store_key in [store_key for store_key in writes if LEASES <= store_key < LEASES_END]:
-            self._unchanged_ids.discard(LEASE_ID.unpack_from(store_key, len(LEASE))[0])
+        # This range covers both kinds of store keys. Both have the lease id at the same offset.
+        for store_key in [store_key for store_key in writes if LEASE_DATA_PREFIX <= store_key < LEASE_DATA_END]:
+            self._unchanged_ids.discard(LEASE_ID.unpack_from(store_key, len(LEASE_PREFIX))[0])
             self._has_changed = True
 
     def sample(self) -> Sample | None:
@@ -89,7 +96,7 @@ class LeaseSampler(Sampler):
         for lease in self._lease_ids:
             # Never restart a scan. Otherwise the scan of a busy lease would never finish.
             if lease not in self._unchanged_ids and lease not in self._scans:
-                prefix = LEASE_KEY + LEASE_ID.pack(lease)
+                prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease)
                 self._scans[lease] = _KeyScan(prefix, prefix_end(prefix))
                 self._unchanged_ids.add(lease)
 
@@ -102,7 +109,7 @@ class LeaseSampler(Sampler):
                 scan.remaining_count -= 1
                 key = split_attachment(store_key)[1]  # the user's key, without the lease id
                 # `around` returns None if the user may not read the key.
-                if self._readable_keys.around(key):
+                if self._readable_keys.range_containing(key):
                     scan.previews.append(key[:PREVIEW_BYTES])
                 read_bytes += len(key)
                 if read_bytes >= READ_BYTES_MAX:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from raftkv._pb.samples_pb2 import Sample, SampleRequest
 from raftkv.server.samples.sampler import (
-    LEASE_KEY_END,
+    KEYS_BY_LEASE_END,
     READ_BYTES_MAX,
     ExpiryTimes,
     LeaseEncoder,
@@ -27,7 +27,7 @@ from raftkv.server.samples.sampler import (
     scan_step,
     split_attachment,
 )
-from raftkv.state.keys import CHANGE_ID_BYTES, CURRENT, KEY_META, LEASE_KEY
+from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
 
@@ -58,7 +58,7 @@ def _pop_batch(store_keys: set[bytes]) -> Iterator[bytes]:
 
 
 class LockSampler(Sampler):
-    """Samples locks. In the store, attachments start with `LEASE_KEY`, and live keys start with `CURRENT`."""
+    """Samples locks. Stored attachments start with `KEYS_BY_LEASE_PREFIX`, and live keys with `LIVE_KEY_PREFIX`."""
 
     def __init__(
         self, machine: StateMachine, request: SampleRequest, readable_keys: KeyRanges, expiry_times: ExpiryTimes
@@ -79,7 +79,7 @@ class LockSampler(Sampler):
         self._leases = LeaseEncoder(machine, expiry_times)
         self._lease_ids: list[int] = []  # the leases of the contenders in the last sample
         self._has_changed = True
-        self._scan_position = LEASE_KEY  # LEASE_KEY_END when the scan of all attachments is complete
+        self._scan_position = KEYS_BY_LEASE_PREFIX  # KEYS_BY_LEASE_END when the scan of all attachments is complete
         # Changes wait in these sets until the next sample, so a short-lived lock costs almost nothing.
         self._new_attachments: set[bytes] = set()
         self._stale_store_keys: set[bytes] = set()  # contenders whose metadata must be read again
@@ -87,25 +87,27 @@ class LockSampler(Sampler):
     def load_step(self) -> bool:
         """Load some more data from the store. Before each `sample`, call this method until it returns True."""
         machine = self._machine
-        if self._scan_position < LEASE_KEY_END:
-            attachments, self._scan_position = scan_step(machine, self._scan_position, LEASE_KEY_END, ENTRIES_PER_STEP)
+        if self._scan_position < KEYS_BY_LEASE_END:
+            attachments, self._scan_position = scan_step(
+                machine, self._scan_position, KEYS_BY_LEASE_END, ENTRIES_PER_STEP
+            )
             self._new_attachments.update(attachments)
         for attachment in _pop_batch(self._new_attachments):
             self._register(attachment)
         for store_key in _pop_batch(self._stale_store_keys):
             self._update(store_key, machine.store.get(store_key))
-        return self._scan_position == LEASE_KEY_END and not self._new_attachments and not self._stale_store_keys
+        return self._scan_position == KEYS_BY_LEASE_END and not self._new_attachments and not self._stale_store_keys
 
     def observe(self, writes: StoreWrites) -> None:
         """Track what a batch of applied commands wrote to the store. A value of None is a deletion."""
-        for attachment in [store_key for store_key in writes if LEASE_KEY <= store_key < LEASE_KEY_END]:
+        for attachment in [store_key for store_key in writes if KEYS_BY_LEASE_PREFIX <= store_key < KEYS_BY_LEASE_END]:
             if writes[attachment] is None:
                 self._new_attachments.discard(attachment)
             else:
                 self._new_attachments.add(attachment)
         if len(self._new_attachments) > NEW_ATTACHMENTS_MAX:
             self._new_attachments.clear()
-            self._scan_position = LEASE_KEY
+            self._scan_position = KEYS_BY_LEASE_PREFIX
         self._stale_store_keys |= self._names_by_store_key.keys() & writes.keys()
 
     def sample(self) -> Sample | None:
@@ -135,7 +137,7 @@ class LockSampler(Sampler):
         if name not in self._queues:
             self._queues[name] = {}
             bisect.insort(self._sorted_names, name)
-        store_key = CURRENT + key
+        store_key = LIVE_KEY_PREFIX + key
         self._names_by_store_key[store_key] = name
         self._queues[name][store_key] = _Contender(0, b"", lease)
         self._stale_store_keys.add(store_key)

@@ -19,11 +19,11 @@ from raftkv._pb.samples_pb2 import KeyVersion, Sample
 from raftkv.state.keys import (
     CHANGE_ID,
     EXPIRED,
+    KEYS_BY_LEASE_PREFIX,
     LEASE_ID,
-    LEASE_KEY,
-    RECORD,
     RECORD_HEAD,
     RECORD_HEAD_BYTES,
+    RECORD_PREFIX,
     prefix_end,
 )
 from raftkv.state.machine import StateMachine
@@ -33,8 +33,8 @@ CACHED_RECORDS_MAX = 500
 CACHED_RECORD_BYTES_MAX = 4096
 READ_BYTES_MAX = 2 << 20
 """A sampler reads about this many bytes at a time, so that large records do not block the event loop."""
-LEASE_KEY_END = prefix_end(LEASE_KEY)
-"""The store keys in [LEASE_KEY, LEASE_KEY_END) are *attachments*: each attaches a key to a lease."""
+KEYS_BY_LEASE_END = prefix_end(KEYS_BY_LEASE_PREFIX)
+"""The store keys in [KEYS_BY_LEASE_PREFIX, KEYS_BY_LEASE_END) are *attachments*: each attaches a key to a lease."""
 
 StoreWrites = Mapping[bytes, bytes | None]
 """The store entries that one batch of commands has written. A value of None is a deletion."""
@@ -74,7 +74,9 @@ def scan_step(machine: StateMachine, start: bytes, end: bytes, count_max: int) -
 
 def split_attachment(store_key: bytes) -> tuple[int, bytes]:
     """Split an attachment's store key into the lease id and the user's key."""
-    return LEASE_ID.unpack_from(store_key, len(LEASE_KEY))[0], store_key[len(LEASE_KEY) + LEASE_ID.size :]
+    return LEASE_ID.unpack_from(store_key, len(KEYS_BY_LEASE_PREFIX))[0], store_key[
+        len(KEYS_BY_LEASE_PREFIX) + LEASE_ID.size :
+    ]
 
 
 def add_version(versions: RepeatedCompositeFieldContainer[KeyVersion], change_id: bytes, record: bytes) -> None:
@@ -103,7 +105,7 @@ class VersionEncoder:
 
     def cache_record(self, change_id: bytes, writes: StoreWrites) -> None:
         """Keep a record that was just written, so that the next sample need not read it from the store."""
-        record = writes.get(RECORD + change_id)
+        record = writes.get(RECORD_PREFIX + change_id)
         if record and len(record) <= CACHED_RECORD_BYTES_MAX and len(self._cached_records) < CACHED_RECORDS_MAX:
             self._cached_records[change_id] = record
 

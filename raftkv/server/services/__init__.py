@@ -45,8 +45,8 @@ class Services:
         self.watches = WatchHub(
             lambda: node.machine,
             asyncio.get_running_loop(),
-            self._reads.begin,
-            node.fatal,
+            self._reads.start_in_thread,
+            node.exit_fatal,
             on_watched=node.local_readers.set_watched,  # a node with watches must learn of each commit at once
         )
         access = self._access = Access(node)
@@ -92,12 +92,12 @@ class Services:
 
     def _on_applied(self) -> None:
         self._access.on_applied()  # run this first, so that a watch gets no changes after losing its permission
-        self.watches.advance()  # deliver the new changes
+        self.watches.deliver_changes()  # deliver the new changes
 
     def end_streams(self) -> None:
         """Close all long-lived streams with a gRPC status and reject new ones, so that the server stops promptly."""
-        self._streams.end()
-        self._lock_queue.end()
+        self._streams.begin_shutdown()
+        self._lock_queue.begin_shutdown()
         self.watches.close()
 
     def close(self) -> None:

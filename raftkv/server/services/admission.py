@@ -38,7 +38,7 @@ class Rates:
         Raises:
             TooManyRequests: the caller has exceeded a rate. The request was not counted.
         """
-        account = caller.account  # the user id, or the IP address if there is no user
+        account = caller.rate_limit_key  # the user id, or the IP address if there is no user
         requests_wait_s, bytes_wait_s = self._requests.wait_s(account), self._bytes.wait_s(account)
         if requests_wait_s or bytes_wait_s:
             limit = "client_requests_per_s" if requests_wait_s > bytes_wait_s else "client_bytes_per_s"
@@ -48,14 +48,14 @@ class Rates:
 
     def answered(self, caller: Caller, size: int) -> None:
         """Count a response of `size` bytes. If it overdraws the bucket, the caller's next request is rejected."""
-        self._bytes.take(caller.account, size)
+        self._bytes.take(caller.rate_limit_key, size)
 
     async def pace(self, caller: Caller, size: int, requests: int = 0) -> None:
         """Count a stream message as `size` bytes and `requests` requests. Sleep while the caller exceeds its rates.
 
         The message is delayed instead of rejected, because a rejection would close the stream.
         """
-        account = caller.account
+        account = caller.rate_limit_key
         self._requests.take(account, requests)
         self._bytes.take(account, size)
         wait_s = max(self._requests.wait_s(account) if requests else 0.0, self._bytes.wait_s(account))
@@ -71,10 +71,12 @@ class Admission:
         self.rates = Rates(*rates) if any(rates) else None
         self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max)
         self.inflight_reads = InflightShare(self.inflight, "inflight_reads")  # reads may use only part of the limit
-        self.intake_budget = Budget(budgets.INTAKE)  # the number of SDK requests to check per loop iteration
-        self.write_budget = Budget(budgets.WRITES)
-        self.read_budget = Budget(budgets.READS)
-        self.watch_budget = Budget(budgets.WATCHES)
+        self.intake_budget = Budget(
+            budgets.INTAKE_PER_ITERATION
+        )  # the number of SDK requests to check per loop iteration
+        self.write_budget = Budget(budgets.WRITES_PER_ITERATION)
+        self.read_budget = Budget(budgets.READS_PER_ITERATION)
+        self.watch_budget = Budget(budgets.WATCHES_PER_ITERATION)
 
 
 def to_session_error(answer: ErrorStatus) -> SessionError:

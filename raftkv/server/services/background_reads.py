@@ -23,7 +23,7 @@ from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, 
 from raftkv.server.errors import Stopping
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.state import hashing, txn
-from raftkv.state.keys import span
+from raftkv.state.keys import key_interval
 from raftkv.state.mvcc import Reader
 from raftkv.state.ranges import RangeTooLong, read_range
 from raftkv.state.results import HashKVResult
@@ -175,9 +175,9 @@ class BackgroundReads:
 
     async def in_thread(self, read: Callable[[Reader], T]) -> T:
         """Run `read` in a thread, on a view of the current state."""
-        return await asyncio.wrap_future(self.begin(read))
+        return await asyncio.wrap_future(self.start_in_thread(read))
 
-    def begin(self, read: Callable[[Reader], T]) -> concurrent.futures.Future[T]:
+    def start_in_thread(self, read: Callable[[Reader], T]) -> concurrent.futures.Future[T]:
         """Like `in_thread`, but return a `concurrent.futures.Future` immediately.
 
         Raises:
@@ -249,14 +249,14 @@ def _chunk(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, bytes
     chunk = RangeResponse()
     values = [b""] * len(pairs) if request.keys_only else reader.values(pairs)
     for (key, key_meta), value in zip(pairs, values, strict=True):
-        reader.fill(chunk.kvs.add(), key, key_meta, value)
+        reader.fill_key_value(chunk.kvs.add(), key, key_meta, value)
     return chunk
 
 
 def _keys_in_range(reader: Reader, request: RangeRequest, revision: int) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over (key, encoded metadata) for the requested keys. Metadata holds revisions, version and lease."""
     if request.range_end:
-        start, stop = span(request.key, request.range_end)  # the half-open range [start, stop)
+        start, stop = key_interval(request.key, request.range_end)  # the half-open range [start, stop)
         return reader.walk(start, stop, revision)
-    key_meta = reader.find(request.key, revision)
+    key_meta = reader.find_key_meta(request.key, revision)
     return iter(() if key_meta is None else ((request.key, key_meta),))

@@ -14,10 +14,10 @@ New gRPC calls, watch events and watch history have separate budgets. See `rpc.h
 
 from __future__ import annotations
 
-WRITES = 256
-READS = 128
-WATCHES = 64
-INTAKE = 1_024
+WRITES_PER_ITERATION = 256
+READS_PER_ITERATION = 128
+WATCHES_PER_ITERATION = 64
+INTAKE_PER_ITERATION = 1_024
 """How many session-stream requests may be checked against the node's load limits per iteration. A check is very cheap.
 This budget must far exceed the others. Otherwise an overload would build a queue of unchecked requests, which the node
 should have rejected."""

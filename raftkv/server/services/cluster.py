@@ -14,7 +14,7 @@ from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv.raft import errors as raft
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout
-from raftkv.server.grpc_errors import Relayed
+from raftkv.server.grpc_errors import RelayedError
 from raftkv.server.members.changes import MemberChanges, members_to_wire
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
@@ -43,7 +43,7 @@ class ClusterService:
 
     def service(self) -> Service:
         """Return the definition of the etcd-compatible methods, registered under raftkv's and etcd's service names."""
-        method_names = [name for name in self._changes.by_name if name != "MemberReplace"]
+        method_names = [name for name in self._changes.handlers_by_method if name != "MemberReplace"]
         # `limited=False` exempts a method from the in-flight request limit.
         return Service(
             ("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
@@ -84,7 +84,7 @@ class ClusterService:
             try:
                 if node.leader == node.node_id:
                     caller.check_root()
-                    return await self._changes.by_name[method_name](raw, retry_deadline)
+                    return await self._changes.handlers_by_method[method_name](raw, retry_deadline)
                 if node.leader:
                     # The leader does not check the permissions of a forwarded request. So this node checks them, after
                     # `read_barrier` has brought its users and roles up to date.
@@ -96,9 +96,9 @@ class ClusterService:
                     return response + self._encode_local_header()
             except _RETRYABLE_ERRORS as error:
                 last_error = error
-            except Relayed as error:  # the leader returned an error, whose gRPC status is attached
+            except RelayedError as error:  # the leader returned an error, whose gRPC status is attached
                 # A retry is safe only if the change certainly did not take effect.
-                if error.answer.name not in _RETRYABLE_ERROR_NAMES or error.answer.executed != "no":
+                if error.status.name not in _RETRYABLE_ERROR_NAMES or error.status.executed != "no":
                     raise
                 last_error = error
             except OSError:  # the leader could not be reached, so nothing was sent

@@ -148,7 +148,7 @@ class KVService:
         self._quota.check_not_corrupt()
         if request.max_staleness_us or request.min_revision:
             # Make the request serializable if the local state is recent enough, and linearizable otherwise.
-            self._node.freshness.resolve(request, self._node.machine.revision)
+            self._node.freshness.choose_read_mode(request, self._node.machine.revision)
         return request
 
     def validate_put(self, raw: bytes) -> None:

@@ -287,7 +287,7 @@ class LockQueue:
         with Listener(self._hub) as listener, self._access.on_auth_change(recheck):
             yield listener
 
-    def end(self) -> None:
+    def begin_shutdown(self) -> None:
         """Make waiting calls fail because the node is stopping. Their keys are kept for retries on other nodes."""
         self._is_stopping = True
 
@@ -398,7 +398,7 @@ class LockQueue:
             caller.require(caller.rights().write.covers(key))
 
         await caller.check_with_catch_up(check_permissions, deadline)
-        start_mark = self._node.mark()  # the end of the Raft log at the start of this call
+        start_mark = self._node.mark_log_end()  # the end of the Raft log at the start of this call
         has_read = False
         while True:
             if self._is_stopping:
@@ -409,7 +409,7 @@ class LockQueue:
             # If this node is the leader, it can skip the round trip once it has applied an entry that it appended after
             # `start_mark`. Its state then contains every write committed before this call started. Typically, that
             # entry is the release that woke this waiter.
-            linearizable = self._node.is_after(start_mark)
+            linearizable = self._node.has_applied_past(start_mark)
             if has_read and not linearizable:
                 linearizable = True
                 response = await self._read_linearizable(request, deadline, wait_for_quorum=True)

@@ -256,7 +256,10 @@ class MethodRegistry:
                     with self.streams.open(
                         requires_leader=requires_leader(context), endless=method.endless
                     ) as interrupt:
-                        async with interrupt.guard(), contextlib.aclosing(stream(request, context)) as responses:
+                        async with (
+                            interrupt.interruptible(),
+                            contextlib.aclosing(stream(request, context)) as responses,
+                        ):
                             async for response in responses:
                                 yield response
                                 if rates:
@@ -311,14 +314,14 @@ class MethodRegistry:
     async def _admit(self, method: ServiceMethod, context: Context) -> None:
         """Raise `Refused` unless the caller has the login that `method` needs."""
         if method.needs is not RequiredLogin.NONE:
-            await self._access.admit(context, method.needs, deadline_of(context))
+            await self._access.authorize(context, method.needs, deadline_of(context))
 
     async def _fail(
         self, fault: Exception, method: ServiceMethod, counts: MethodCounts, context: Context, size: int | None = None
     ) -> None:
         """Fail the call with the status for `fault`. Always raises, as `abort` does."""
         if isinstance(fault, NodeFatal | StateDamaged):
-            self._node.fatal(fault)  # exits the process, except in tests
+            self._node.exit_fatal(fault)  # exits the process, except in tests
         answer = status_for_error(fault, method=method.name, mutates=method.mutates, request_bytes=size)
         fault.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `fault`
         counts.add_error(answer)

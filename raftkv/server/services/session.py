@@ -108,8 +108,8 @@ class SessionService:
         await SessionStreamHandler(self._node, caller, self._reads, self._admission, stream, self._routes).run_to_end()
 
     # Request handlers. `payload` is the serialized request, such as a PutRequest. `message` is the envelope in which
-    # the payload arrived. `request` tracks the call until the response is sent. The node's `submit_for` proposes a
-    # command and later passes the result to `request`, which responds with `request.encode_result(result)`.
+    # the payload arrived. `request` tracks the call until the response is sent. The node's `submit_with_waiter`
+    # proposes a command and later passes the result to `request`, which responds with `request.encode_result(result)`.
 
     def _put(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._kv.validate_put(payload)
@@ -167,7 +167,7 @@ class SessionService:
         check_session_open(SessionOpen.FromString(payload))
         request.encode_result = _encode_open_response
         kind, command = request.stream.caller.wrap_with_identity(CommandKind.SESSION_OPEN, payload)
-        self._node.submit_for(request, kind, command, request.deadline)
+        self._node.submit_with_waiter(request, kind, command, request.deadline)
 
     def _close(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         close_request = SessionExpire.FromString(payload)
@@ -175,7 +175,7 @@ class SessionService:
         command = SessionExpire(sessions=close_request.sessions).SerializeToString(deterministic=True)
         request.encode_result = _encode_close_response
         kind, command = request.stream.caller.wrap_with_identity(CommandKind.SESSION_EXPIRE, command)
-        self._node.submit_for(request, kind, command, request.deadline)
+        self._node.submit_with_waiter(request, kind, command, request.deadline)
 
     def _mutate(
         self,
@@ -221,7 +221,7 @@ class SessionService:
                 request.stream.respond_in_task(request, call)
                 return
         request.encode_result = encode_result
-        self._node.submit_for(request, kind, payload, request.deadline)
+        self._node.submit_with_waiter(request, kind, payload, request.deadline)
 
     async def _wait_for_space_and_propose(
         self,

@@ -51,7 +51,7 @@ BYTES_MAX = 64 << 20
 """The maximum total size of a stream's in-flight requests and unsent responses."""
 MESSAGE_BYTES_MAX = 1 << 20
 """Responses are batched into messages of about this size. A single response may be larger."""
-ANSWERS_BYTES_MAX = 16 << 20
+UNSENT_BYTES_MAX = 16 << 20
 """Reads pause when unsent responses reach this size, because a read's response may be large."""
 READS_PER_MESSAGE = 50
 """When this many responses are queued, they are sent before further reads run. The client can then process them while
@@ -404,7 +404,7 @@ class SessionStreamHandler:
             return
         if request.trace is None:
             request.range_request = range_request
-            self._node.submit_read_for(request, request.deadline)  # the node will call `request.set_result`
+            self._node.submit_read_with_waiter(request, request.deadline)  # the node will call `request.set_result`
             return
 
         # A traced read waits on a future instead.
@@ -462,7 +462,7 @@ class SessionStreamHandler:
             return  # after a disconnect, cancelling one read must not start the next
         while (
             self._ready_reads
-            and self._responses_bytes < ANSWERS_BYTES_MAX
+            and self._responses_bytes < UNSENT_BYTES_MAX
             and self._running_range_reads < RANGE_READS_MAX
         ):
             if len(self._responses) >= READS_PER_MESSAGE:
@@ -496,7 +496,7 @@ class SessionStreamHandler:
     def _queue_error(self, request: StreamRequest, error: Exception) -> None:
         """Count the error and queue it as the response."""
         if isinstance(error, NodeFatal | StateDamaged):
-            self._node.fatal(error)  # exits the process
+            self._node.exit_fatal(error)  # exits the process
         # `executed` says whether the request took effect: "no" or "unknown".
         if isinstance(error, TooManyRequests) and error.executed == "no":
             status, session_error = build_rejection(error.limit, error.retry_after_s)

@@ -29,14 +29,14 @@ expect etcd's timing."""
 
 
 class Interrupt:
-    """Lets one task raise an exception inside another task's `async with interrupt.guard()` block."""
+    """Lets one task raise an exception inside another task's `async with interrupt.interruptible()` block."""
 
     def __init__(self) -> None:
         self.error: RequestError | None = None  # the exception to raise
         self._timeout: asyncio.Timeout | None = None  # used to cancel the active block
 
     def set(self, error: RequestError) -> None:
-        """Raise `error` in the active `guard` block and in all later ones.
+        """Raise `error` in the active `interruptible` block and in all later ones.
 
         Only the first call has an effect.
         """
@@ -46,7 +46,7 @@ class Interrupt:
                 self._timeout.reschedule(0.0)  # a deadline in the past fires immediately
 
     @contextlib.asynccontextmanager
-    async def guard(self) -> AsyncIterator[None]:
+    async def interruptible(self) -> AsyncIterator[None]:
         """Run a block that `set` can interrupt. Only one such block may be active at a time."""
         if self.error is not None:
             raise self.error
@@ -75,7 +75,7 @@ class Stream:
             NoLeader: the client requires a leader, and there has been none for a while.
             Stopping: the node is shutting down. The handler should finish the requests it has read, and then return.
         """
-        async with self._interrupt.guard():
+        async with self._interrupt.interruptible():
             return await self.context.read()
 
     async def feed(self, try_handle: Callable[[bytes], bool]) -> bytes | None:
@@ -84,12 +84,12 @@ class Stream:
         `try_handle` returns whether it has handled the request, and must not raise. Errors and the end of the stream
         are reported as in `read`.
         """
-        async with self._interrupt.guard():
+        async with self._interrupt.interruptible():
             return await self.context.feed(try_handle)
 
     async def wait_end(self) -> None:
         """Wait until the call terminates. This always raises one of the errors listed for `read` and `write`."""
-        async with self._interrupt.guard():
+        async with self._interrupt.interruptible():
             await self.context.wait_end()
 
     @property
@@ -126,7 +126,7 @@ class Streams:
     def open(self, *, requires_leader: bool, endless: bool) -> Iterator[Interrupt]:
         """Register a stream for the duration of the block, and yield the `Interrupt` that can terminate it.
 
-        The stream's handler must do its waiting inside `Interrupt.guard`.
+        The stream's handler must do its waiting inside `Interrupt.interruptible`.
 
         Args:
             requires_leader: the client would rather fail than wait for a leader.
@@ -151,7 +151,7 @@ class Streams:
             self._interrupt_on_stop.discard(interrupt)
             self._interrupt_without_leader.discard(interrupt)
 
-    def end(self) -> None:
+    def begin_shutdown(self) -> None:
         """Interrupt all endless streams and reject new streams, because the node is shutting down."""
         self._stopping = True
         for interrupt in self._interrupt_on_stop:

@@ -27,7 +27,7 @@ from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import Service, ServiceMethod, Stream
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.server.watch.hub import Watcher, WatchHub
-from raftkv.state.keys import span
+from raftkv.state.keys import key_interval
 from raftkv.state.results import Refused
 from raftkv.state.validate import DEFAULT_LIMITS, InvalidRequest, RequestLimits, check_watch
 
@@ -76,7 +76,7 @@ class WatchService:
 
     async def watch(self, stream: Stream) -> None:
         """Serve one stream until it is cancelled or fails. Its watches stay active after the client half-closes it."""
-        caller = await self._access.admit(stream.context, RequiredLogin.NONE, deadline=None)
+        caller = await self._access.authorize(stream.context, RequiredLogin.NONE, deadline=None)
         if self.stream_count >= STREAMS_MAX:
             raise TooManyRequests("watch_streams_max")
         self.stream_count += 1
@@ -224,7 +224,9 @@ class _Watches:
         watch_id = request.watch_id or self._allocate_id()
         self._buffer.respond(revision, watch_id=watch_id, created=True)
         filters = request.filters
-        key, stop = span(request.key or b"\0", request.range_end)  # `stop` is the exclusive end, or None for no end
+        key, stop = key_interval(
+            request.key or b"\0", request.range_end
+        )  # `stop` is the exclusive end, or None for no end
         watch = self._hub.add(
             self._buffer,
             key,

@@ -93,8 +93,8 @@ class SnapshotReceiver:
             self._cancellable_transfer = None
         worker = WorkerProcess()
         # `snapshot.finish` verifies the data, and calls `worker.build` to build the state directory in another process.
-        # If this task is cancelled, `worker.end` kills that process.
-        state_name = await in_stoppable_thread(worker.end, snapshot.finish, worker.build)
+        # If this task is cancelled, `worker.cancel` kills that process.
+        state_name = await in_stoppable_thread(worker.cancel, snapshot.finish, worker.build)
         # Our term may have advanced during the transfer. The snapshot is still valid, since it holds only committed
         # state.
         term = max(header.term, self._raft.term)

@@ -134,9 +134,12 @@ class SnapshotSender:
         except OSError as error:
             raise WorkerFailed(str(error)) from error
         worker = WorkerProcess()
-        try:  # on cancellation, `worker.end` kills the worker to unblock the thread
+        try:  # on cancellation, `worker.cancel` kills the worker to unblock the thread
             return await in_stoppable_thread(
-                worker.end, self._spool.create_with, meta, lambda path: worker.write(copy, version_record, path, meta)
+                worker.cancel,
+                self._spool.create_with,
+                meta,
+                lambda path: worker.write(copy, version_record, path, meta),
             )
         finally:
             await to_thread_uncancellable(copy.close)

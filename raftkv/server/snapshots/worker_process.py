@@ -35,11 +35,11 @@ class WorkerFailed(Exception):
 
 
 class WorkerProcess:
-    """One job in a worker process. `write` and `build` block, but another thread may call `end`."""
+    """One job in a worker process. `write` and `build` block, but another thread may call `cancel`."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        self._is_cancelled = False  # whether `end` was called
+        self._is_cancelled = False  # whether `cancel` was called
 
     def write(
         self, copy: StateCopy, version_record: tuple[bytes, bytes], path: Path, meta: SnapshotMeta
@@ -54,7 +54,7 @@ class WorkerProcess:
             meta: the index, term and membership of the state.
         Raises:
             OSError: the disk is full or fails.
-            SnapshotFailed: `end` was called.
+            SnapshotFailed: `cancel` was called.
             WorkerFailed: the process failed.
         """
         result = self._run(
@@ -77,7 +77,7 @@ class WorkerProcess:
             snapshot_path: the received snapshot file.
             directory: where to build the state.
         Raises:
-            SnapshotFailed: the snapshot is invalid, the worker failed, or `end` was called.
+            SnapshotFailed: the snapshot is invalid, the worker failed, or `cancel` was called.
             NodeFatal: the disk failed.
         """
         try:
@@ -90,7 +90,7 @@ class WorkerProcess:
             return build_state(snapshot_path, directory)
         return unpack_meta(bytes.fromhex(result["meta"])), bytes.fromhex(result["digest"])
 
-    def end(self) -> None:
+    def cancel(self) -> None:
         """Cancel the job by killing the worker process."""
         self._is_cancelled = True
         if self._process is not None:

@@ -165,13 +165,13 @@ class StreamBuffer:
                 size = count = 0
         yield len(changes)
 
-    def cancelled(self, watch: Watcher, compact_revision: int) -> None:
+    def on_compacted(self, watch: Watcher, compact_revision: int) -> None:
         """Tell the client that the watch is cancelled, because its next revision has been compacted."""
         watch_id = self.forget(watch)
         self.respond(self._hub.revision, watch_id=watch_id, canceled=True, compact_revision=compact_revision)
         self.on_cancelled(watch_id)
 
-    def closed(self) -> None:
+    def on_shutdown(self) -> None:
         """Handle the node's shutdown."""
         self._stopping = True
         if self._drained is not None:
@@ -260,7 +260,7 @@ class StreamBuffer:
         if size < 0 and self.bytes <= self._bytes_max // 2:
             if self._drained is not None:
                 self._drained.set()
-            self._hub.drained(self)
+            self._hub.on_sink_drained(self)
 
     def _fragments(self, response: _PendingResponse) -> Iterator[bytes]:
         prefix = self._encode_header(response.through_revision)
@@ -343,7 +343,7 @@ class Listener:
         change = self._changes.popleft()
         if not self._changes:
             self._bytes = 0
-            self._hub.drained(self)
+            self._hub.on_sink_drained(self)
         return change
 
     # The `Sink` interface, called by the hub.
@@ -356,10 +356,10 @@ class Listener:
         self._bytes += sum(len(change.encoded(prev_kv=False)) for change in changes)
         self._changed.set()
 
-    def cancelled(self, watch: Watcher, compact_revision: int) -> None:
+    def on_compacted(self, watch: Watcher, compact_revision: int) -> None:
         self._error = HistoryGone(compact_revision)
         self._changed.set()
 
-    def closed(self) -> None:
+    def on_shutdown(self) -> None:
         self._error = Stopping()
         self._changed.set()

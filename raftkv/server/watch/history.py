@@ -48,7 +48,7 @@ PAUSE_HALVES_EVERY_S = 120.0
 """While any watch remains unsynced, the pause halves each time this many seconds pass. With a fixed pause, the
 catch-up rate would stay capped, and even a fast client would never catch up if writes arrived faster than that cap."""
 
-BUSY_S = 0.25
+BUSY_AFTER_WRITE_S = 0.25
 """Rate limiting stays in effect for this long after the last write."""
 
 
@@ -62,13 +62,13 @@ class HistoryPacer:
         self._unsynced_since = float("inf")  # infinite while there are no unsynced watches
         self._slice_bytes = 0  # bytes delivered in the current slice
 
-    def set_unsynced(self, any_unsynced: bool) -> None:
+    def set_any_unsynced(self, any_unsynced: bool) -> None:
         """Record whether there are unsynced watches now."""
         self._unsynced_since = min(self._unsynced_since, self._time()) if any_unsynced else float("inf")
 
     def on_write(self) -> None:
         """Record that the node has applied a write."""
-        self._busy_until = self._time() + BUSY_S
+        self._busy_until = self._time() + BUSY_AFTER_WRITE_S
 
     def count_delivered(self, size: int) -> None:
         """Count `size` bytes as delivered."""
@@ -131,7 +131,7 @@ class ChunkPlan:
         remaining_revisions = self._revisions_max
         matched_bytes = 0
         for revision, events in reader.changes(
-            self.first_revision, remaining_revisions, prev_kv=self._prev_kv, wanted=is_watched
+            self.first_revision, remaining_revisions, prev_kv=self._prev_kv, key_filter=is_watched
         ):
             for event in events:
                 change = WatchChange(revision, event)

@@ -70,11 +70,11 @@ class Sink(Protocol):
         """Accept `changes`, which are whole revisions. They bring `watch` up to date through `through_revision`."""
         ...
 
-    def cancelled(self, watch: Watcher, compact_revision: int) -> None:
+    def on_compacted(self, watch: Watcher, compact_revision: int) -> None:
         """Handle the cancellation of a watch whose next revision has been compacted."""
         ...
 
-    def closed(self) -> None:
+    def on_shutdown(self) -> None:
         """Handle the node's shutdown. No more changes will be delivered."""
         ...
 
@@ -166,7 +166,7 @@ class WatchHub:
         return len(self._watches)
 
     @property
-    def behind(self) -> int:
+    def behind_count(self) -> int:
         """How many watches are unsynced or blocked."""
         return len(self._unsynced) + sum(len(watches) for watches in self._blocked.values())
 
@@ -191,7 +191,7 @@ class WatchHub:
         """
         if self._closed:
             raise Stopping
-        if not self._watches:  # `advance` updates the machine and the revision only while there are watches
+        if not self._watches:  # `deliver_changes` updates the machine and the revision only while there are watches
             self._machine = self._get_machine()
             self.revision = self._machine.revision
             self._on_watched(True)
@@ -225,7 +225,7 @@ class WatchHub:
         """
         return watch.state is State.SYNCED and watch.start_revision <= self.revision + 1
 
-    def advance(self) -> None:
+    def deliver_changes(self) -> None:
         """Deliver new changes. Call this after applying entries or installing a snapshot, before other code runs."""
         if not self._watches:
             return
@@ -246,7 +246,7 @@ class WatchHub:
         changes_by_watch: dict[Watcher, list[WatchChange]] = {}
         match, is_watched = self._synced.match, self._synced.watched_predicate()
         count, prev_kv = revision - first_revision + 1, self._prev_kv_watch_count > 0
-        for change_revision, events in reader.changes(first_revision, count, prev_kv=prev_kv, wanted=is_watched):
+        for change_revision, events in reader.changes(first_revision, count, prev_kv=prev_kv, key_filter=is_watched):
             for event in events:
                 change = WatchChange(change_revision, event)
                 for watch in match(event.kv.key):
@@ -255,7 +255,7 @@ class WatchHub:
         for watch, changes in changes_by_watch.items():
             self._deliver(watch, changes, revision)
 
-    def drained(self, sink: Sink) -> None:
+    def on_sink_drained(self, sink: Sink) -> None:
         """Let the blocked watches of `sink` catch up. A sink calls this when it has free capacity again."""
         for watch in self._blocked.pop(sink, ()):
             watch.state = State.UNSYNCED
@@ -266,7 +266,7 @@ class WatchHub:
         """Stop delivering changes and notify all sinks, because the node is shutting down."""
         self._closed = True
         for sink in {watch.sink: None for watch in self._watches}:
-            sink.closed()
+            sink.on_shutdown()
 
     # State transitions of a watch.
 
@@ -351,7 +351,7 @@ class WatchHub:
         except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
             self._fatal(error)
             return
-        self._pacer.set_unsynced(bool(self._unsynced))
+        self._pacer.set_any_unsynced(bool(self._unsynced))
         self._pacer.end_step()  # starts a pause if this step has used up the pacer's byte budget
         # Clear the flag only now. While it is set, `_schedule_step` does nothing, so the calls above cannot schedule
         # the next step before `end_step` has set the pause.
@@ -368,7 +368,7 @@ class WatchHub:
         for watch in list(itertools.islice(self._unsynced, CHUNK_WATCHES_MAX)):
             if watch.next_revision < compact_revision:
                 self.remove(watch)
-                watch.sink.cancelled(watch, compact_revision)
+                watch.sink.on_compacted(watch, compact_revision)
             elif watch.next_revision > self.revision:
                 self._detach(watch)
                 self._insert(watch)

@@ -38,7 +38,7 @@ class Matcher:
         key, stop = watch.key, watch.stop
         if stop == key + b"\0":
             self._single_keys.setdefault(key, {})[watch] = None
-        elif (prefix := prefix_of(key, stop)) is not None:
+        elif (prefix := equivalent_prefix(key, stop)) is not None:
             prefix_watches = self._prefixes.setdefault(prefix, {})
             if not prefix_watches:
                 self._length_counts[len(prefix)] += 1
@@ -51,7 +51,7 @@ class Matcher:
         key, stop = watch.key, watch.stop
         if stop == key + b"\0":
             remove_from_group(self._single_keys, key, watch)
-        elif (prefix := prefix_of(key, stop)) is not None:
+        elif (prefix := equivalent_prefix(key, stop)) is not None:
             if remove_from_group(self._prefixes, prefix, watch):
                 self._length_counts[len(prefix)] -= 1
                 if not self._length_counts[len(prefix)]:
@@ -91,7 +91,7 @@ class Matcher:
         return matches
 
 
-def prefix_of(key: bytes, stop: bytes | None) -> bytes | None:
+def equivalent_prefix(key: bytes, stop: bytes | None) -> bytes | None:
     """Return the prefix that is equivalent to the range [key, stop), or None."""
     if stop is None:
         return b"" if key in (b"", b"\0") else None

@@ -113,7 +113,9 @@ class Proposer:
         if isinstance(reply, Promise) and self.value is None:
             self._promises[acceptor] = reply.accepted
             if len(self._promises) >= self._majority:
-                self.value = self.pick([proposal for proposal in self._promises.values() if proposal is not None])
+                self.value = self.choose_value(
+                    [proposal for proposal in self._promises.values() if proposal is not None]
+                )
                 return Accept(self.number, self.value)
         elif isinstance(reply, Accepted):
             self._accepted_by.add(acceptor)
@@ -121,7 +123,7 @@ class Proposer:
                 self.learned = self.value
         return None
 
-    def pick(self, accepted: list[Proposal]) -> str:
+    def choose_value(self, accepted: list[Proposal]) -> str:
         """Return the value to propose.
 
         The accepted proposal with the highest number takes priority, because its value may already have been chosen.

@@ -16,7 +16,7 @@ from raftkv.raft.messages import Append, AppendReply, PreVoteReply, VoteReply
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import UNKNOWN_STORE, Entry, EntryKind, HardState, NodeId, Role
 from raftkv.replica.effects import Persist
-from raftkv.sim.clock import TICK
+from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.cluster import SimCluster, SimConfig
 from raftkv.sim.faults import FaultMix
 from raftkv.sim.history import OperationKind, Outcome, SimOperation
@@ -27,7 +27,7 @@ from raftkv.sim.playground.stage import FAST_CLOCK_RATE, SLOW_WRITE_MS, UNITS_PE
 DISPLAYED_ENTRIES = 16  # how many of a node's latest entries are displayed
 WRITE_EVERY_MS = 250
 WRITE_DEADLINE_TICKS = 60
-TICK_MS = TICK / UNITS_PER_MS
+TICK_MS = UNITS_PER_TICK / UNITS_PER_MS
 
 RAFTKV_CONFIG = RaftConfig(election_ticks=15)
 """The settings of a real node, but with a shorter election timeout so that the viewer waits less."""
@@ -171,7 +171,9 @@ def _config(nodes: int, raft_config: RaftConfig) -> SimConfig:
         nodes,
         options,
         spares=0,
-        faults=FaultMix(evidence=0.0),  # a refused connection never counts as proof that the leader is dead
+        faults=FaultMix(
+            crash_detection_chance=0.0
+        ),  # a refused connection never counts as proof that the leader is dead
         call_interval_ticks=1.0,
         keys=1,
         has_founders=False,  # skip the bootstrap entry that records each voter's disk
@@ -197,7 +199,7 @@ class _StageCluster(SimCluster):
             kind = "refusal"
         elif isinstance(message, Append) and message.entries:
             text = f"#{message.entries[-1].index}"
-        self._stage.send(link, message, kind, text, lambda: self.arrived(node.id, receiver, message, node.store))
+        self._stage.send(link, message, kind, text, lambda: self.on_message(node.id, receiver, message, node.store))
 
     def before_persist(self, node: SimNode, persist: Persist) -> None:
         super().before_persist(node, persist)
@@ -216,7 +218,7 @@ class _StageCluster(SimCluster):
             kind=event.kind,
             term=event.term,
             leader=_node_name(event.leader),
-            peer=_node_name(event.by),
+            peer=_node_name(event.peer),
         )
         if text := sentence(node_event):  # empty for events that the page does not show
             self._stage.narrate(text, name, major=event.kind == "became_leader" and not self._stage.scripted)

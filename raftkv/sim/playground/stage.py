@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording
-from raftkv.sim.clock import TICK, Scheduler
+from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 
-UNITS_PER_MS = TICK // 10
+UNITS_PER_MS = UNITS_PER_TICK // 10
 """Scheduler units in a millisecond."""
 LATENCY_RANGE_MS = (12, 15)  # minimum and maximum message latency
 DELAY_MS = 100  # extra latency under the "delay" fault

@@ -17,7 +17,7 @@ from typing import Any, Literal, Protocol, get_args
 
 from raftkv.client.errors import OutcomeUnknown, RaftkvError
 from raftkv.client.results import DeleteResult, Event, KeyValue, PutResult
-from raftkv.private_files import opener
+from raftkv.private_files import owner_only_opener
 from raftkv.user_text import read_text
 
 OperationKind = Literal["put", "delete", "get", "hold", "lease", "revoke", "watch", "event"]
@@ -188,7 +188,7 @@ class History:
 
     def save(self, path: Path | str) -> None:
         """Write a file with one JSON object for each operation, readable by its owner only."""
-        with open(path, "w", encoding="utf-8", opener=opener) as file:
+        with open(path, "w", encoding="utf-8", opener=owner_only_opener) as file:
             file.writelines(json.dumps(operation.as_dict()) + "\n" for operation in self)
 
     @classmethod

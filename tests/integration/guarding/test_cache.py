@@ -228,7 +228,7 @@ def test_threads(blocking_client: Client) -> None:
 async def test_changes_that_were_compacted_while_the_cache_was_cut_off(other: AsyncClient) -> None:
     source = Source(k="old")
     async with (
-        Proxy.before(other.endpoints) as ways,
+        Proxy.in_front_of(other.endpoints) as ways,
         AsyncClient([way.address for way in ways], namespace=other.namespace, timeout=0.3) as client,
         source.cache(client) as cache,
         source.cache(other) as writer,

@@ -112,7 +112,7 @@ async def test_a_wrong_clock_refills_once_and_stops_nothing(
 async def test_without_the_cluster(other: AsyncClient, fail_open: bool) -> None:
     assert await daily(other).allow(20 if fail_open else 1)
     async with (
-        Proxy.before(other.endpoints[:1]) as (way,),
+        Proxy.in_front_of(other.endpoints[:1]) as (way,),
         AsyncClient(way.address, namespace=other.namespace) as client,
     ):
         way.link.set(Conditions(is_cut=True))

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import Client, ConfigError, FutureRevision, Retry, Unavailable
 from raftkv._pb.kv_pb2 import RangeRequest
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import RANGE
 from raftkv.local import LocalCluster
 from raftkv.recipes.deadlines import time_left
@@ -78,7 +78,7 @@ def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raft
     client = raftkv_client.with_options(timeout=30)
     client.put("k", "old")
     client.put("k2", "old")
-    asked = client.call(RANGE, RangeRequest(key=b"k", max_staleness_us=1), Purpose.STALE_READ).header.member_id
+    asked = client.call(RANGE, RangeRequest(key=b"k", max_staleness_us=1), RoutingPurpose.STALE_READ).header.member_id
     name = next(member.name for member in client.cluster.members() if member.id == asked)
     raftkv_cluster.inject("partition", name)
     try:

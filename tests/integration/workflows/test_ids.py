@@ -48,7 +48,7 @@ async def test_ids_rise_whatever_the_clock_does(client: AsyncClient, clock: list
 async def test_the_next_owner_of_a_number_repeats_no_id_although_its_clock_is_behind(
     client: AsyncClient, other: AsyncClient, clock: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "WORKERS", 1)
+    monkeypatch.setattr(module, "WORKER_NUMBER_COUNT", 1)
     first, second = Ids(client, ttl=600), Ids(other, ttl=600)
     made = await take(first)
     await expire_owners(other)
@@ -62,7 +62,7 @@ async def test_the_next_owner_of_a_number_repeats_no_id_although_its_clock_is_be
 
 
 async def test_no_two_have_one_number(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "WORKERS", 8)
+    monkeypatch.setattr(module, "WORKER_NUMBER_COUNT", 8)
     lose_answers(client)
     makers = [Ids(client) for _ in range(8)]
     assert len(set(await asyncio.gather(*(ids.next() for ids in makers * 3)))) == 24

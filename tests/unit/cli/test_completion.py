@@ -61,4 +61,4 @@ def test_bash_reads_the_same_as_we_meant(text: str) -> None:
 def test_a_line_is_split_as_bash_does(line: str, words: list[str], quote: str, kept: str) -> None:
     found = words_of(line, BREAKS)
     assert [word.text for word in found] == words
-    assert (found[-1].quote, found[-1].kept) == (quote, kept)
+    assert (found[-1].quote, found[-1].kept_prefix) == (quote, kept)

@@ -135,7 +135,7 @@ def test_values_of_options() -> None:
     assert LeaseId().convert("0694DA1fe95cb1005", None, None) == 0x694DA1FE95CB1005
     assert TimeToLive().convert("500ms", None, None) == 0.5
     assert TimeToLive().convert("9000000000", None, None) == 9e9
-    assert Duration(zero=True).convert("0", None, None) == 0
+    assert Duration(allow_zero=True).convert("0", None, None) == 0
     assert GuardType().convert("a:b/1f:17", None, None) == Guard(b"a:b/1f", 17)
     assert GuardType().convert("\udcff:1", None, None) == Guard(b"\xff", 1)
 
@@ -238,7 +238,7 @@ async def appears(path: Path) -> None:
 async def test_a_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     child = await Child.start(["sh", "-c", f'trap "" TERM; touch {tmp_path}/on; while :; do sleep 0.05; done'], {})
     await appears(tmp_path / "on")
-    await child.end(0.2)
+    await child.terminate(0.2)
     assert await child.wait() == 128 + signal.SIGKILL
 
 
@@ -247,7 +247,7 @@ async def test_a_child_that_handles_sigterm_ends_with_its_own_code(tmp_path: Pat
         ["sh", "-c", f'trap "exit 3" TERM; touch {tmp_path}/on; while :; do sleep 0.05; done'], {}
     )
     await appears(tmp_path / "on")
-    await child.end(20)
+    await child.terminate(20)
     assert await child.wait() == 3
     child.send(signal.SIGTERM)  # the process has ended; this does nothing
     child.kill()
@@ -273,9 +273,9 @@ async def test_a_signal_while_the_command_is_being_started_reaches_it(
     with pytest.raises(Interrupted) as caught:
         async with asyncio.timeout(30):
             await watch_exec._run_for_event(event, ["sh", "-c", script], {}, signals)
-    assert caught.value.code == 128 + signal.SIGTERM
+    assert caught.value.exit_code == 128 + signal.SIGTERM
     assert (tmp_path / "said").read_text() == "asked\n"
-    assert not signals.received.done()
+    assert not signals.first_signal.done()
 
 
 def test_help_of_these_imports_nothing_heavy() -> None:

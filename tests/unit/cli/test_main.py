@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv import cli
-from raftkv.cli.options import Settings, client_command, client_options, output_from, output_option
-from raftkv.cli.tls import PARAMETERS, tls_from
+from raftkv.cli.options import Settings, client_command, client_options, output_option, resolve_output_format
+from raftkv.cli.tls import PARAMETERS, resolve_tls_settings
 
 HEAVY = (
     "grpc",
@@ -169,22 +169,22 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.delenv(f"ETCDCTL_{name}", raising=False)
     given = dict.fromkeys(PARAMETERS)
     (tmp_path / "pem").write_text(PEM)
-    assert tls_from(["127.0.0.1:1"], given) is None
-    assert tls_from(["http://127.0.0.1:1"], given) is None
-    plain = tls_from([SECURE], given)
+    assert resolve_tls_settings(["127.0.0.1:1"], given) is None
+    assert resolve_tls_settings(["http://127.0.0.1:1"], given) is None
+    plain = resolve_tls_settings([SECURE], given)
     assert plain is not None
     assert (plain.tls.ca, plain.environment) == (None, {})
-    flagged = tls_from(["127.0.0.1:1"], {**given, "tls_cacert": "pem"})
+    flagged = resolve_tls_settings(["127.0.0.1:1"], {**given, "tls_cacert": "pem"})
     assert flagged is not None
     assert flagged.tls.ca == PEM.encode()
     settings = Settings(endpoints=("127.0.0.1:1",), output="simple", timeout_s=1, hex=False, tls_settings=flagged)
-    assert settings.environment(["127.0.0.1:1"]) == {
+    assert settings.child_environment(["127.0.0.1:1"]) == {
         "RAFTKV_ENDPOINTS": SECURE,
         "RAFTKV_CACERT": str(tmp_path / "pem"),
     }
     monkeypatch.setenv("ETCDCTL_CACERT", "pem")
-    assert tls_from(["127.0.0.1:1"], given) is not None
-    assert tls_from(["http://127.0.0.1:1"], given) is None
+    assert resolve_tls_settings(["127.0.0.1:1"], given) is not None
+    assert resolve_tls_settings(["http://127.0.0.1:1"], given) is None
 
 
 @pytest.mark.parametrize(
@@ -199,13 +199,15 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 def test_where_endpoints_come_from(
     arguments: list[str], variables: dict[str, str], endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from raftkv.cli.options import TLS_PARAMETERS, connection_from
+    from raftkv.cli.options import TLS_PARAMETERS, resolve_endpoints_and_tls
 
     for name in ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS", "RAFTKV_CLUSTER_DIR"):
         monkeypatch.delenv(name, raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    (found,), _ = connection_from({"endpoints": arguments[1] if arguments else None, **dict.fromkeys(TLS_PARAMETERS)})
+    (found,), _ = resolve_endpoints_and_tls(
+        {"endpoints": arguments[1] if arguments else None, **dict.fromkeys(TLS_PARAMETERS)}
+    )
     assert found.removeprefix("http://") == endpoint
 
 
@@ -234,7 +236,7 @@ def test_a_flag_on_either_side_of_the_name_comes_before_the_variable(
     @group.command()
     @output_option
     def file(output: str | None) -> None:
-        click.echo(f"{output_from(output)} 1.0")
+        click.echo(f"{resolve_output_format(output)} 1.0")
 
     variables = {"RAFTKV_OUTPUT": "table", "RAFTKV_TIMEOUT": "7s", "RAFTKV_ENDPOINTS": "127.0.0.1:1"}
     shown = CliRunner(env=variables).invoke(group, ["--timeout", "1s", *before, name, *after])

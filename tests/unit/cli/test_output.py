@@ -10,9 +10,9 @@ import pytest
 
 from raftkv._pb import cluster_pb2, kv_pb2
 from raftkv.cli import cluster_upgrade, output
-from raftkv.cli.cluster import _tail, readable, table_lines
+from raftkv.cli.cluster import _tail, format_log_line, status_table_lines
 from raftkv.cli.fields import quoted
-from raftkv.cli.ranges import range_of
+from raftkv.cli.ranges import parse_key_range
 from raftkv.local.status import NodeRow
 
 
@@ -73,20 +73,20 @@ def test_words_are_quoted_as_go_quotes_them(value: bytes, text: str) -> None:
     [(None, "-"), (0, "0 B"), (999, "999 B"), (1500, "1.5 kB"), (20480, "20 kB"), (1_530_000_000, "1.5 GB")],
 )
 def test_sizes(count: int | None, text: str) -> None:
-    assert output.bytes_text(count) == text
+    assert output.format_size(count) == text
 
 
 def test_ranges() -> None:
-    assert range_of("a", None, prefix=False, from_key=False) == (b"a", b"")
-    assert range_of("a", "c", prefix=False, from_key=False) == (b"a", b"c")
-    assert range_of("", None, prefix=True, from_key=False) == (b"\0", b"\0")
-    assert range_of("", None, prefix=False, from_key=True) == (b"\0", b"\0")
-    assert range_of("k", None, prefix=False, from_key=True) == (b"k", b"\0")
+    assert parse_key_range("a", None, prefix=False, from_key=False) == (b"a", b"")
+    assert parse_key_range("a", "c", prefix=False, from_key=False) == (b"a", b"c")
+    assert parse_key_range("", None, prefix=True, from_key=False) == (b"\0", b"\0")
+    assert parse_key_range("", None, prefix=False, from_key=True) == (b"\0", b"\0")
+    assert parse_key_range("k", None, prefix=False, from_key=True) == (b"k", b"\0")
 
 
 def test_hex_is_etcdctls() -> None:
-    assert output.display_bytes(b"a\x00", hex_=True) == rb"\x61\x00"
-    assert output.display_bytes(b"a\x00", hex_=False) == b"a\x00"
+    assert output.maybe_hex_escaped(b"a\x00", hex_=True) == rb"\x61\x00"
+    assert output.maybe_hex_escaped(b"a\x00", hex_=False) == b"a\x00"
 
 
 def test_the_node_table_shows_what_the_process_is() -> None:
@@ -98,7 +98,7 @@ def test_the_node_table_shows_what_the_process_is() -> None:
         NodeRow("n3", "exited", "silent", "h:5", "h:6", exit_code=70),
         NodeRow("n4", "paused", "silent", "h:7", "h:8", pid=6),
     ]
-    lines = table_lines(rows)
+    lines = status_table_lines(rows)
     assert lines[1].split() == ["n1", "leader", "5", "h:1", "2", "9", "9", "0", "50", "MB"]
     assert "exited (SIGKILL)" in lines[2]
     assert "exited (70)" in lines[3]
@@ -132,6 +132,6 @@ def test_the_command_that_ends_an_upgraded_cluster_names_its_directory(
 
 def test_log_lines_are_made_readable_and_others_left_alone() -> None:
     line = '{"event": "became_leader", "level": "info", "ts": "2026-01-01T00:00:00Z", "node": "n1", "term": 2}'
-    assert readable(line) == "2026-01-01T00:00:00Z info    became_leader node=n1 term=2"
+    assert format_log_line(line) == "2026-01-01T00:00:00Z info    became_leader node=n1 term=2"
     for other in ("Traceback (most recent call last):", "[1, 2]", '{"no": "event"}', ""):
-        assert readable(other) == other
+        assert format_log_line(other) == other

@@ -18,8 +18,8 @@ def row(name: str, role: str, applied: int | None, commit: int | None = None) ->
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "on_terminal", lambda: True)
-    monkeypatch.setattr(catch_up_progress, "on_terminal", lambda: True)
+    monkeypatch.setattr(progress, "stderr_is_terminal", lambda: True)
+    monkeypatch.setattr(catch_up_progress, "stderr_is_terminal", lambda: True)
     monkeypatch.setattr(progress, "REDRAW_INTERVAL_S", 0.0)
     monkeypatch.setattr(catch_up_progress, "POLL_S", 0.0)
 
@@ -59,7 +59,7 @@ def test_a_node_that_catches_up(monkeypatch: pytest.MonkeyPatch, capsys: pytest.
         ]
     )
     monkeypatch.setattr(catch_up_progress, "fetch_status", lambda _: next(looks))
-    catch_up_progress.show_until_done(Path(), ["n2"])
+    catch_up_progress.show_catch_up_progress(Path(), ["n2"])
     assert next(looks, None) is None
     told = capsys.readouterr().err.split(CLEAR)
     assert told[2:] == [
@@ -77,5 +77,5 @@ def test_after_a_while_the_user_is_told_once_how_to_leave(
     looks = iter([silent, silent, [row("n1", "leader", 100, 100), row("n2", "follower", 100)]])
     monkeypatch.setattr(catch_up_progress, "fetch_status", lambda _: next(looks))
     monkeypatch.setattr(catch_up_progress, "HINT_AFTER_S", -1.0)
-    catch_up_progress.show_until_done(Path(), ["n2"])
+    catch_up_progress.show_catch_up_progress(Path(), ["n2"])
     assert capsys.readouterr().err.count(f"{CLEAR}Press Ctrl-C to stop waiting; the nodes keep running\n") == 1

@@ -112,11 +112,11 @@ def numbers_anew_what_it_sends_again(patch: pytest.MonkeyPatch) -> None:
     """M-73: the retries of etcd's client and jetcd did this, as if there had been no first attempt."""
     original = Pipeline._requeue_unanswered
 
-    def take_back(self: Pipeline) -> None:
+    def take_back(self: Pipeline, endpoint: Endpoint, fault: Fault) -> None:
         for call in self._in_flight.values():
-            self._release_number(call)
+            self._release_seq(call)
             call.session = None
-        original(self)
+        original(self, endpoint, fault)
 
     patch.setattr(Pipeline, "_requeue_unanswered", take_back)
 
@@ -135,8 +135,8 @@ def goes_on_under_a_new_session(patch: pytest.MonkeyPatch) -> None:
 def forgets_that_an_attempt_may_have_been_done(patch: pytest.MonkeyPatch) -> None:
     original = Pipeline._requeue_unanswered
 
-    def take_back(self: Pipeline) -> None:
-        original(self)
+    def take_back(self: Pipeline, endpoint: Endpoint, fault: Fault) -> None:
+        original(self, endpoint, fault)
         for call in self._queue:
             call.perhaps_done = False
 
@@ -171,5 +171,6 @@ async def test_mutant_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     mutant(monkeypatch)
-    with pytest.raises((AssertionError, pytest.fail.Exception, RaftkvError)):
+    with pytest.raises((AssertionError, pytest.fail.Exception, RaftkvError)) as raised:
         await check(cluster, make_client)
+    assert not isinstance(raised.value.__cause__, TypeError | AttributeError), "the mutant itself is broken"

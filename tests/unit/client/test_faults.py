@@ -21,7 +21,7 @@ from raftkv.client import (
     RequestTooLarge,
     Unavailable,
 )
-from raftkv.client.calls.faults import FaultKind, error_of, fault_from_status, outcome_unknown
+from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_status, outcome_unknown_error
 
 Code = grpc.StatusCode
 
@@ -57,7 +57,7 @@ Code = grpc.StatusCode
 )
 def test_errors_of_etcd_are_recognised_by_code_and_text(code, text, error, not_executed):
     fault = fault_from_status(code, text, ())
-    assert type(error_of(fault, endpoint="e:1", attempts=2)) is error
+    assert type(error_from_fault(fault, endpoint="e:1", attempts=2)) is error
     assert fault.not_executed is not_executed
 
 
@@ -65,7 +65,7 @@ def test_a_lost_answer_does_not_make_a_request_invalid():
     trailers = (("raftkv-error", "RESULT_NOT_KEPT"), ("raftkv-executed", "unknown"))
     fault = fault_from_status(Code.FAILED_PRECONDITION, "raftkv: done before", trailers)
     assert (fault.kind, fault.kind.is_final, fault.not_executed) == (FaultKind.ANSWER_LOST, True, False)
-    assert "was executed once" in str(outcome_unknown(fault, endpoint="e:1", attempts=2))
+    assert "was executed once" in str(outcome_unknown_error(fault, endpoint="e:1", attempts=2))
 
 
 def test_the_trailers_of_a_node_decide_whatever_the_text_says():
@@ -88,7 +88,7 @@ def test_a_node_that_names_its_error_is_not_unreachable():
 
 def test_errors_carry_what_the_trailers_say():
     trailers = (("raftkv-error", "COMPACTED"), ("raftkv-executed", "no"), ("raftkv-compact-revision", "41"))
-    error = error_of(fault_from_status(Code.OUT_OF_RANGE, "compacted", trailers), endpoint="e:1", attempts=3)
+    error = error_from_fault(fault_from_status(Code.OUT_OF_RANGE, "compacted", trailers), endpoint="e:1", attempts=3)
     assert isinstance(error, Compacted)
     assert (error.compact_revision, error.endpoint, error.attempts, error.code) == (41, "e:1", 3, "COMPACTED")
     assert str(error) == "compacted (e:1, 3 attempts)"
@@ -99,12 +99,14 @@ def test_errors_carry_what_the_trailers_say():
         ("raftkv-limit", "proposals_max"),
         ("grpc-retry-pushback-ms", "250"),
     )
-    error = error_of(fault_from_status(Code.RESOURCE_EXHAUSTED, "busy", trailers), endpoint=None, attempts=1)
+    error = error_from_fault(fault_from_status(Code.RESOURCE_EXHAUSTED, "busy", trailers), endpoint=None, attempts=1)
     assert isinstance(error, Overloaded)
     assert (error.retry_after_s, error.limit) == (0.25, "proposals_max")
 
     trailers = (("raftkv-error", "KEY_TOO_LARGE"), ("raftkv-executed", "no"), ("raftkv-field", "key"))
-    error = error_of(fault_from_status(Code.INVALID_ARGUMENT, "key too large", trailers), endpoint=None, attempts=1)
+    error = error_from_fault(
+        fault_from_status(Code.INVALID_ARGUMENT, "key too large", trailers), endpoint=None, attempts=1
+    )
     assert isinstance(error, RequestTooLarge)
     assert error.field == "key"
 
@@ -124,6 +126,6 @@ def test_errors_carry_what_the_trailers_say():
 )
 def test_no_error_status_breaks_the_client(code, text, trailers, time_is_up):
     fault = fault_from_status(code, text, trailers)
-    error_of(fault, endpoint="e:1", attempts=1, time_is_up=time_is_up)
+    error_from_fault(fault, endpoint="e:1", attempts=1, time_is_up=time_is_up)
     if fault.not_executed and "raftkv-error" in dict(trailers) and isinstance(dict(trailers)["raftkv-error"], str):
         assert ("raftkv-executed", "no") in trailers

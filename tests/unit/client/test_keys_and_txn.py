@@ -50,18 +50,18 @@ def test_a_prefix_range_holds_exactly_the_keys_with_that_prefix(prefix, key):
 
 @given(st.binary(), st.binary(), st.binary(min_size=1))
 def test_in_a_namespace_a_prefix_holds_the_same_keys_as_outside(namespace, prefix, key):
-    start, end = Namespace(namespace).span(prefix, None, True)
+    start, end = Namespace(namespace).key_range(prefix, None, True)
     assert in_range(namespace + key, start, end) == key.startswith(prefix)
 
 
 @given(st.binary(), st.binary(), st.binary(min_size=1), st.binary(min_size=1))
 def test_in_a_namespace_a_range_holds_the_same_keys_as_outside(namespace, first, last, key):
-    start, end = Namespace(namespace).span(first, last, False)
+    start, end = Namespace(namespace).key_range(first, last, False)
     assert in_range(namespace + key, start, end) == in_range(key, first or FROM_KEY, last)
 
 
 def test_a_namespace_is_removed_from_answers():
-    item = Namespace(b"ns/").item(common_pb2.KeyValue(key=b"ns/k", value=b"{}", mod_revision=3))
+    item = Namespace(b"ns/").unprefixed_item(common_pb2.KeyValue(key=b"ns/k", value=b"{}", mod_revision=3))
     assert item == KeyValue(b"k", b"{}", 0, 3, 0, 0)
     assert item.text == "{}"
     assert item.json() == {}

@@ -13,7 +13,7 @@ from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.pool import Pool
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from tests.unit.client.conftest import Tools
 from tests.unit.client.leasing import Clock, LeasingCluster, LeasingNode, MakeClient
 
@@ -35,7 +35,7 @@ class Learnt:
         self.endpoint = endpoint
         self.stream = Stream()
         endpoint.open_streams.add(self.stream)
-        pool.router._cached_choices[Purpose.READ] = endpoint
+        pool.router._cached_choices[RoutingPurpose.READ] = endpoint
 
     def learn(self, kind: FaultKind, times: int = 1) -> set[str]:
         for _ in range(times):
@@ -65,7 +65,7 @@ async def learnt() -> AsyncIterator[Learnt]:
 
 LEFT = {"suspect", "choices forgotten"}
 CHANGES = {
-    FaultKind.SILENT: LEFT,
+    FaultKind.NO_RESPONSE: LEFT,
     FaultKind.UNREACHABLE: LEFT,
     FaultKind.LEARNER: {"learner", "streams ended", "choices forgotten"},
     FaultKind.STOPPING: {"not serving", "streams ended", "choices forgotten"},
@@ -81,7 +81,7 @@ async def test_each_kind_of_fault_changes_what_it_says(kind: FaultKind, learnt: 
 
 async def test_broken_connections_open_the_breaker_and_silence_does_not(learnt: Learnt) -> None:
     """Time also runs out because the cluster is slow, or the caller gave it little."""
-    assert "breaker open" not in learnt.learn(FaultKind.SILENT, times=10)
+    assert "breaker open" not in learnt.learn(FaultKind.NO_RESPONSE, times=10)
     assert "breaker open" in learnt.learn(FaultKind.UNREACHABLE, times=10)
 
 

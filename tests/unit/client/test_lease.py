@@ -106,11 +106,11 @@ async def test_a_short_lease_is_checked_as_soon_as_its_renewal_should_be_confirm
     """A sixth of this ttl is less than the longest sleep between two checks."""
     node.renewing.clear()
     lease = await client.lease(1.2)
-    keepalive = client._context.pool.singletons["keepalive"]
-    await tools.until(lambda: keepalive._next_check == pytest.approx(clock.moment + 0.4))
+    keepalive = client._context.pool.shared_objects["keepalive"]
+    await tools.until(lambda: keepalive._next_wake_at == pytest.approx(clock.moment + 0.4))
     clock.advance(0.4)
-    await tools.until(lambda: keepalive._next_check > clock.moment + 0.1)  # the renewal is sent
-    assert keepalive._next_check == pytest.approx(clock.moment + 0.2)
+    await tools.until(lambda: keepalive._next_wake_at > clock.moment + 0.1)  # the renewal is sent
+    assert keepalive._next_wake_at == pytest.approx(clock.moment + 0.2)
     node.renewing.set()
     await lease.revoke()
 

@@ -284,7 +284,7 @@ async def test_a_lock_that_ran_out_names_the_node_that_did_not_answer(
     clock.advance(4)
     await tools.until(lambda: node.count("KeepAlive") == 1)
     clock.advance(2)
-    await tools.until(lambda: client._context.pool.singletons["keepalive"].failure != "")
+    await tools.until(lambda: client._context.pool.shared_objects["keepalive"].failure != "")
     clock.advance(4)
     with pytest.raises(LockLost, match=f"no renewal was confirmed within 9 s: {node.endpoint} did not answer"):
         lock.check()

@@ -115,7 +115,7 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
         await node.start()
     client = make_client()
     await client.put("a", "1")
-    at = client._context.pool.singletons["pipeline"]
+    at = client._context.pool.shared_objects["pipeline"]
     given_up = asyncio.create_task(client.put("too large", bytes(2_000_000)))
     await tools.until(lambda: at._largest_call is not None)
     given_up.cancel()
@@ -169,7 +169,7 @@ async def test_the_session_is_ended_with_the_client(
     await client.put("a", "1")
     assert table.answers
     # After it has told the node, `close` cuts the stream. A busy node might not have read the message by then.
-    client._context.pool.before_close.append(lambda: tools.until(lambda: not table.answers))
+    client._context.pool.disconnect_callbacks.append(lambda: tools.until(lambda: not table.answers))
     await client.close()
     assert not table.answers
 
@@ -186,7 +186,7 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     client = make_client(proxy, *followers)
     await client.put("before", "1")
     pool = client._context.pool
-    at = pool.singletons["pipeline"]
+    at = pool.shared_objects["pipeline"]
     while at._endpoint is not pool.router.leader():
         await client.put("before", "1")
 
@@ -221,7 +221,7 @@ async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
     client = make_client()
     await client.put("before", "1")
     pool = client._context.pool
-    at = pool.singletons["pipeline"]
+    at = pool.shared_objects["pipeline"]
     while at._endpoint is not pool.router.leader():
         await client.put("before", "1")
     old, heir, _ = nodes_of(cluster)
@@ -242,7 +242,7 @@ async def test_a_node_that_is_only_slow_keeps_the_stream(
     client = make_client()
     await client.put("a", "1")
     pool = client._context.pool
-    at = pool.singletons["pipeline"]
+    at = pool.shared_objects["pipeline"]
     while at._endpoint is not pool.router.leader():
         await client.put("a", "1")
     (leader,) = (node for node in nodes_of(cluster) if node.endpoint == at._endpoint.address)
@@ -261,12 +261,12 @@ async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
     """Then the read raises CancelledError, although `stream.cancelled()` is False."""
     client = make_client()
     await client.put("a", "1")
-    at = client._context.pool.singletons["pipeline"]
+    at = client._context.pool.shared_objects["pipeline"]
     stream = at._stream
     if isinstance(stream, ChannelStream):
         monkeypatch.setattr(type(stream._call), "cancelled", lambda call: False)
     for endpoint in client._context.pool.endpoints:
-        endpoint.abandon_streams()
+        endpoint.cancel_streams()
     await tools.until(lambda: at._stream is not stream)
     await client.put("b", "1")
     assert table.executed == [b"a", b"b"]
@@ -280,7 +280,7 @@ async def test_a_client_that_is_closed_while_its_stream_breaks_does_not_hang(
     client = make_client()
     await client.put("a", "1")
     for endpoint in client._context.pool.endpoints:
-        endpoint.abandon_streams()
+        endpoint.cancel_streams()
     for _ in range(turns):
         await asyncio.sleep(0)
     async with asyncio.timeout(10):
@@ -370,4 +370,4 @@ async def test_calls_that_time_out_before_a_node_is_connected_are_forgotten(make
         for _ in range(10):
             with pytest.raises(DeadlineExceeded):
                 await client.put("k", bytes(1000), timeout=0.02)
-        assert not pipeline.pipeline_of(client._context.pool)._queue
+        assert not pipeline.get_or_create_pipeline(client._context.pool)._queue

@@ -207,7 +207,7 @@ async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
 
     def lose_everybody(request: session_pb2.SessionRequest) -> str:
         for endpoint in client._context.pool.endpoints:
-            endpoint.is_foreign = True
+            endpoint.is_in_other_cluster = True
         client._context.pool.router.clear_route_cache()
         return "break"
 

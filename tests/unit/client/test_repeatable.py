@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv.client.calls.context import ClientContext
-from raftkv.client.connections.routing import Purpose
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.lease import grant
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.errors import Closed, ConditionFailed, NoLeader, OutcomeUnknown, Unavailable
@@ -17,7 +17,7 @@ from tests.unit.client.leasing import started
 
 async def revoke_with(*errors):
     context = SimpleNamespace(call=AsyncMock(side_effect=errors))
-    await call_repeatable(context, LEASE_REVOKE, None, Purpose.WRITE, TimeoutBudget(Timeout(total=None)))
+    await call_repeatable(context, LEASE_REVOKE, None, RoutingPurpose.WRITE, TimeoutBudget(Timeout(total=None)))
 
 
 async def grant_with(*errors):

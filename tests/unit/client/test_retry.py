@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.client.calls.faults import Fault, FaultKind
-from raftkv.client.calls.retry import Action, Retry, attempt_timeout_s, backoff_s, decide
+from raftkv.client.calls.retry import Action, Retry, attempt_timeout_s, backoff_s, decide_retry
 
 faults = st.builds(
     Fault,
@@ -26,37 +26,37 @@ policies = st.builds(
 chances = st.floats(0, 1, exclude_max=True)
 situations = st.fixed_dictionaries(
     {
-        "mutation": st.booleans(),
+        "is_mutation": st.booleans(),
         "attempts": st.integers(1, 10**6),
-        "waits": st.integers(0, 10**6),
-        "other_ready": st.booleans(),
+        "backoff_count": st.integers(0, 10**6),
+        "can_fail_over": st.booleans(),
         "remaining_s": st.none() | st.floats(-1, 100),
         "policy": st.none() | policies,
-        "uniform": chances.map(lambda chance: lambda: chance),
+        "random_fraction": chances.map(lambda chance: lambda: chance),
     }
 )
 
 
 @given(faults, situations)
 def test_a_write_that_may_have_been_done_is_never_repeated(fault, situation):
-    decision = decide(fault, **situation)
-    if situation["mutation"] and not fault.not_executed:
-        assert decision.action is Action.UNKNOWN
+    decision = decide_retry(fault, **situation)
+    if situation["is_mutation"] and not fault.not_executed:
+        assert decision.action is Action.OUTCOME_UNKNOWN
     else:
-        assert decision.action is not Action.UNKNOWN
+        assert decision.action is not Action.OUTCOME_UNKNOWN
 
 
 @given(faults, situations)
 def test_what_can_never_succeed_is_not_tried_again(fault, situation):
     if fault.kind.is_final:
-        assert decide(fault, **situation).action in (Action.RAISE, Action.UNKNOWN)
+        assert decide_retry(fault, **situation).action in (Action.RAISE, Action.OUTCOME_UNKNOWN)
 
 
 @given(faults, situations)
 def test_nothing_starts_that_cannot_end_in_time(fault, situation):
-    decision = decide(fault, **situation)
+    decision = decide_retry(fault, **situation)
     remaining_s = situation["remaining_s"]
-    if decision.action is Action.AGAIN and remaining_s is not None:
+    if decision.action is Action.RETRY and remaining_s is not None:
         assert 0 <= decision.delay_s < remaining_s
 
 
@@ -64,33 +64,33 @@ def test_nothing_starts_that_cannot_end_in_time(fault, situation):
 def test_the_number_of_attempts_is_bounded_where_asked(fault, situation):
     policy = situation["policy"]
     if policy is None or (policy.attempts_max is not None and situation["attempts"] >= policy.attempts_max):
-        assert decide(fault, **situation).action is not Action.AGAIN
+        assert decide_retry(fault, **situation).action is not Action.RETRY
 
 
 @given(faults, situations)
 def test_the_wait_is_as_long_as_the_server_asks(fault, situation):
-    decision = decide(fault, **situation)
-    if decision.action is Action.AGAIN and not (situation["other_ready"] and fault.kind.needs_other_endpoint):
+    decision = decide_retry(fault, **situation)
+    if decision.action is Action.RETRY and not (situation["can_fail_over"] and fault.kind.needs_other_endpoint):
         assert decision.delay_s >= fault.retry_after_s
 
 
 @given(policies, st.integers(0, 10**9), chances)
-def test_backoff_is_bounded_and_never_overflows(policy, waits, chance):
-    assert 0 <= backoff_s(policy, waits, chance) <= policy.backoff_max_s
+def test_backoff_is_bounded_and_never_overflows(policy, backoff_count, chance):
+    assert 0 <= backoff_s(policy, backoff_count, chance) <= policy.backoff_max_s
 
 
 @given(policies, st.integers(0, 1000), st.floats(0.01, 0.99))
-def test_backoff_never_shrinks(policy, waits, chance):
-    assert backoff_s(policy, waits, chance) <= backoff_s(policy, waits + 1, chance)
+def test_backoff_never_shrinks(policy, backoff_count, chance):
+    assert backoff_s(policy, backoff_count, chance) <= backoff_s(policy, backoff_count + 1, chance)
 
 
 @given(st.integers(0, 10**6), st.none() | st.floats(0.001, 100), st.none() | st.floats(0.001, 1000), st.booleans())
-def test_an_attempt_never_outlives_the_call(attempts, attempt_s, remaining_s, other_ready):
-    limit_s = attempt_timeout_s(attempts, attempt_s=attempt_s, remaining_s=remaining_s, other_ready=other_ready)
+def test_an_attempt_never_outlives_the_call(attempts, attempt_s, remaining_s, can_fail_over):
+    limit_s = attempt_timeout_s(attempts, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
     if remaining_s is not None:
         assert limit_s is not None
         assert 0 < limit_s <= remaining_s
-    if not other_ready:
+    if not can_fail_over:
         assert limit_s == remaining_s
 
 
@@ -99,33 +99,33 @@ def test_all_attempts_and_waits_end_with_the_deadline(policy, total_s, failures)
     """A call whose every attempt fails at once still ends, and its waits stay within its time."""
     now_s = 0.0
     for made, (fault, chance) in enumerate(failures):
-        decision = decide(
+        decision = decide_retry(
             fault,
-            mutation=False,
+            is_mutation=False,
             attempts=made + 1,
-            waits=made,
-            other_ready=False,
+            backoff_count=made,
+            can_fail_over=False,
             remaining_s=total_s - now_s,
             policy=policy,
-            uniform=lambda chance=chance: chance,
+            random_fraction=lambda chance=chance: chance,
         )
-        if decision.action is not Action.AGAIN:
+        if decision.action is not Action.RETRY:
             break
         now_s += decision.delay_s
         assert now_s <= total_s
 
 
 def test_a_fault_of_the_endpoint_moves_the_call_on_at_once():
-    for kind in (FaultKind.UNREACHABLE, FaultKind.SILENT, FaultKind.STOPPING, FaultKind.LEARNER):
-        decision = decide(
+    for kind in (FaultKind.UNREACHABLE, FaultKind.NO_RESPONSE, FaultKind.STOPPING, FaultKind.LEARNER):
+        decision = decide_retry(
             Fault(kind, "", "", not_executed=True),
-            mutation=True,
+            is_mutation=True,
             attempts=1,
-            waits=0,
-            other_ready=True,
+            backoff_count=0,
+            can_fail_over=True,
             remaining_s=1.0,
             policy=Retry(),
-            uniform=lambda: 0.5,
+            random_fraction=lambda: 0.5,
         )
-        assert decision.action is Action.AGAIN
+        assert decision.action is Action.RETRY
         assert decision.delay_s == 0

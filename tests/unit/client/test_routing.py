@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.client.connections.breaker import Breaker, BreakerConfig
 from raftkv.client.connections.health import Health, decode_response, encode_request
-from raftkv.client.connections.routing import EndpointRouter, Purpose
+from raftkv.client.connections.routing import EndpointRouter, RoutingPurpose
 
 
 @dataclass(eq=False)
@@ -21,7 +21,7 @@ class Stub:
     member_id: int
     ready: bool = True
     suspect: bool = False
-    is_foreign: bool = False
+    is_in_other_cluster: bool = False
     is_learner: bool = False
     alive_generation: int = -1
     health: Health = Health.SERVING
@@ -34,7 +34,7 @@ class Stub:
 def make(routing="auto", size=3):
     stubs = [Stub(number + 1) for number in range(size)]
     router = EndpointRouter(stubs, routing, random.Random(5))
-    router.observe(2, 1)
+    router.record_leader(2, 1)
     hear_all(router, stubs)
     return router, stubs
 
@@ -47,13 +47,13 @@ def hear_all(router, stubs):
 @pytest.mark.parametrize(
     ("routing", "purpose", "is_leader"),
     [
-        ("auto", Purpose.READ, True),
-        ("auto", Purpose.WRITE, False),
-        ("auto", Purpose.STALE_READ, False),
-        ("auto", Purpose.LEADER, True),
-        ("leader", Purpose.WRITE, True),
-        ("leader", Purpose.STALE_READ, True),
-        ("any", Purpose.LEADER, True),
+        ("auto", RoutingPurpose.READ, True),
+        ("auto", RoutingPurpose.WRITE, False),
+        ("auto", RoutingPurpose.STALE_READ, False),
+        ("auto", RoutingPurpose.LEADER, True),
+        ("leader", RoutingPurpose.WRITE, True),
+        ("leader", RoutingPurpose.STALE_READ, True),
+        ("any", RoutingPurpose.LEADER, True),
     ],
 )
 def test_each_purpose_goes_to_its_kind_of_node(routing, purpose, is_leader):
@@ -63,47 +63,47 @@ def test_each_purpose_goes_to_its_kind_of_node(routing, purpose, is_leader):
 
 def test_a_choice_is_sticky_until_its_reason_is_gone():
     router, stubs = make()
-    first = router.pick(Purpose.WRITE)
-    assert all(router.pick(Purpose.WRITE) is first for _ in range(20))
-    router.observe(3, first.member_id)
+    first = router.pick(RoutingPurpose.WRITE)
+    assert all(router.pick(RoutingPurpose.WRITE) is first for _ in range(20))
+    router.record_leader(3, first.member_id)
     hear_all(router, stubs)
-    second = router.pick(Purpose.WRITE)
+    second = router.pick(RoutingPurpose.WRITE)
     assert second is not first
     second.suspect = True
-    third = router.pick(Purpose.WRITE)
+    third = router.pick(RoutingPurpose.WRITE)
     assert third not in (first, second)
     third.ready = False
-    assert router.pick(Purpose.WRITE) is first  # the leader, rather than a silent node
+    assert router.pick(RoutingPurpose.WRITE) is first  # the leader, rather than a silent node
     assert {first, second, third} == set(stubs)
 
 
 def test_after_an_election_the_new_leader_takes_writes_until_another_node_is_proven():
     """Otherwise the previous leader might get the writes, although it is frozen with its connections open."""
     router, (frozen, writer, other) = make()
-    router.observe(3, writer.member_id)
+    router.record_leader(3, writer.member_id)
     router.mark_alive(writer)
-    assert router.pick(Purpose.WRITE) is writer
+    assert router.pick(RoutingPurpose.WRITE) is writer
     router.mark_alive(other)
-    assert router.pick(Purpose.WRITE) is other
-    router.invalidate()  # a connection broke, so earlier answers of `other` prove nothing
-    assert router.pick(Purpose.WRITE) is writer
+    assert router.pick(RoutingPurpose.WRITE) is other
+    router.start_new_generation()  # a connection broke, so earlier answers of `other` prove nothing
+    assert router.pick(RoutingPurpose.WRITE) is writer
     router.mark_alive(frozen)
-    assert router.pick(Purpose.WRITE) is frozen  # it answers again
-    assert router.pick(Purpose.READ) is writer  # reads go to the leader in any case
+    assert router.pick(RoutingPurpose.WRITE) is frozen  # it answers again
+    assert router.pick(RoutingPurpose.READ) is writer  # reads go to the leader in any case
 
 
-@pytest.mark.parametrize("purpose", list(Purpose))
+@pytest.mark.parametrize("purpose", list(RoutingPurpose))
 def test_while_nodes_report_no_leader_an_old_report_of_another_counts_for_nothing(purpose):
     router, (frozen, follower, other) = make()
     follower.health = other.health = Health.NOT_SERVING
-    router.invalidate()
+    router.start_new_generation()
     router.mark_alive(follower)
     assert router.pick(purpose) is follower
-    assert not router.is_another_proven(follower)
+    assert not router.has_other_proven_node(follower)
     router.mark_alive(frozen)  # it was not frozen; the other two are cut off
     assert router.pick(purpose) is frozen
-    assert router.is_another_proven(follower)
-    assert not router.is_another_proven(frozen)
+    assert router.has_other_proven_node(follower)
+    assert not router.has_other_proven_node(frozen)
 
 
 def test_clients_spread_over_the_followers():
@@ -111,9 +111,9 @@ def test_clients_spread_over_the_followers():
     for seed in range(30):
         stubs = [Stub(number) for number in (1, 2, 3)]
         router = EndpointRouter(stubs, "auto", random.Random(seed))
-        router.observe(2, 1)
+        router.record_leader(2, 1)
         hear_all(router, stubs)
-        chosen.add(router.pick(Purpose.WRITE).member_id)
+        chosen.add(router.pick(RoutingPurpose.WRITE).member_id)
     assert chosen == {2, 3}
 
 
@@ -130,28 +130,28 @@ def test_a_doubtful_node_is_used_only_if_there_is_no_other(spoil):
     router, stubs = make()
     for follower in stubs[1:]:
         spoil(follower)
-    assert router.pick(Purpose.WRITE) is stubs[0]
+    assert router.pick(RoutingPurpose.WRITE) is stubs[0]
     router, stubs = make()
     for stub in stubs:
         spoil(stub)
-    assert router.pick(Purpose.WRITE) is not None
+    assert router.pick(RoutingPurpose.WRITE) is not None
 
 
 def test_without_a_connected_node_none_is_picked():
     router, stubs = make()
     for stub in stubs:
         stub.ready = False
-    assert router.pick(Purpose.READ) is None
+    assert router.pick(RoutingPurpose.READ) is None
     assert not router.any_ready_except(())
     stubs[2].ready = True
-    stubs[2].is_foreign = True
-    assert router.pick(Purpose.READ) is None
+    stubs[2].is_in_other_cluster = True
+    assert router.pick(RoutingPurpose.READ) is None
 
 
 def test_a_node_that_failed_this_request_is_tried_last():
     router, stubs = make()
-    assert router.pick(Purpose.READ, {stubs[0]}) in stubs[1:]
-    assert router.pick(Purpose.READ, set(stubs)) is stubs[0]
+    assert router.pick(RoutingPurpose.READ, {stubs[0]}) in stubs[1:]
+    assert router.pick(RoutingPurpose.READ, set(stubs)) is stubs[0]
     assert router.any_ready_except({stubs[0]})
     assert not router.any_ready_except(set(stubs))
 
@@ -162,7 +162,7 @@ def test_knowledge_of_the_leader_never_goes_back(answers):
     known = {}
     for term, leader in answers:
         before = (router.term, router.leader_id)
-        router.observe(term, leader)
+        router.record_leader(term, leader)
         assert router.term >= before[0]
         if router.term == before[0] and before[1]:
             # Within a term there is one leader; only a lying server could name a second one.
@@ -186,38 +186,38 @@ def test_health_requests_have_the_bytes_of_the_real_messages():
 def test_writes_to_etcd_go_to_its_leader_and_wait_while_it_is_gone():
     router, (leader, follower, other) = make()
     router.set_etcd(True)
-    assert router.pick(Purpose.WRITE) is leader
+    assert router.pick(RoutingPurpose.WRITE) is leader
     leader.suspect = True
-    router.invalidate()
-    assert router.leader_gone
-    router.observe(2, leader.member_id)  # from a follower that has not noticed yet
+    router.start_new_generation()
+    assert router.is_awaiting_etcd_leader
+    router.record_leader(2, leader.member_id)  # from a follower that has not noticed yet
     router.mark_alive(follower)
-    assert router.leader_gone
-    router.observe(3, 0)
-    assert router.leader_gone
-    router.observe(3, other.member_id)
-    assert not router.leader_gone
-    assert router.pick(Purpose.WRITE) is other
+    assert router.is_awaiting_etcd_leader
+    router.record_leader(3, 0)
+    assert router.is_awaiting_etcd_leader
+    router.record_leader(3, other.member_id)
+    assert not router.is_awaiting_etcd_leader
+    assert router.pick(RoutingPurpose.WRITE) is other
 
 
 def test_writes_are_not_held_back_for_a_leader_that_is_back_or_only_out_of_reach():
     router, (leader, *others) = make()
     router.set_etcd(True)
     leader.ready = False
-    router.invalidate()
+    router.start_new_generation()
     leader.ready = True
     router.mark_alive(leader)
-    assert not router.leader_gone
+    assert not router.is_awaiting_etcd_leader
     leader.ready = False
-    router.invalidate()
+    router.start_new_generation()
     router.release_held_writes()
-    router.invalidate()
-    assert not router.leader_gone
+    router.start_new_generation()
+    assert not router.is_awaiting_etcd_leader
     hear_all(router, others)
-    assert router.pick(Purpose.WRITE) in others
-    router.observe(3, 0)  # an election whose winner is not known yet
+    assert router.pick(RoutingPurpose.WRITE) in others
+    router.record_leader(3, 0)  # an election whose winner is not known yet
     assert router.must_hold_writes()
-    router.observe(3, 9)  # the leader is not among the endpoints
+    router.record_leader(3, 9)  # the leader is not among the endpoints
     assert not router.must_hold_writes()
     others[0].member_id, others[0].ready = 0, False
     assert router.must_hold_writes()  # the endpoint with an unknown member id may be the leader
@@ -232,6 +232,6 @@ def test_writes_are_held_back_only_for_etcd_and_only_with_automatic_routing(rout
         router.set_etcd(True)
         router.set_etcd(False)  # a later answer showed that it is raftkv
     leader.ready = False
-    router.invalidate()
-    assert not router.leader_gone
-    assert router.pick(Purpose.WRITE) is not leader
+    router.start_new_generation()
+    assert not router.is_awaiting_etcd_leader
+    assert router.pick(RoutingPurpose.WRITE) is not leader

@@ -33,7 +33,7 @@ async def table(cluster: FakeCluster) -> Table:
 
 def stream_of(client: AsyncClient) -> SessionStream:
     """The stream that carries the client's writes now."""
-    found: SessionStream = client._context.pool.singletons["pipeline"]._stream
+    found: SessionStream = client._context.pool.shared_objects["pipeline"]._stream
     return found
 
 
@@ -83,8 +83,8 @@ async def test_tls_applies_to_the_stream() -> None:
     async with AsyncClient("https://127.0.0.1:1", tls=TLS()) as client:
         client._context.pool.ensure_open()
         endpoint = client._context.pool.endpoints[0]
-        assert endpoint.is_direct
-        assert endpoint.secured is not None
+        assert endpoint.uses_builtin_rpc
+        assert endpoint.tls_settings is not None
 
 
 async def test_the_error_names_the_variable_of_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -126,7 +126,7 @@ async def test_a_node_of_another_cluster_is_not_used(cluster, make_client, tools
     cluster.nodes[1].fill = foreign
     await client.connect()
     pool = client._context.pool
-    await tools.until(lambda: any(c.is_foreign for c in pool.endpoints))
+    await tools.until(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
     for _ in range(5):
         await client.put("k", "v")
     used = [node.count("Put") for node in cluster.nodes[:2]]
@@ -157,7 +157,7 @@ async def test_the_status_of_a_node_of_another_cluster_does_not_hide_the_leader(
     await tools.until(lambda: pool.cluster_id)
     move_to_another_cluster(foreign, term=50)
     first.set()
-    await tools.until(lambda: any(c.is_foreign for c in pool.endpoints))
+    await tools.until(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
     await tools.until(lambda: pool.router.leader_id)
     assert [each.status.cluster_id for each in await client.cluster.status()] == [7, 99]
     assert (pool.router.term, pool.router.leader_id) == (2, 1)
@@ -201,8 +201,8 @@ async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(clust
     client = make_client(*cluster.nodes)
     pool = client._context.pool
     pool.ensure_open()
-    await tools.until(lambda: any(c.is_foreign for c in pool.endpoints))
-    assert [c.address for c in pool.endpoints if c.is_foreign] == [stray.endpoint]
+    await tools.until(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
+    assert [c.address for c in pool.endpoints if c.is_in_other_cluster] == [stray.endpoint]
     await client.put("k", "v")
     assert stray.count("Put") == 0
     assert "another cluster (63, not 7)" in caplog.text
@@ -440,7 +440,7 @@ async def test_a_node_that_says_it_does_not_serve_is_avoided(cluster, make_clien
     pool = client._context.pool
     writer.set_serving(False)
     await tools.until(
-        lambda: any(c.health.name == "NOT_SERVING" and pool.router.is_another_proven(c) for c in pool.endpoints)
+        lambda: any(c.health.name == "NOT_SERVING" and pool.router.has_other_proven_node(c) for c in pool.endpoints)
     )
     for _ in range(5):
         await client.put("k", "v")
@@ -797,7 +797,7 @@ async def test_a_slow_node_that_answers_its_probe_is_no_suspect(cluster, make_cl
     await client.put("k", "v")
     assert sum(node.count("Check") for node in cluster.nodes) >= 1
     assert not any(c.suspect for c in client._context.pool.endpoints)
-    assert all(c.inflight == 0 for c in client._context.pool.endpoints)
+    assert all(c.unary_calls_in_flight == 0 for c in client._context.pool.endpoints)
 
 
 async def test_when_no_node_serves_a_read_says_that_there_is_no_leader(cluster, make_client, tools):

@@ -99,7 +99,7 @@ def client(node: WatchedNode, make_client: MakeClient) -> AsyncClient:
 def cut(client: AsyncClient) -> None:
     """End all streams, as a node that dies would."""
     for endpoint in client._context.pool.endpoints:
-        endpoint.abandon_streams()
+        endpoint.cancel_streams()
 
 
 async def read(watch: Watch, count: int) -> list[int]:

@@ -53,9 +53,9 @@ async def test_the_scenarios_of_the_checkout_are_in_the_package_and_can_be_drawn
     assert sorted(path.stem for path in Path(__file__).parents[3].glob("cluster/chaos/*.toml")) == scenario.names()
     chance = random.Random(0)
     for step in (step for name in scenario.names() for step in scenario.load(name).steps):
-        target = "a" if step.target == scenario.CLIENTS else step.draw_target(NAMES, "a", 0, chance)
-        if step.do not in scenario.PROCESS_FAULTS:
-            await make_node_fault(NAMES, step.do, target, step.draw_amount(chance))
+        target = "a" if step.target == scenario.CLIENTS_TARGET else step.draw_target(NAMES, "a", 0, chance)
+        if step.kind not in scenario.PROCESS_FAULTS:
+            await make_node_fault(NAMES, step.kind, target, step.draw_amount(chance))
     left, right = scenario.load("bridge").steps[0].draw_target(list("abcde"), "c", 0, chance).split("/")
     assert "c" in left
     assert len({*left.split(","), *right.split(",")}) == 4
@@ -85,7 +85,7 @@ async def proxy() -> AsyncIterator[Proxy]:
 
     async with (
         await asyncio.start_server(echo, "127.0.0.1", 0) as server,
-        Proxy.before([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"]) as proxies,
+        Proxy.in_front_of([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"]) as proxies,
     ):
         yield proxies[0]
 

@@ -11,7 +11,7 @@ import pytest
 from raftkv.client import AsyncClient
 from raftkv.client.results import KeyValue
 from raftkv.local.load import Load, percentile
-from raftkv.local.log_events import CAMPAIGNED, ELECTED, LogMarks, first_event
+from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, NodeLogReader, first_event
 
 
 def load_with(times: list[float]) -> Load:
@@ -22,14 +22,14 @@ def load_with(times: list[float]) -> Load:
 
 def test_the_gap_is_the_longest_silence_that_touches_the_window() -> None:
     load = load_with([1.0, 4.0, 5.0, 5.01, 5.2, 5.21, 9.0])
-    gap = load.gap(5.05, 6.0)
-    assert (gap.before, gap.after) == (5.21, 9.0)
-    assert load.gap(5.05, 5.205).length_ms == pytest.approx(190)  # before the window ends
-    assert load.gap(2.0, 4.5).before == 1.0  # begun before the window
+    gap = load.longest_gap(5.05, 6.0)
+    assert (gap.start, gap.end) == (5.21, 9.0)
+    assert load.longest_gap(5.05, 5.205).length_ms == pytest.approx(190)  # before the window ends
+    assert load.longest_gap(2.0, 4.5).start == 1.0  # begun before the window
 
 
 def test_a_gap_without_an_end_reaches_to_the_end_of_the_window() -> None:
-    assert load_with([1.0]).gap(2.0, 7.0).length_ms == pytest.approx(6000)
+    assert load_with([1.0]).longest_gap(2.0, 7.0).length_ms == pytest.approx(6000)
 
 
 def test_percentiles_are_values_that_occurred() -> None:
@@ -55,7 +55,7 @@ async def verdict_of(
     load = load_with([])
     load._acknowledged, load._unconfirmed_writes = acknowledged, unknown
     verdict = await load.verify(cast("AsyncClient", Store(there)))
-    return verdict.kept, verdict.lost
+    return verdict.is_intact, verdict.lost
 
 
 async def test_verify_finds_every_kind_of_loss() -> None:
@@ -76,11 +76,11 @@ async def test_verify_finds_every_kind_of_loss() -> None:
 def test_the_timeline_reads_only_what_is_new_and_survives_torn_lines(tmp_path: Path) -> None:
     log = tmp_path / "n1.log"
     log.write_text(json.dumps({"event": "became_leader", "ts": 1.0}) + "\n")
-    marks = LogMarks({"n1": log, "n2": tmp_path / "none.log"})
+    marks = NodeLogReader({"n1": log, "n2": tmp_path / "none.log"})
     with log.open("a") as target:
         target.write('{"event": "campaign", "ts": "2026-01-01T00:00:01.5+00:00", "term": 3}\nwords\n{"event": "became')
     (event,) = marks.events()
     assert (event.node, event.name, event.fields["term"], event.at) == ("n1", "campaign", 3, 1767225601.5)
-    assert first_event([event], CAMPAIGNED, other_than="n1") is None
-    assert first_event([event], CAMPAIGNED, node="n1") is event
-    assert first_event([event], ELECTED) is None
+    assert first_event([event], CAMPAIGN_EVENTS, other_than="n1") is None
+    assert first_event([event], CAMPAIGN_EVENTS, node="n1") is event
+    assert first_event([event], ELECTION_WON_EVENTS) is None

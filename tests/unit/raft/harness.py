@@ -78,10 +78,10 @@ class FakeDisk:
 
     def write(self, ready: Ready, states: dict[tuple[int, int], list[Entry]]) -> None:
         """Write what a Ready asks for, atomically and synced."""
-        if ready.install is not None:
-            self.meta = ready.install
+        if ready.snapshot_to_install is not None:
+            self.meta = ready.snapshot_to_install
             self.log = []
-            self.state = list(states[ready.install.index, ready.install.term])
+            self.state = list(states[ready.snapshot_to_install.index, ready.snapshot_to_install.term])
         if ready.entries:
             keep = ready.entries[0].index - self.first_index()
             assert 0 <= keep <= len(self.log), "a hole on disk"
@@ -180,9 +180,9 @@ class Node:
             return False
         write = self.writes.popleft()
         self.disk.write(write.ready, self.cluster.states)
-        if write.ready.install is not None:
+        if write.ready.snapshot_to_install is not None:
             self.state = list(self.disk.state)
-            self.unapplied = [entry for entry in self.unapplied if entry.index > write.ready.install.index]
+            self.unapplied = [entry for entry in self.unapplied if entry.index > write.ready.snapshot_to_install.index]
         self.raft.persisted(write.ready.number)
         for to, message in write.messages_when_durable:
             self.cluster.send(self.id, to, message)
@@ -408,7 +408,7 @@ class Cluster:
             leader = self.leader()
             if (
                 leader is not None
-                and leader.raft.commit >= leader.raft.term_start
+                and leader.raft.commit >= leader.raft.term_start_index
                 and (among is None or leader.id in among)
             ):
                 return leader

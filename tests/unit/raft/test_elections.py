@@ -123,7 +123,7 @@ def test_voters_that_hear_a_leader_ignore_candidates() -> None:
     assert not ready.messages
     assert not ready.messages_when_durable
     assert cluster[2].raft.term == 1
-    assert [event.by for event in ready.events if event.kind == "leader_doubted"] == [3]
+    assert [event.peer for event in ready.events if event.kind == "leader_doubted"] == [3]
 
 
 def test_a_leader_without_a_quorum_steps_down() -> None:

@@ -52,7 +52,7 @@ def test_a_refused_pre_vote_is_answered_when_the_leader_is_found_dead() -> None:
 
 def test_a_late_answer_to_a_pre_vote_goes_by_the_store_of_its_sender() -> None:
     """The candidate's store is on record, so this voter lets that election end before its own campaign."""
-    config = RaftConfig(evidence_random_ticks=0)
+    config = RaftConfig(campaign_jitter_ticks=0)
     cluster = Cluster(3, config=config, founding=True)
     cluster.wait_leader()
     cluster.tick(20)
@@ -104,7 +104,7 @@ def test_the_first_in_turn_changes_with_the_term() -> None:
     """The rank rotates, so the cluster does not always wait for the same node."""
     first = set()
     for term in range(1, 6):
-        cluster = Cluster(5, config=RaftConfig(evidence_random_ticks=0))
+        cluster = Cluster(5, config=RaftConfig(campaign_jitter_ticks=0))
         for node in cluster:
             node.raft.become_follower(term, 5, "test")
             node.raft.leader_unreachable(5)
@@ -115,7 +115,7 @@ def test_the_first_in_turn_changes_with_the_term() -> None:
 def test_a_voter_that_refuses_a_vote_lets_that_election_end_before_its_own() -> None:
     """It campaigned just when the other had won, and deposed it by a later term. The followers of the other refused to
     vote, and the cluster had no leader for half a second."""
-    config = RaftConfig(evidence_random_ticks=0, evidence_rank_ticks=2)
+    config = RaftConfig(campaign_jitter_ticks=0, campaign_stagger_ticks=2)
     waiting = 0
     for term in range(1, 6):
         cluster = Cluster(5, config=config)

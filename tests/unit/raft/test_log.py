@@ -10,7 +10,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.errors import ConfigError
 from raftkv.raft.log import Log
 from raftkv.raft.progress import Inflights, Progress, ProgressState
-from raftkv.raft.quorum import VoteResult, agreed_value, has_quorum, vote_result
+from raftkv.raft.quorum import VoteResult, has_quorum, value_reached_by_quorum, vote_result
 from raftkv.raft.types import ConfState, Entry, EntryKind, HardState
 from tests.unit.raft.harness import FakeDisk
 
@@ -131,12 +131,12 @@ class TestQuorum:
     )
     def test_agreed_value(self, voters: tuple[int, ...], values: list[int], agreed: int) -> None:
         conf = ConfState(voters)
-        assert agreed_value(conf, dict(zip(voters, values, strict=True))) == agreed
-        assert agreed_value(replace(conf, outgoing=(8,)), dict(zip(voters, values, strict=True))) == 0
+        assert value_reached_by_quorum(conf, dict(zip(voters, values, strict=True))) == agreed
+        assert value_reached_by_quorum(replace(conf, outgoing=(8,)), dict(zip(voters, values, strict=True))) == 0
 
     def test_joint_needs_both(self) -> None:
         conf = ConfState((1, 2, 3), (3, 4, 5))
-        assert agreed_value(conf, {1: 9, 2: 8, 3: 7, 4: 6, 5: 5}) == 6
+        assert value_reached_by_quorum(conf, {1: 9, 2: 8, 3: 7, 4: 6, 5: 5}) == 6
         assert vote_result(conf, {1: True, 2: True}) is VoteResult.PENDING
         assert vote_result(conf, {1: True, 2: True, 3: True, 4: True}) is VoteResult.WON
         assert vote_result(conf, {1: True, 2: True, 4: False, 5: False}) is VoteResult.LOST
@@ -144,7 +144,7 @@ class TestQuorum:
     def test_learners_do_not_count(self) -> None:
         conf = ConfState((1, 2, 3), learners=(4, 5))
         assert not has_quorum(conf, {1: True, 4: True, 5: True})
-        assert agreed_value(conf, {1: 9, 4: 9, 5: 9}) == 0
+        assert value_reached_by_quorum(conf, {1: 9, 4: 9, 5: 9}) == 0
 
 
 class TestProgress:
@@ -164,15 +164,15 @@ class TestProgress:
     def test_next_is_always_after_match(self) -> None:
         """R15, raft #149."""
         progress = Progress(10, 0, Inflights(5, 1000))
-        assert progress.rejected(9, 3)
+        assert progress.record_rejected(9, 3)
         assert progress.next == 4
-        assert not progress.rejected(9, 1)  # a late reply
-        assert progress.accepted(7)
+        assert not progress.record_rejected(9, 1)  # a late reply
+        assert progress.record_accepted(7)
         progress.become_replicate()
-        progress.sent(9, 10)
+        progress.record_sent(9, 10)
         assert (progress.match, progress.next) == (7, 10)
-        assert not progress.accepted(5)
-        assert progress.rejected(9, 2)
+        assert not progress.record_accepted(5)
+        assert progress.record_rejected(9, 2)
         assert (progress.state, progress.next) == (ProgressState.PROBE, 8)
 
     def test_after_a_snapshot_the_leader_probes_after_its_end(self) -> None:

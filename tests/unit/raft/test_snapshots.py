@@ -76,7 +76,7 @@ def test_an_older_snapshot_changes_nothing() -> None:
     node = cluster[2]
     install(cluster, node, 2, 1)
     ready = node.raft.ready()
-    assert ready.install is None
+    assert ready.snapshot_to_install is None
     assert ready.messages == ((1, AppendReply(1, 5)),)
     assert node.raft.log.last == 5
 
@@ -92,7 +92,7 @@ def test_a_snapshot_of_what_the_log_holds_keeps_the_suffix() -> None:
     node.restart()
     node.raft.step(1, InstallSnapshot(1, SnapshotMeta(2, 1, cluster.conf)))
     ready = node.raft.ready()
-    assert ready.install is None
+    assert ready.snapshot_to_install is None
     assert (node.raft.commit, node.raft.log.last) == (2, 3)
     assert [entry.index for entry in ready.committed] == [1, 2]
 
@@ -109,7 +109,7 @@ def test_a_snapshot_of_something_else_replaces_the_log() -> None:
     assert node.raft.log.last == 2
     assert not node.raft.log.has_committed
     ready = node.raft.ready()
-    assert (ready.install, ready.entries, ready.messages) == (meta, (), ())
+    assert (ready.snapshot_to_install, ready.entries, ready.messages) == (meta, (), ())
     assert AppendReply(5, 2) in [message for _, message in ready.messages_when_durable]
     node.disk.write(ready, cluster.states)
     node.raft.persisted(ready.number)
@@ -125,7 +125,7 @@ def test_writes_from_before_a_snapshot_make_nothing_durable() -> None:
     first = node.raft.ready()
     install(cluster, node, 2, 4)
     second = node.raft.ready()
-    assert second.install is not None
+    assert second.snapshot_to_install is not None
     node.raft.persisted(first.number)
     assert node.raft.log.stable == 0
     node.raft.step(1, Append(5, 2, 4, (Entry(3, 5, EntryKind.NORMAL, b"x"),), 3))
@@ -175,7 +175,7 @@ def test_a_snapshot_of_a_cluster_we_are_not_in_is_ignored() -> None:
     node.step(1, InstallSnapshot(1, SnapshotMeta(9, 1, ConfState((1, 3)))))
     node.step(1, InstallSnapshot(1, SnapshotMeta(9, 1, ConfState(()))))
     node.step(1, InstallSnapshot(1, SnapshotMeta(9, 7, cluster.conf)))
-    assert node.ready().install is None
+    assert node.ready().snapshot_to_install is None
 
 
 def test_a_failed_snapshot_is_requested_again_after_a_while() -> None:

@@ -209,7 +209,7 @@ class TestSetBack:
         assert cluster[1].raft.commit < index
 
     def test_any_later_leader_notices_when_the_record_was_renewed(self) -> None:
-        cluster = recorded(config=replace(FAST, record_entries=5))
+        cluster = recorded(config=replace(FAST, store_record_interval_entries=5))
         before = cluster[1].raft.store_records
         copy = cluster[2].copy_disk()
         for number in range(6):
@@ -227,7 +227,7 @@ class TestSetBack:
         assert cluster.wait_leader().id != 2
 
     def test_the_renewed_record_leaves_out_another_store(self) -> None:
-        cluster = recorded(config=replace(FAST, record_entries=5))
+        cluster = recorded(config=replace(FAST, store_record_interval_entries=5))
         before = cluster[1].raft.store_records[2]
         cluster[2].lose_disk()
         for number in range(6):

@@ -206,7 +206,7 @@ async def test_a_lost_instance_registers_again(how: str, make: Make, store: Stor
             for lease in store.leases.values():
                 lease.ttl_s = 0.03  # when it begins to watch its key
             await make().delete(KEY)
-            registration._acquisition.lose("told")  # type: ignore[union-attr]
+            registration._acquisition.mark_lost("told")  # type: ignore[union-attr]
         async with asyncio.timeout(10):
             await registration.lost.wait()
             await registration.registered.wait()

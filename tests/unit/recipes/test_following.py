@@ -108,7 +108,7 @@ class Failing(FakeClient):
 
 
 async def test_only_the_first_read_may_fail(store: Store, make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(following, "PAUSE_S", 0.001)
+    monkeypatch.setattr(following, "RETRY_DELAY_S", 0.001)
     with pytest.raises(Unavailable):
         await anext(follow(Failing(store, Unavailable("x")), "c/"))
     client = Failing(store)

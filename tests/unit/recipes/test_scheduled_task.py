@@ -37,7 +37,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(scheduled_task, "now", lambda: clock.now)
     monkeypatch.setattr(scheduled_task, "SLEEP_MAX_S", 0.001)
-    monkeypatch.setattr(scheduled_task, "PAUSE_S", 0.001)
+    monkeypatch.setattr(scheduled_task, "RETRY_DELAY_S", 0.001)
     return clock
 
 

@@ -28,7 +28,7 @@ def test_batches_never_add_to_the_burst(seed: int) -> None:
         else:
             bucket = TokenBucket.decode(bucket.encode().encode())
             bucket.advance(now)
-            bucket.settle(holder, left)
+            bucket.close_batch(holder, left)
             spent = 3 * bucket.take(3)
             batches[holder] = (bucket.lend(holder, chance.randrange(20), 1.0), now + 1.0)
         ideal = min(BURST, ideal + passed * RATE) - spent

@@ -64,16 +64,16 @@ class Node:
             answers = self.replica.applied(effects.apply, results)
             self.results.extend(answers.results)
             self.reads.extend(answers.reads)
-            self.unknown.extend(answers.unknown)
+            self.unknown.extend(answers.unknown_outcome_waiters)
         return taken
 
     def disk(self, count: int = 1000) -> None:
         """Finish the oldest `count` writes."""
         for write in self.writes[:count]:
-            if write.install is not None:
-                self.log.install(write.install, write.hard_state, "state")
-                self.replica.installed(write.install)
-            self.log.append(None if write.install else write.hard_state, write.entries)
+            if write.snapshot_to_install is not None:
+                self.log.install(write.snapshot_to_install, write.hard_state, "state")
+                self.replica.installed(write.snapshot_to_install)
+            self.log.append(None if write.snapshot_to_install else write.hard_state, write.entries)
             self.replica.persisted(write.number)
         del self.writes[:count]
 

@@ -66,9 +66,9 @@ def test_when_a_later_term_is_applied_a_lost_command_is_queued_again(proposals: 
     add(proposals, b"a", b"b")
     old = proposals.take(3)
     add(proposals, b"c")
-    proposals.term_applied(3)  # in its own term, the command may still be applied
+    proposals.requeue_lost(3)  # in its own term, the command may still be applied
     assert proposals.queued == 1
-    proposals.term_applied(4)
+    proposals.requeue_lost(4)
     requeued = proposals.take(4)
     assert [(c.seq, c.payload) for c in requeued] == [
         (3, b"c"),
@@ -84,7 +84,7 @@ def test_a_command_that_was_sent_in_a_later_term_is_not_lost(proposals: Proposal
     proposals.take(3)
     add(proposals, b"b")
     proposals.take(5)
-    proposals.term_applied(4)
+    proposals.requeue_lost(4)
     assert [c.payload for c in proposals.take(5)] == [b"a"]
 
 
@@ -110,7 +110,7 @@ def test_has_sent_tells_whether_commands_are_under_way(proposals: Proposals) -> 
     assert not proposals.has_sent(2)
     seen(proposals, first[:1])
     assert proposals.has_sent(1)
-    proposals.term_applied(2)
+    proposals.requeue_lost(2)
     again = proposals.take(2)
     assert proposals.has_sent(2)
     assert seen(proposals, again) == ["b"]
@@ -135,7 +135,7 @@ def test_commands_that_a_snapshot_may_include_have_an_unknown_result(proposals: 
     add(proposals, b"c")
     proposals.take(4)
     add(proposals, b"d")
-    assert proposals.drop_unknown(3) == ["a", "b"]
+    assert proposals.drop_possibly_in_snapshot(3) == ["a", "b"]
     assert [c.payload for c in proposals.commands_to_resend(4)] == [b"c"]
     assert [c.payload for c in proposals.take(4)] == [b"d"]
 

@@ -224,8 +224,8 @@ def test_a_lost_command_is_proposed_again_to_the_next_leader_once(three: Table) 
     three[3].turn()
     three[3].out.clear()  # the message is lost
     three.cut = {1}
-    three[2].replica.gone(1)
-    three[3].replica.gone(1)
+    three[2].replica.peer_died(1)
+    three[3].replica.peer_died(1)
     three.tick(5)
     assert three[3].payloads() == [[b"a"]]
     assert three[3].answered() == [b"a"]
@@ -247,8 +247,8 @@ def test_a_command_that_the_old_leader_had_committed_is_not_proposed_again(three
     assert three[1].payloads() == [[b"a"]]
     three[1].out.clear()
     three.cut = {1}
-    three[2].replica.gone(1)
-    three[3].replica.gone(1)
+    three[2].replica.peer_died(1)
+    three[3].replica.peer_died(1)
     three.tick(5)
     assert three[3].payloads() == [[b"a"]]
     assert three[3].answered() == [b"a"]
@@ -288,7 +288,7 @@ def test_a_stream_renewed_while_no_leader_is_known_is_remembered(three: Table) -
     follower.propose(b"a")
     follower.turn()
     follower.out.clear()
-    follower.replica.gone(1)
+    follower.replica.peer_died(1)
     assert follower.raft.leader == 0
     follower.replica.connected(1)
     follower.turn()
@@ -349,11 +349,11 @@ def test_leader_only_commands_are_not_forwarded(three: Table) -> None:
     assert sorted(done) == [b"client's, queued", b"client's, sent", b"of the next leader"]
     assert three[1].unknown == ["queued", "sent"]
     assert three[1].answered() == [b"client's, queued", b"client's, sent"]
-    assert three[1].replica.waiting == 0
+    assert three[1].replica.pending_count == 0
     three[1].replica.propose(1, b"by a follower", "never", leader_only=True)
     three.tick(5)
     assert three[1].forwards() == []
-    assert three[1].replica.waiting == 0
+    assert three[1].replica.pending_count == 0
 
 
 def test_a_restarted_node_ignores_answers_to_its_earlier_process(three: Table) -> None:
@@ -446,7 +446,7 @@ def test_without_a_leader_abandoned_calls_are_forgotten() -> None:
     replica.read("r")
     for _ in range(FORGET_TICKS):
         replica.tick()
-    assert replica.waiting == 1
+    assert replica.pending_count == 1
     table.elect(1)
     table.tick(2)
     assert table[2].reads == ["r"]
@@ -460,7 +460,7 @@ def test_a_leader_without_a_quorum_forgets_abandoned_reads(three: Table) -> None
         three[1].turn()
     for _ in range(FORGET_TICKS):
         replica.tick()
-    assert replica.waiting == 0
+    assert replica.pending_count == 0
 
 
 def test_a_leader_that_is_cut_off_serves_no_read(three: Table) -> None:

@@ -17,7 +17,7 @@ class Rounds:
     def begin(self, tick: int = 0) -> list[int]:
         """Begin a round if one is needed; returns its context."""
         before = len(self.contexts)
-        self.reads.ask(tick, self.contexts.append)
+        self.reads.start_round(tick, self.contexts.append)
         return self.contexts[before:]
 
     def served(self, applied: int) -> list[object]:
@@ -85,7 +85,7 @@ def test_a_round_without_an_answer_is_repeated(rounds: Rounds) -> None:
 
 def test_without_a_leader_reads_wait(rounds: Rounds) -> None:
     rounds.reads.add("a")
-    rounds.reads.ask(0, rounds.reads.dropped)  # what a replica does when there is no leader
+    rounds.reads.start_round(0, rounds.reads.dropped)  # what a replica does when there is no leader
     assert rounds.reads.waiting
     (context,) = rounds.begin()
     rounds.reads.confirmed(context, 0)

@@ -29,7 +29,7 @@ from raftkv.server.freshness import Freshness
 from raftkv.server.health.service import HealthService
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus
 from raftkv.server.peers.commit_notices import LocalReaders
-from raftkv.server.peers.greeting import LEVEL
+from raftkv.server.peers.greeting import FEATURE_LEVEL
 from raftkv.server.pending_requests import Waiter
 from raftkv.state.commands import Command, CommandKind, Group, groups_in_context
 from raftkv.state.machine import StateMachine
@@ -70,7 +70,7 @@ class FakeNode:
         self.proposed: list[tuple[CommandKind, bytes]] = []
         self.deadlines: list[float | None] = []
         self.barriers = 0
-        self.is_leader = False  # whether `is_after` may return True
+        self.is_leader = False  # whether `has_applied_past` may return True
         self.expectations: list[bool] = []  # what `local_readers` has reported
         self.freshness = Freshness(lambda waiter: waiter.set_result(None))
         self.local_readers = LocalReaders(asyncio.get_running_loop(), self.expectations.append)
@@ -90,7 +90,7 @@ class FakeNode:
         self.on_applied: Callable[[], None] = lambda: None
         records = (StoreRecord(77, 7, 0), StoreRecord(self.node_id, 1, 0))
         self.conf = ConfState(voters=(77, self.node_id), stores=records)
-        self.feature_level = LEVEL
+        self.feature_level = FEATURE_LEVEL
         self.progress: dict[int, ProgressStatus] = {}
         self.standing: dict[int, str] = {}
         self.changes: list[ConfChange] = []
@@ -132,10 +132,10 @@ class FakeNode:
         self.on_applied()
         return result
 
-    def submit_for(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
+    def submit_with_waiter(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
         self._run_for(waiter, self.propose(kind, payload, deadline))
 
-    def submit_read_for(self, waiter: Waiter, deadline: float | None) -> None:
+    def submit_read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
         self._run_for(waiter, self.read_barrier(deadline))
 
     def _run_for(self, waiter, work) -> None:
@@ -156,10 +156,10 @@ class FakeNode:
     def submit_read(self, deadline: float | None) -> asyncio.Future[object]:
         return asyncio.ensure_future(self.read_barrier(deadline))
 
-    def mark(self) -> AppendMark:
+    def mark_log_end(self) -> AppendMark:
         return AppendMark(self.term if self.is_leader else 0, self.machine.applied_index)
 
-    def is_after(self, mark: AppendMark) -> bool:
+    def has_applied_past(self, mark: AppendMark) -> bool:
         return 0 < mark.term == self.machine.applied_term and self.machine.applied_index > mark.last
 
     def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:
@@ -240,7 +240,7 @@ class FakeNode:
         if change.context:
             self.machine.apply(self.machine.applied_index + 1, self.term, groups_in_context(change.context))
 
-    async def cluster_at(self, address: str) -> int:
+    async def cluster_id_at(self, address: str) -> int:
         return self.occupied.get(address, 0)
 
     async def ask_leader(self, method: str, request: bytes, deadline: float) -> bytes:
@@ -262,8 +262,8 @@ class FakeNode:
     async def spool_snapshot(self) -> FakeSpool:
         return self.spool
 
-    def fatal(self, fault: BaseException) -> None:
-        self.fatal_faults.append(fault)
+    def exit_fatal(self, error: BaseException) -> None:
+        self.fatal_faults.append(error)
 
 
 @dataclass(slots=True)

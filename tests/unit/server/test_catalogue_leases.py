@@ -105,7 +105,7 @@ class World:
 
     def keep_alive(self, node_id: int, lease: int) -> None:
         """Ask any node; it may take long."""
-        self.nodes[node_id].leasing.ask(lease, (lease, self.now, lease in self.revoked), renew=True)
+        self.nodes[node_id].leasing.submit_request(lease, (lease, self.now, lease in self.revoked), renew=True)
 
 
 def groups(kind: CommandKind | None, payload: bytes) -> list[Group]:
@@ -165,7 +165,7 @@ class Node:
             self.apply_to(len(world.log) - (world.rng.randrange(behind + 1) if behind else 0))
         self.leasing.tick()
         self.leasing.update()
-        self.leasing.work()
+        self.leasing.propose_due_work()
 
     # `LeaseHost`.
 

@@ -49,7 +49,7 @@ async def change(served: Served, rng: random.Random, number: int) -> list[tuple[
 def cut(client: AsyncClient) -> None:
     """Break all streams, as the death of a node would."""
     for connection in client._context.pool.endpoints:
-        connection.abandon_streams()
+        connection.cancel_streams()
 
 
 async def nothing_is_lost_or_repeated_when_streams_break(served: Served) -> None:

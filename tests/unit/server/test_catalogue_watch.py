@@ -96,7 +96,7 @@ def goes_on_where_history_begins(patch: pytest.MonkeyPatch) -> None:
 
 def drops_it_silently(patch: pytest.MonkeyPatch) -> None:
     """M-57, the other half: the watch ends, but its client is not told."""
-    patch.setattr(StreamBuffer, "cancelled", lambda self, watch, compact_revision: self.forget(watch))
+    patch.setattr(StreamBuffer, "on_compacted", lambda self, watch, compact_revision: self.forget(watch))
 
 
 # Row 58, W3.
@@ -169,7 +169,7 @@ def an_installed_snapshot_neither_repeats_nor_skips() -> None:
             while ahead.machine.sweep(100):
                 pass
         node.machine = ahead.machine
-        node.hub.advance()
+        node.hub.deliver_changes()
         after = numbered(node, b"k", 15, 17)
         drain(node, ready, slow, late)
         everything = before + between + after
@@ -357,7 +357,7 @@ def watch_0_and_negative_revisions_are_as_others() -> None:
     assert refused == [(-1, True), (0, False)]
     events = [(each.watch_id, event.kv.mod_revision) for each in got for event in each.events]
     assert sorted(events) == [(0, 2), (1, 3), (1, 5)]
-    assert node.hub.behind == 0
+    assert node.hub.behind_count == 0
 
 
 def takes_0_for_none(patch: pytest.MonkeyPatch) -> None:

@@ -94,24 +94,24 @@ def test_interest_begins_with_a_read_and_fades() -> None:
     loop = Loop()
     said: list[bool] = []
     readers = LocalReaders(loop, said.append)  # type: ignore[arg-type]
-    readers.work()
+    readers.deactivate_if_idle()
     for _ in range(5):
         readers.on_read()
         loop.run(READER_IDLE_S / 2)
-        readers.work()
+        readers.deactivate_if_idle()
     assert said == [True]
     loop.run(READER_IDLE_S)
-    readers.work()
+    readers.deactivate_if_idle()
     assert said == [True, False]
     readers.set_watched(True)
     loop.run(10 * READER_IDLE_S)
-    readers.work()
+    readers.deactivate_if_idle()
     assert said == [True, False, True]
     readers.set_watched(False)
-    readers.work()  # the client may watch again
+    readers.deactivate_if_idle()  # the client may watch again
     assert said == [True, False, True]
     loop.run(2 * READER_IDLE_S)
-    readers.work()
+    readers.deactivate_if_idle()
     assert said == [True, False, True, False]
 
 
@@ -119,7 +119,7 @@ def test_a_read_between_two_writes_is_no_pause(leader: Leader) -> None:
     for _ in range(20):
         leader.write()
         leader.loop.run(PAUSE_S / 2)
-        leader.notices.client_is_active()
+        leader.notices.on_linearizable_read()
         leader.loop.run(PAUSE_S)
     assert len(leader.notified_at) == 1
     leader.loop.run(0.1)

@@ -35,18 +35,18 @@ def judged(hashes, voters=VOTERS, voters_on_record=None):
 @pytest.mark.parametrize("odd", VOTERS)
 def test_the_one_that_differs_is_found_whoever_leads(odd):
     finding = judged({node: 5 if node == odd else 8 for node in VOTERS})
-    assert (finding.correct, finding.diverged_members, finding.all_equal) == (8, (odd,), False)
+    assert (finding.majority_hash, finding.diverged_members, finding.all_equal) == (8, (odd,), False)
 
 
 def test_without_a_majority_of_all_voters_nobody_is_accused():
     assert judged({1: 5, 2: 8}).diverged_members == ()
     assert judged({1: 5, 2: 6, 3: 7}).diverged_members == ()
     five = judged({1: 8, 2: 8, 3: 5}, voters=(1, 2, 3, 4, 5))
-    assert (five.correct, five.diverged_members, five.all_equal) == (None, (), False)
+    assert (five.majority_hash, five.diverged_members, five.all_equal) == (None, (), False)
 
 
 def test_a_voter_whose_store_does_not_count_has_no_say():
-    assert judged({1: 5, 2: 5, 3: 8}, voters_on_record=(1, 3)).correct is None
+    assert judged({1: 5, 2: 5, 3: 8}, voters_on_record=(1, 3)).majority_hash is None
 
 
 @pytest.mark.parametrize(
@@ -108,7 +108,7 @@ class Node:
     def __init__(self, node_id, cluster):
         self.node_id, self.cluster = node_id, cluster
         self.machine = StateMachine(MemoryStore())
-        self.term, self.leads = 1, node_id == 1
+        self.term, self.is_leader = 1, node_id == 1
         self.log = []
         self.check = CorruptionCheck(self, lambda: cluster["now"], 100 * node_id)
 
@@ -118,7 +118,7 @@ class Node:
     def voters(self):
         return self.cluster["voters"]
 
-    def joining(self):
+    def joining_learners(self):
         return self.cluster["joining"]
 
     def has_store_records(self):
@@ -127,7 +127,7 @@ class Node:
     def voters_on_record(self):
         return self.cluster["voters_on_record"]
 
-    def active(self):
+    def active_members(self):
         return self.cluster["up"]
 
     def send(self, peer, message):
@@ -139,7 +139,7 @@ class Node:
         else:
             check.on_verdict(message)
 
-    def alarm(self, request):
+    def propose_alarm(self, request):
         self.cluster["entries"].append(request.SerializeToString())
 
     def readmit(self, member):

@@ -11,7 +11,7 @@ SECOND = 1_000_000
 
 def resolved(freshness: Freshness, **bounds: int) -> tuple[bool, int]:
     request = RangeRequest(**bounds)
-    freshness.resolve(request, 7)
+    freshness.choose_read_mode(request, 7)
     return request.serializable, request.max_staleness_us
 
 

@@ -6,14 +6,14 @@ import pytest
 
 import raftkv
 from raftkv.raft.types import UNKNOWN_STORE, Store
-from raftkv.server.peers.greeting import LEVEL, Greeting
+from raftkv.server.peers.greeting import FEATURE_LEVEL, Greeting
 
 
 @pytest.mark.parametrize(
     "greeting",
     [
         Greeting(Store(7), 3, 12, address="10.0.0.1:2380"),
-        Greeting(Store(7, (5, 1 << 63)), 3, 12, recorded=9, recorded_last=4, address="[::1]:2380"),
+        Greeting(Store(7, (5, 1 << 63)), 3, 12, recorded_store_id=9, recorded_last_index=4, address="[::1]:2380"),
         Greeting(Store(7), blank=True, address="n1:2380"),
     ],
 )
@@ -25,11 +25,11 @@ def test_a_greeting_arrives_as_it_was_meant(greeting: Greeting) -> None:
         greeting.term,
         greeting.last,
         greeting.blank,
-        greeting.recorded,
-        greeting.recorded_last,
+        greeting.recorded_store_id,
+        greeting.recorded_last_index,
         raftkv.__version__,
         greeting.address,
-        LEVEL,
+        FEATURE_LEVEL,
     )
 
 

@@ -40,7 +40,9 @@ class Port:
     def __init__(self):
         self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
         self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128)
-        self.server.http1 = HttpRouter({"/version": probes.version}, self.gateway, ["https://app.example"]).connection
+        self.server.http1 = HttpRouter(
+            {"/version": probes.version}, self.gateway, ["https://app.example"]
+        ).create_connection
         self.calls, self.writers = [], []
 
     async def range(self, call):

@@ -132,7 +132,7 @@ class Node:
     async def suspect(self, peer: int) -> list[int]:
         """The nodes that were found to be gone after this suspicion."""
         self.gone.clear()
-        self.probe.suspect(peer)
+        self.probe.probe_if_leader(peer)
         await asyncio.gather(*self.tasks)
         return self.gone
 

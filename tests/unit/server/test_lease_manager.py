@@ -78,7 +78,7 @@ class Node:
     def work(self, seconds: float = 0.1) -> None:
         for _ in range(round(seconds * 10)):
             self.now += 0.1
-            self.leasing.work()
+            self.leasing.propose_due_work()
 
 
 def asks_of(node: Node) -> list[LeaseRequest]:
@@ -90,8 +90,8 @@ def test_a_leader_asks_itself_and_answers_only_after_a_round() -> None:
     node.lead()
     node.grant(7)
     node.work(5)
-    node.leasing.ask(7, "renew", renew=True)
-    node.leasing.ask(8, "unknown", renew=True)
+    node.leasing.submit_request(7, "renew", renew=True)
+    node.leasing.submit_request(8, "unknown", renew=True)
     node.leasing.update()
     assert node.told == []
     node.confirm_all()
@@ -105,8 +105,8 @@ def test_a_follower_asks_the_leader_once_for_all_that_came() -> None:
     leader.grant(7)
     follower.leader = 2
     for waiter in ("a", "b"):
-        follower.leasing.ask(7, waiter, renew=waiter == "b")
-    follower.leasing.ask(9, "c", renew=False)
+        follower.leasing.submit_request(7, waiter, renew=waiter == "b")
+    follower.leasing.submit_request(9, "c", renew=False)
     follower.leasing.update()
     ((receiver, ask),) = follower.sent
     assert receiver == 2
@@ -186,10 +186,10 @@ def test_whoever_is_alone_waits_for_nobody() -> None:
 def test_what_comes_while_one_message_is_under_way_shares_the_next() -> None:
     node = Node()
     node.leader = 2
-    node.leasing.ask(1, "a", renew=True)
+    node.leasing.submit_request(1, "a", renew=True)
     node.leasing.update()
     for lease in range(2, 50):
-        node.leasing.ask(lease, lease, renew=True)
+        node.leasing.submit_request(lease, lease, renew=True)
         node.leasing.update()
     assert len(node.sent) == 1
     first = asks_of(node)[0]
@@ -203,11 +203,11 @@ def test_what_comes_while_one_message_is_under_way_shares_the_next() -> None:
 def test_a_lost_leader_is_asked_no_more_but_its_successor_about_everything() -> None:
     node = Node()
     node.leader = 2
-    node.leasing.ask(1, "a", renew=True)
+    node.leasing.submit_request(1, "a", renew=True)
     node.leasing.update()
     first = asks_of(node)[0]
     node.leader, node.term = 0, 2
-    node.leasing.ask(2, "b", renew=False)
+    node.leasing.submit_request(2, "b", renew=False)
     node.leasing.update()
     assert len(node.sent) == 1
     node.leader = 3
@@ -225,7 +225,7 @@ def test_a_lost_leader_is_asked_no_more_but_its_successor_about_everything() -> 
 def test_a_lost_message_is_sent_again(how: str) -> None:
     node = Node()
     node.leader = 2
-    node.leasing.ask(1, "a", renew=True)
+    node.leasing.submit_request(1, "a", renew=True)
     node.leasing.update()
     if how == "stream":
         node.leasing.connected(3)
@@ -245,8 +245,8 @@ def test_a_lost_message_is_sent_again(how: str) -> None:
 
 def test_nothing_is_asked_for_those_who_have_gone() -> None:
     node = Node()
-    node.leasing.ask(1, "a", renew=True)
-    node.leasing.ask(2, "b", renew=True)
+    node.leasing.submit_request(1, "a", renew=True)
+    node.leasing.submit_request(2, "b", renew=True)
     node.gone.add("a")
     node.leader = 2
     node.leasing.update()
@@ -397,7 +397,7 @@ def test_a_revoked_lease_is_not_told_alive() -> None:
     node = Node()
     node.lead()
     node.grant(7)
-    node.leasing.ask(7, "a", renew=True)
+    node.leasing.submit_request(7, "a", renew=True)
     node.leasing.update()
     node.apply(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7).SerializeToString())
     node.confirm_all()
@@ -409,13 +409,13 @@ def test_those_who_come_and_go_leave_nothing(leader: int) -> None:
     node = Node(1)
     node.leader = leader
     for number in range(1000):
-        node.leasing.ask(7, waiter := f"waiter {number}", renew=True)
+        node.leasing.submit_request(7, waiter := f"waiter {number}", renew=True)
         node.leasing.update()
         node.gone.add(waiter)
-    node.leasing.ask(7, "the last", renew=True)
+    node.leasing.submit_request(7, "the last", renew=True)
     for _ in range(FORGET_TICKS):
         node.leasing.tick()
-    assert node.leasing.waiting == 1
+    assert node.leasing.pending_count == 1
 
 
 @pytest.mark.parametrize("is_local", [False, True], ids=["from a follower", "queued on the leader"])
@@ -425,9 +425,9 @@ def test_a_lease_does_not_expire_while_its_keepalive_waits_for_a_round(is_local:
     node.grant(7, 2)
     node.work(1.9)
     if is_local:
-        node.leasing.ask(8, "in flight", renew=True)
+        node.leasing.submit_request(8, "in flight", renew=True)
         node.leasing.update()
-        node.leasing.ask(7, "queued", renew=True)
+        node.leasing.submit_request(7, "queued", renew=True)
     else:
         node.leasing.on_request(2, LeaseRequest(1, 1, (7,), ()))
     node.work(1.5)

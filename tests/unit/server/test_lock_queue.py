@@ -28,7 +28,9 @@ def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     reads = served.services._reads
     hub = served.services.watches
     if deaf:
-        hub = WatchHub(lambda: served.node.machine, asyncio.get_running_loop(), reads.begin, served.node.fatal)
+        hub = WatchHub(
+            lambda: served.node.machine, asyncio.get_running_loop(), reads.start_in_thread, served.node.fatal
+        )
     return LockQueue(served.node, Access(served.node), reads, StorageQuota(served.node, served.services.inflight), hub)
 
 
@@ -274,7 +276,7 @@ async def test_a_node_that_stops_leaves_the_keys_of_waiting_calls(served: Served
     assert trailers(error)["raftkv-executed"] == "unknown"
     assert keys(served, b"l/") == [b"l/1", b"l/2"]
     at = node_of(served)
-    at.end()
+    at.begin_shutdown()
     with pytest.raises(Stopping):
         await at.wait_for_existing_key(Caller(at._node), b"l", 2, 3, None)
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb import kv_pb2
-from raftkv.server.logs.exceptions import FAULTS_MAX, FRAMES_MAX, describe_exception, location_of, text_of
+from raftkv.server.logs.exceptions import EXCEPTIONS_MAX, FRAMES_MAX, describe_exception, location_of, safe_message_of
 from raftkv.server.logs.writer import LINE_BYTES_MAX, LogWriter, console_renderer, render_json
 from raftkv.state import validate
 from raftkv.storage.errors import SnapshotFailed
@@ -39,7 +39,7 @@ async def fail(request):
 async def main():
     loop = asyncio.get_running_loop()
     loop.set_debug(len(sys.argv) > 3)
-    writer.watch_loop(loop)
+    writer.log_loop_errors(loop)
     task = asyncio.create_task(fail(Request()), name="doomed")
     await asyncio.sleep(0)
     await asyncio.sleep(0)
@@ -96,11 +96,14 @@ def test_no_way_into_the_log_shows_what_a_request_held(form: str, loop: str, deb
 
 def test_texts_that_name_no_data_are_shown() -> None:
     missing = caught(lambda: Path("/nowhere/at/all").read_bytes())
-    assert text_of(missing) == "[Errno 2] No such file or directory: '/nowhere/at/all'"
-    assert text_of(SnapshotFailed("the disk\n is full")) == "the disk is full"
-    assert text_of(caught(lambda: int(SECRET))) == "(49-character message omitted because it may contain client data)"
-    assert text_of(ValueError()) == ""
-    assert len(text_of(RuntimeError("x" * 100_000))) < 1000
+    assert safe_message_of(missing) == "[Errno 2] No such file or directory: '/nowhere/at/all'"
+    assert safe_message_of(SnapshotFailed("the disk\n is full")) == "the disk is full"
+    assert (
+        safe_message_of(caught(lambda: int(SECRET)))
+        == "(49-character message omitted because it may contain client data)"
+    )
+    assert safe_message_of(ValueError()) == ""
+    assert len(safe_message_of(RuntimeError("x" * 100_000))) < 1000
 
 
 def test_the_place_is_that_in_our_own_code() -> None:
@@ -122,7 +125,7 @@ def test_causes_and_depth_are_bounded() -> None:
             raise KeyError(SECRET) from fault
 
     facts = describe_exception(caught(lambda: down(60, 10)))
-    assert len(facts) == FAULTS_MAX
+    assert len(facts) == EXCEPTIONS_MAX
     assert max(len(each["frames"]) for each in facts) == FRAMES_MAX
     assert len(json.dumps(facts)) < LINE_BYTES_MAX
     assert SECRET not in json.dumps(facts)

@@ -19,7 +19,7 @@ from raftkv._pb.state_pb2 import StoredUser
 from raftkv.server.auth import guess_limits
 from raftkv.server.auth.guess_limits import ADDRESS_GUESSES, CONNECTION_GUESSES, USER_GUESSES, LoginAttempt
 from raftkv.server.auth.passwords import Passwords
-from raftkv.server.auth.tokens import NewerThanState, Tokens
+from raftkv.server.auth.tokens import TokenNewerThanState, Tokens
 from raftkv.server.errors import ConfigError, InvalidField, TooManyRequests
 from raftkv.server.jwt_settings import load_jwt_settings
 from raftkv.state.auth import IDENTITY, AuthState
@@ -50,7 +50,7 @@ def test_a_token_is_valid_at_every_node_of_its_cluster_for_its_time(method: str,
     settings, now = load_jwt_settings(method if method == "simple" else text), 1000.0
     here, there, foreign = (Tokens(cluster, 60, settings, lambda: now) for cluster in (1, 1, 2))
     auth, token = AuthState(MemoryStore()), here.issue(USER, 5)
-    with pytest.raises(NewerThanState):
+    with pytest.raises(TokenNewerThanState):
         there.identity_of(token, auth)
     auth.revision = 5
     assert there.identity_of(token, auth) is None, "its user is gone"

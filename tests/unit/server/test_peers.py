@@ -74,7 +74,7 @@ class Named:
     def on_connected(self, peer: int) -> None:
         pass
 
-    def on_broken(self, peer: int) -> None:
+    def on_stream_lost(self, peer: int) -> None:
         pass
 
     def on_refused(self, peer: int, reason: str) -> None:
@@ -140,7 +140,7 @@ async def test_a_peer_that_never_reads_has_its_stream_reset(monkeypatch: pytest.
 
 async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The peer has two addresses. One does not resolve, and on the other a server starts after a while."""
-    monkeypatch.setattr(link_log, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(link_log, "UNREACHABLE_GRACE_S", 0.2)
     address = f"127.0.0.1:{own_port()}"
 
     async def take(call: Call) -> None:
@@ -251,7 +251,7 @@ async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_strea
 
 async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader tells it of the commit of its removal after the membership has changed."""
-    monkeypatch.setattr(links, "REMOVED_S", 0.1)
+    monkeypatch.setattr(links, "CLOSE_AFTER_REMOVAL_S", 0.1)
     received, ended = asyncio.Event(), asyncio.Event()
 
     async def take(call: Call) -> None:
@@ -287,7 +287,7 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
         await ended.wait()
         await asyncio.wait(tasks)
     assert len(tasks) == 1
-    assert not peers.knows(2)
+    assert not peers.has_link(2)
 
 
 @pytest.mark.parametrize("works", [False, True])
@@ -321,4 +321,4 @@ async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(wo
     ],
 )
 def test_errors_have_plain_reasons(fault: OSError, reason: str) -> None:
-    assert link_log.reason_of(fault) == reason
+    assert link_log.describe_connection_error(fault) == reason

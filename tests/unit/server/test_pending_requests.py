@@ -28,7 +28,7 @@ async def test_whoever_gives_up_or_runs_out_of_time_is_forgotten() -> None:
     assert callers.idle
     for _ in range(FORGET_TICKS):
         replica.tick()
-    assert replica.waiting == 0
+    assert replica.pending_count == 0
 
 
 class Told:
@@ -55,7 +55,7 @@ async def test_a_waiter_of_another_kind_is_told_once_and_in_the_turn() -> None:
     callers = PendingRequests(replica, lambda: 0, request_timeout_s=60.0, measures=Measures())
     answered, hidden, late, gone = (Told() for _ in range(4))
     for waiter, deadline in ((answered, None), (hidden, None), (late, -1.0), (gone, None)):
-        callers.submit_for(waiter, CommandKind.PUT, b"", deadline)
+        callers.submit_with_waiter(waiter, CommandKind.PUT, b"", deadline)
     callers.abandon(gone)
     callers.answer(Answers([(answered, "result")], [], [hidden]))
     callers.expire()

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.server.config import NodeConfig
 from raftkv.server.health import read_probe
-from raftkv.server.health.read_probe import BEHIND, NO_QUORUM, PAUSE_S, SILENCE_S, UNREACHABLE, ReadProbe
+from raftkv.server.health.read_probe import BEHIND, NO_QUORUM, PAUSE_S, STALL_S, UNREACHABLE, ReadProbe
 from raftkv.server.pending_requests import Waiter
 
 ROUND_S = 0.1
@@ -49,14 +49,14 @@ def test_one_read_at_a_time_is_sent_and_its_answer_is_the_proof(node: Node) -> N
     for _ in range(5):
         assert not node.go_on(PAUSE_S + ROUND_S)
         assert len(node.reads) == 1
-        assert not node.go_on(SILENCE_S / 2)
+        assert not node.go_on(STALL_S / 2)
         node.answer()
 
 
 def test_a_leader_that_is_heard_and_does_not_answer_is_unreachable(node: Node) -> None:
     """Entries that still arrive prove only that the leader reaches this node, not the reverse."""
     node.go_on(PAUSE_S + ROUND_S, applies=True)
-    assert node.go_on(SILENCE_S + ROUND_S, applies=True) == UNREACHABLE
+    assert node.go_on(STALL_S + ROUND_S, applies=True) == UNREACHABLE
     node.leader = 3  # the reason stays until a read is answered
     assert node.go_on(ROUND_S) == UNREACHABLE
     node.answer()
@@ -65,13 +65,13 @@ def test_a_leader_that_is_heard_and_does_not_answer_is_unreachable(node: Node) -
 
 def test_a_leader_without_answers_of_its_own_lacks_a_quorum(node: Node) -> None:
     node.leader = node.node_id
-    assert node.go_on(PAUSE_S + SILENCE_S + 3 * ROUND_S) == NO_QUORUM
+    assert node.go_on(PAUSE_S + STALL_S + 3 * ROUND_S) == NO_QUORUM
 
 
 def test_a_state_that_makes_no_progress_is_not_catching_up(node: Node) -> None:
     node.go_on(PAUSE_S + ROUND_S)
     node.awaited = 1000
-    assert not node.go_on(SILENCE_S - ROUND_S)
+    assert not node.go_on(STALL_S - ROUND_S)
     assert node.go_on(3 * ROUND_S) == BEHIND
 
 
@@ -86,6 +86,6 @@ def test_elections_and_a_process_that_stood_still_are_no_silence(node: Node) -> 
     node.go_on(PAUSE_S + ROUND_S)
     for leader in (3, 0, 2) * 5:
         node.leader = leader
-        assert not node.go_on(SILENCE_S / 2)
+        assert not node.go_on(STALL_S / 2)
     node.now += 3600
     assert not node.go_on(ROUND_S)

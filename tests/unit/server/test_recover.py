@@ -25,13 +25,13 @@ from raftkv.server.recovery import survivors as server_surviving
 from raftkv.server.recovery.restore import RecoverConfig, Recovered, RestoreFailed, recover
 from raftkv.state.commands import Command, CommandKind, Group, decode_batch, encode_batch
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import BUMP_MIN, renew
+from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.store import MemoryStore
 from raftkv.storage import keys, restoring
 from raftkv.storage.engine import Engine
 from raftkv.storage.keys import Identity
 from raftkv.storage.log_store import LOG_OPTIONS
-from raftkv.storage.surviving import surviving
+from raftkv.storage.surviving import lock_survivor
 from tests.unit.storage.stores import cut, flip, newest_log_file, place
 
 CLUSTER = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
@@ -104,7 +104,7 @@ def expected(entries: Sequence[Entry]) -> StateMachine:
     machine = StateMachine(MemoryStore())
     for each in entries:
         machine.apply(each.index, each.term, decode_batch(each.data) if each.index not in (4, 5) else [])
-    renew(machine.store, BUMP_MIN)
+    convert_for_new_cluster(machine.store, BUMP_MIN)
     return StateMachine(machine.store)
 
 
@@ -133,12 +133,12 @@ def test_all_entries_are_there_and_the_old_directory_is_as_it_was(tmp_path: Path
     assert sorted(path.name for path in (tmp_path / "new").iterdir()) == ["log", "log.watermark", "state-1"]
     machine = expected(history("n3", 60))
     assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(machine.dump())
-    found = told.found
+    found = told.old_cluster
     assert (found.name, found.keys, found.last_index, found.last_term) == ("n3", 55, 60, 1)
     assert (found.uncommitted, found.leases, found.sessions, found.alarms) == (10, 1, 1, 0)
-    assert (found.cluster_size, found.majority, found.others, found.damage, found.notes) == (3, False, [], [], [])
+    assert (found.cluster_size, found.has_majority, found.others, found.damage, found.notes) == (3, False, [], [], [])
     newest = max(mtime for path, (_, mtime) in before.items() if path.suffix in (".log", ".watermark"))
-    assert found.written_s == pytest.approx(newest / 1e9)
+    assert found.last_written_at == pytest.approx(newest / 1e9)
     assert told.restored.revision == found.revision + BUMP_MIN == machine.revision
 
 
@@ -174,13 +174,13 @@ def test_the_furthest_is_taken_by_term_before_index(tmp_path: Path) -> None:
     later = survivor(tmp_path / "n2", "n2", [*history("n2", 20), put(21, 2)], applied=10, commit=10)
     longer = survivor(tmp_path / "n3", "n3", [*history("n3", 20), put(21, 2), put(22, 2)], applied=10, commit=10)
     for number, order in enumerate(([long, later, longer], [longer, long, later])):
-        found = recover(order, config(tmp_path / f"new-{number}")).found
+        found = recover(order, config(tmp_path / f"new-{number}")).old_cluster
         assert (found.path, found.name, found.last_index, found.last_term) == (longer, "n3", 22, 2)
         assert {(other.name, other.last_term, other.last_index) for other in found.others} == {
             ("n1", 1, 60),
             ("n2", 2, 21),
         }
-        assert found.majority
+        assert found.has_majority
 
 
 def refused(directories: Sequence[Path], wanted: RecoverConfig) -> str:
@@ -248,7 +248,7 @@ except Exception as error:
             recover([old], config(tmp_path / "new"))
         node.communicate("")
     assert not (tmp_path / "new").exists()
-    with surviving(old):
+    with lock_survivor(old):
         done = subprocess.run(command, input="", capture_output=True, text=True, cwd=ROOT, timeout=60, check=True)
         assert "open in another process" in done.stdout
 
@@ -342,9 +342,9 @@ def test_damage_is_refused_with_what_is_left_and_salvage_goes_on_with_that(
     assert f"The readable data ends with log entry {last}: revision " in text
     assert "use --salvage to continue with this one" in text
     told = recover([old], config(tmp_path / "new", name="n3", salvage=True))
-    assert len(told.found.damage) == 1
-    assert fault in told.found.damage[0]
-    assert told.found.last_index == last
+    assert len(told.old_cluster.damage) == 1
+    assert fault in told.old_cluster.damage[0]
+    assert told.old_cluster.last_index == last
     assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", last)).dump())
 
 
@@ -387,9 +387,9 @@ def test_a_damaged_state_is_made_anew_from_a_log_that_has_everything(
 ) -> None:
     damage(old)
     told = recover([old], config(tmp_path / "new"))
-    assert told.found.damage == []
-    assert str(old / "state-1") in told.found.notes[0]
-    assert "it was rebuilt from the log" in told.found.notes[0]
+    assert told.old_cluster.damage == []
+    assert str(old / "state-1") in told.old_cluster.notes[0]
+    assert "it was rebuilt from the log" in told.old_cluster.notes[0]
     assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", 60)).dump())
 
 
@@ -397,7 +397,7 @@ def test_a_torn_end_of_the_state_is_replayed(tmp_path: Path, old: Path) -> None:
     """A power failure does that, and the log has what is missing."""
     damaged_state(old)
     told = recover([old], config(tmp_path / "new"))
-    assert told.found.last_index == 60
+    assert told.old_cluster.last_index == 60
     assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", 60)).dump())
 
 
@@ -444,10 +444,10 @@ def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> No
     one = survivor(tmp_path / "n1", "n1", entries, applied=10, commit=10)
     two = survivor(tmp_path / "n2", "n2", entries, applied=10, commit=10)
     changed = survivor(tmp_path / "n3", "n3", entries, applied=3, commit=10)  # does not know yet what 4 has changed
-    assert recover([one, two], config(tmp_path / "new-1")).found.majority
-    assert not recover([one, one], config(tmp_path / "new-2")).found.majority
+    assert recover([one, two], config(tmp_path / "new-1")).old_cluster.has_majority
+    assert not recover([one, one], config(tmp_path / "new-2")).old_cluster.has_majority
     n3 = {"name": "n3", "initial_cluster": {"n3": CLUSTER["n3"]}}
-    assert not recover([changed, one], config(tmp_path / "new-3", **n3)).found.majority
+    assert not recover([changed, one], config(tmp_path / "new-3", **n3)).old_cluster.has_majority
 
 
 @pytest.mark.parametrize(
@@ -467,6 +467,6 @@ def test_wrong_settings_are_named_before_anything_is_read(tmp_path: Path, settin
 def test_it_can_be_recovered_from_what_was_recovered(tmp_path: Path, old: Path) -> None:
     first: Recovered = recover([old], config(tmp_path / "1"))
     second = recover([tmp_path / "1"], config(tmp_path / "2", name="n3", initial_cluster={"n3": CLUSTER["n3"]}))
-    assert second.found.revision == first.restored.revision
+    assert second.old_cluster.revision == first.restored.revision
     assert second.restored.revision == first.restored.revision + BUMP_MIN
     assert second.config.conf.voters == (second.restored.node_id,)

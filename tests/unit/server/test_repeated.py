@@ -11,7 +11,7 @@ import pytest
 import structlog
 from structlog.testing import capture_logs
 
-from raftkv.server.logs.repeated import CHECK_S, QUIET_S, REMIND_S_MAX, Repeated
+from raftkv.server.logs.repeated import CHECK_S, QUIET_S, REMIND_S_MAX, RateLimitedLog
 
 Pass = Callable[[float], None]
 
@@ -53,7 +53,9 @@ async def time(monkeypatch: pytest.MonkeyPatch) -> Time:
 
 
 async def test_each_new_kind_gets_a_line_at_once_and_the_rest_is_counted(lines: list[Any], time: Time) -> None:
-    trouble = Repeated(structlog.get_logger().bind(peer="ab"), "peer_unreachable", distinct_by=("address", "reason"))
+    trouble = RateLimitedLog(
+        structlog.get_logger().bind(peer="ab"), "peer_unreachable", distinct_by=("address", "reason")
+    )
     for _ in range(3):
         trouble.add(address="a:1", reason="connection refused", took_s=1)
         trouble.add(address="b:1", reason="no route", took_s=2)
@@ -70,7 +72,7 @@ async def test_each_new_kind_gets_a_line_at_once_and_the_rest_is_counted(lines: 
 
 
 async def test_reminders_come_at_growing_intervals(lines: list[Any], time: Time) -> None:
-    trouble = Repeated(structlog.get_logger(), "disk_slow")
+    trouble = RateLimitedLog(structlog.get_logger(), "disk_slow")
     seconds = 86_400
     for _ in range(seconds):
         trouble.add()
@@ -83,7 +85,7 @@ async def test_reminders_come_at_growing_intervals(lines: list[Any], time: Time)
 
 
 async def test_what_is_over_soon_enough_gets_no_line(lines: list[Any], time: Time) -> None:
-    trouble = Repeated(structlog.get_logger(), "peer_unreachable", grace_period_s=1)
+    trouble = RateLimitedLog(structlog.get_logger(), "peer_unreachable", grace_period_s=1)
     trouble.add(reason="connection refused")
     time.go_on(0.9)
     assert trouble.end() == {}
@@ -97,7 +99,7 @@ async def test_what_is_over_soon_enough_gets_no_line(lines: list[Any], time: Tim
 
 
 async def test_trouble_that_stays_away_is_over_and_nothing_of_it_is_lost(lines: list[Any], time: Time) -> None:
-    trouble = Repeated(structlog.get_logger(), "apply_slow")
+    trouble = RateLimitedLog(structlog.get_logger(), "apply_slow")
     for _ in range(5):
         trouble.add(took_s=0.2)
     time.go_on(QUIET_S + CHECK_S)

@@ -94,7 +94,7 @@ def test_a_restored_node_starts_again_and_again(tmp_path: Path, file: Path) -> N
     restore(file, config(tmp_path))
     for boots in (2, 3, 4):
         with started(tmp_path, "n1") as storage:
-            assert storage.log.boots == boots
+            assert storage.log.boot_count == boots
 
 
 def test_only_the_node_it_was_made_for_starts(tmp_path: Path, file: Path) -> None:

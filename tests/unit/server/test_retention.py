@@ -53,10 +53,10 @@ def run(auto: AutoCompaction, seconds: float, *, step: float = 1.0, leads: bool 
     done = []
     now = 0.0
     while now <= seconds:
-        revision = auto.work(now, int(now) + 1, leads=leads)
+        revision = auto.due_revision(now, int(now) + 1, is_leader=leads)
         if revision is not None:
             done.append((now, revision))
-            auto.done(now, revision)
+            auto.record_compaction(now, revision)
         now += step
     return done
 
@@ -84,23 +84,23 @@ def test_nothing_is_compacted_twice_nor_by_followers() -> None:
     for retention in (Retention("periodic", 10), Retention("revision", 10)):
         auto = AutoCompaction(retention, 0.0)
         times = range(0, 3000, 1)
-        found = [auto.work(now, 50, leads=now > 1000) for now in times]
+        found = [auto.due_revision(now, 50, is_leader=now > 1000) for now in times]
         assert next((now, revision) for now, revision in zip(times, found, strict=True) if revision)[0] > 1000
         revision = next(each for each in found if each)
-        auto.done(3000, revision)
-        assert not any(auto.work(now, 50, leads=True) for now in range(3000, 6000))
+        auto.record_compaction(3000, revision)
+        assert not any(auto.due_revision(now, 50, is_leader=True) for now in range(3000, 6000))
 
 
 def test_one_that_failed_is_tried_again_soon() -> None:
     auto = AutoCompaction(Retention("periodic", 100), 0.0)
-    found = [now for now in range(150) if auto.work(now, now + 1, leads=True)]
+    found = [now for now in range(150) if auto.due_revision(now, now + 1, is_leader=True)]
     assert found == [100, 110, 120, 130, 140]
 
 
 def test_what_may_go_when_room_is_needed() -> None:
     auto = AutoCompaction(Retention("periodic", 100), 0.0)
     for now in range(95):
-        auto.work(now, now + 1, leads=True)
+        auto.due_revision(now, now + 1, is_leader=True)
     assert auto.compactable(95, 96) == 0
     assert auto.compactable(125, 126) == 21
     assert AutoCompaction(Retention("revision", 100), 0.0).compactable(0, 150) == 50

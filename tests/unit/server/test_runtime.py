@@ -136,27 +136,27 @@ async def test_results_come_in_the_order_of_the_log(runtime: Runtime) -> None:
 async def test_a_state_is_after_a_mark_when_something_was_appended_and_applied_since(
     runtime: Runtime, disk: Held
 ) -> None:
-    mark = runtime.mark()
-    assert not runtime.is_after(mark)
+    mark = runtime.mark_log_end()
+    assert not runtime.has_applied_past(mark)
     disk.hold()
     one = submit(runtime, b"a")
     await asyncio.sleep(0)
-    late = runtime.mark()  # the entry of `a` was appended before
-    assert not runtime.is_after(mark)
+    late = runtime.mark_log_end()  # the entry of `a` was appended before
+    assert not runtime.has_applied_past(mark)
     disk.release()
     async with asyncio.timeout(10):
         await one
-    assert runtime.is_after(mark)
-    assert not runtime.is_after(late)
+    assert runtime.has_applied_past(mark)
+    assert not runtime.has_applied_past(late)
 
 
 async def test_a_mark_proves_nothing_without_leadership_or_in_another_term(runtime: Runtime) -> None:
-    mark = runtime.mark()
+    mark = runtime.mark_log_end()
     await put(runtime, b"a")
-    assert not runtime.is_after(mark._replace(term=mark.term + 1))
-    assert not runtime.is_after(mark._replace(term=0))
+    assert not runtime.has_applied_past(mark._replace(term=mark.term + 1))
+    assert not runtime.has_applied_past(mark._replace(term=0))
     runtime.replica.raft.become_follower(mark.term, 0, "the test says so")
-    assert runtime.mark().term == 0
+    assert runtime.mark_log_end().term == 0
 
 
 async def test_a_malformed_address_of_a_peer_is_not_dialled(runtime: Runtime) -> None:
@@ -166,7 +166,7 @@ async def test_a_malformed_address_of_a_peer_is_not_dialled(runtime: Runtime) ->
     assert "127.0.0.1:2381" in runtime.storage.peer_addresses(runtime.conf)[runtime.node_id]
     assert "127.0.0.1:2380?" not in runtime.storage.peer_addresses(runtime.conf)[runtime.node_id]
     runtime.on_peer_address(7, "127.0.0.1:2380#")
-    assert not runtime.peers.knows(7)
+    assert not runtime.peers.has_link(7)
 
 
 async def test_a_request_that_wakes_the_clock_does_not_pass_its_context_to_later_ticks(
@@ -188,12 +188,12 @@ async def test_a_leader_sends_heartbeats_while_clients_keep_its_timers_from_runn
 ) -> None:
     raft = runtime.replica.raft
     runtime._ticker.stop()
-    first_round, tick, now = raft.token, raft.now, time.monotonic() + 1
+    first_round, tick, now = raft.heartbeat_token, raft.now, time.monotonic() + 1
     with monkeypatch.context() as patch:
         patch.setattr("raftkv.server.runtime.time", SimpleNamespace(**{**vars(time), "monotonic": lambda: now}))
         for round_count in (1, 2):
             for _ in range(3):
                 runtime.send_overdue_heartbeat()
-            assert raft.token == first_round + round_count
+            assert raft.heartbeat_token == first_round + round_count
             now += 0.1
     assert raft.now == tick, "the replies are still unread, so the time for them must not run out"

@@ -15,7 +15,7 @@ from raftkv._pb import cluster_pb2 as pb
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChangeKind, Store
-from raftkv.server.grpc_errors import ErrorStatus, Relayed
+from raftkv.server.grpc_errors import ErrorStatus, RelayedError
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
 
@@ -179,14 +179,14 @@ async def test_a_follower_asks_the_leader_and_passes_its_answer_on(served: Serve
     gone = (("raftkv-error", "NOT_LEADER"), ("raftkv-executed", "no"))
     refused = (("raftkv-error", "MEMBER_NOT_FOUND"), ("raftkv-executed", "no"))
     node.refusals = [
-        Relayed(ErrorStatus.relayed(Code.FAILED_PRECONDITION, "etcdserver: not leader", gone)),
+        RelayedError(ErrorStatus.relayed(Code.FAILED_PRECONDITION, "etcdserver: not leader", gone)),
         ConnectionRefusedError(),
-        Relayed(ErrorStatus.relayed(Code.NOT_FOUND, "etcdserver: member not found", refused)),
+        RelayedError(ErrorStatus.relayed(Code.NOT_FOUND, "etcdserver: member not found", refused)),
     ]
     error = await failure(served.cluster.MemberRemove(ask))
     assert (error.code(), error.details()) == (Code.NOT_FOUND, "etcdserver: member not found")
     assert node.asked == [("MemberRemove", ask.SerializeToString())] * 3
-    node.refusals = [Relayed(ErrorStatus.relayed(Code.UNAVAILABLE, "etcdserver: request timed out", ()))]
+    node.refusals = [RelayedError(ErrorStatus.relayed(Code.UNAVAILABLE, "etcdserver: request timed out", ()))]
     error = await failure(served.cluster.MemberRemove(ask))
     assert trailers(error)["raftkv-executed"] == "unknown"
     assert len(node.asked) == 4

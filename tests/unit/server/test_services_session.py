@@ -402,7 +402,7 @@ async def test_a_stream_has_a_bounded_number_of_unanswered_requests(
 async def test_answers_that_are_not_read_hold_up_reads(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_stream, "ANSWERS_BYTES_MAX", 2 << 20)
+    monkeypatch.setattr(session_stream, "UNSENT_BYTES_MAX", 2 << 20)
     value = b"x" * 500_000
     big = kv_pb2.PutRequest(key=b"big", value=value).SerializeToString()
     await served.node.propose(CommandKind.PUT, big, None)

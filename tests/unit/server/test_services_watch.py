@@ -244,7 +244,7 @@ async def test_a_client_that_does_not_read_and_the_node_that_stops(tmp_path: Pat
                 await put(served, b"k", bytes(100_000))
                 await asyncio.sleep(0)
             assert served.services.watches.buffered_bytes < 2_000_000
-            assert served.services.watches.behind == 1
+            assert served.services.watches.behind_count == 1
             seen = 0
             while seen < 300:
                 seen += len((await stream.next()).events)

@@ -30,16 +30,16 @@ class Node:
         late_since: float | None = None,
         stopping: bool = False,
         restoring: bool = False,
-        not_counted: str = "",
-        unanswered: str = "",
+        replica_problem: str = "",
+        read_probe_problem: str = "",
     ) -> set[str]:
         self.status.update(
             leader,
             late_since,
             stopping=stopping,
             restoring=restoring,
-            not_counted=not_counted,
-            unanswered=unanswered,
+            replica_problem=replica_problem,
+            read_probe_problem=read_probe_problem,
         )
         return set(self.status.reasons)
 
@@ -73,5 +73,10 @@ def test_every_reason_is_named(node: Node) -> None:
     assert node.update(2, late_since=late_since) == set()
     node.now += 2 * DISK_STALLED_S
     assert node.update(
-        2, late_since=late_since, stopping=True, restoring=True, not_counted="no vote", unanswered="no quorum"
+        2,
+        late_since=late_since,
+        stopping=True,
+        restoring=True,
+        replica_problem="no vote",
+        read_probe_problem="no quorum",
     ) == {"disk stalled", "stopping", "restoring", "no vote", "no quorum"}

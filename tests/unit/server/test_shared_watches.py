@@ -65,7 +65,7 @@ async def each_has_all_from_its_start_on(served: Served, seed: int) -> None:
             written.append((served.node.machine.revision, b"%d" % number))
             if rng.random() < 0.02:
                 for connection in client._context.pool.endpoints:
-                    connection.abandon_streams()
+                    connection.cancel_streams()
             if rng.random() < 0.5:
                 await asyncio.sleep(rng.random() * 0.004)
         while not all(each.done() for each in looks):  # so that watches end even if they have missed something
@@ -85,7 +85,7 @@ def tells_what_was_before(patch: pytest.MonkeyPatch) -> None:
 
 def moves_too_early(patch: pytest.MonkeyPatch) -> None:
     """A watch joins a shared stream before it has caught up with it."""
-    patch.setattr(WatchStream, "serves_from", lambda self, revision: self.address != "")
+    patch.setattr(WatchStream, "can_deliver_from", lambda self, revision: self.address != "")
 
 
 def leaves_out_what_has_no_room(patch: pytest.MonkeyPatch) -> None:
@@ -102,8 +102,8 @@ def leaves_out_what_has_no_room(patch: pytest.MonkeyPatch) -> None:
 
 def goes_on_from_now(patch: pytest.MonkeyPatch) -> None:
     """A detached watch continues from the current revision."""
-    original = WatchStream.copy_from
-    patch.setattr(WatchStream, "copy_from", lambda self, next_revision: original(self, 0))
+    original = WatchStream.copy_starting_at
+    patch.setattr(WatchStream, "copy_starting_at", lambda self, next_revision: original(self, 0))
 
 
 MUTANTS: list[Patch] = [tells_what_was_before, moves_too_early, leaves_out_what_has_no_room, goes_on_from_now]

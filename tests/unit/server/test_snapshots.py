@@ -230,14 +230,14 @@ async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypa
 def slow_build(monkeypatch: pytest.MonkeyPatch) -> tuple[threading.Event, threading.Event]:
     """The first event is set when the receiver begins to build a state. The second lets it continue."""
     begun, go = threading.Event(), threading.Event()
-    build = ReceivedFile.build
+    build = ReceivedFile.build_state_dir
 
     def wait(self: ReceivedFile, make: BuildStateFunction) -> str:
         begun.set()
         assert go.wait(30)
         return build(self, make)
 
-    monkeypatch.setattr(ReceivedFile, "build", wait)
+    monkeypatch.setattr(ReceivedFile, "build_state_dir", wait)
     return begun, go
 
 

@@ -21,7 +21,7 @@ from raftkv._pb.watch_pb2 import WatchResponse
 from raftkv.server.watch.buffers import RESPONSE_BYTES_MAX, STREAM_BYTES_MAX, Listener, StreamBuffer, StreamWaker
 from raftkv.server.watch.change import WatchChange, varint
 from raftkv.server.watch.history import (
-    BUSY_S,
+    BUSY_AFTER_WRITE_S,
     PAUSE_HALVES_EVERY_S,
     PAUSE_S,
     SLICE_BYTES,
@@ -30,9 +30,9 @@ from raftkv.server.watch.history import (
     HistoryPacer,
 )
 from raftkv.server.watch.hub import BUFFERED_BYTES_MAX, Watcher, WatchHub
-from raftkv.server.watch.matcher import Matcher, prefix_of
+from raftkv.server.watch.matcher import Matcher, equivalent_prefix
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import prefix_end, span
+from raftkv.state.keys import key_interval, prefix_end
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.store import MemoryStore
@@ -122,7 +122,7 @@ class Node:
     def apply(self, *requests: Any) -> None:
         commands = tuple(Command(1, KINDS[type(each)], each.SerializeToString()) for each in requests)
         self.machine.apply(self.machine.applied_index + 1, 1, [Group(1, 1, commands)])
-        self.hub.advance()
+        self.hub.deliver_changes()
 
     def put(self, key: bytes, value: bytes = b"v") -> None:
         self.apply(PutRequest(key=key, value=value))
@@ -136,7 +136,7 @@ class Node:
         """Install a snapshot of the node itself: the same state in a new state machine."""
         assert isinstance(self.machine.store, MemoryStore)
         self.machine = StateMachine(self.machine.store.copy())
-        self.hub.advance()
+        self.hub.deliver_changes()
 
     def settle(self) -> None:
         while self.steps.step() or self.jobs:
@@ -162,7 +162,7 @@ class Client:
 
     def watch(self, key: bytes, range_end: bytes = b"", *, fragment: bool = False, **options: Any) -> Watcher:
         watch_id = len(self.watches)
-        watch = self.node.hub.add(self.buffer, *span(key, range_end), **options)
+        watch = self.node.hub.add(self.buffer, *key_interval(key, range_end), **options)
         self.buffer.ids[watch] = (watch_id, fragment)
         self.watches[watch_id] = watch
         self.events[watch_id] = []
@@ -284,9 +284,9 @@ def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: in
         node.settle()
         for client in clients:
             client.read(1)
-        if not any(client.buffer.bytes for client in clients) and not node.steps.due and not node.hub.behind:
+        if not any(client.buffer.bytes for client in clients) and not node.steps.due and not node.hub.behind_count:
             break
-    assert node.hub.behind == 0
+    assert node.hub.behind_count == 0
     assert node.hub.buffered_bytes == 0
     for each in expected:
         client, watch = each.client, each.client.watches[each.watch_id]
@@ -313,7 +313,7 @@ def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: in
 
 @given(st.sampled_from(RANGES), st.sampled_from([*KEYS, b"a\xff0", b"zz", b"\xff", b"\0"]))
 def test_the_matcher_finds_the_watches_of_a_key(pair: tuple[bytes, bytes], key: bytes) -> None:
-    start, stop = span(*pair)
+    start, stop = key_interval(*pair)
     watch = Watcher(Client(Node()).buffer, start, stop, 0, False, (False, False))
     matcher = Matcher((watch,))
     inside = start <= key and (stop is None or key < stop)
@@ -326,7 +326,7 @@ def test_the_matcher_finds_the_watches_of_a_key(pair: tuple[bytes, bytes], key: 
 
 @given(st.lists(st.sampled_from(RANGES), max_size=5), st.sampled_from([*KEYS, b"a\xff0", b"zz"]))
 def test_many_ranges(pairs: list[tuple[bytes, bytes]], key: bytes) -> None:
-    watches = [Watcher(Client(Node()).buffer, *span(*pair), 0, False, (False, False)) for pair in pairs]
+    watches = [Watcher(Client(Node()).buffer, *key_interval(*pair), 0, False, (False, False)) for pair in pairs]
     matcher = Matcher(watches)
     expected = [watch for watch in watches if watch.key <= key and (watch.stop is None or key < watch.stop)]
     assert set(matcher.match(key)) == set(expected)
@@ -339,8 +339,8 @@ def test_many_ranges(pairs: list[tuple[bytes, bytes]], key: bytes) -> None:
 
 @pytest.mark.parametrize("prefix", [b"", b"a", b"a/", b"a\xff", b"\xff"])
 def test_prefixes(prefix: bytes) -> None:
-    start, stop = span(prefix or b"\0", prefix_end(prefix))
-    assert prefix_of(start, stop) == (prefix if prefix != b"\xff" else None)
+    start, stop = key_interval(prefix or b"\0", prefix_end(prefix))
+    assert equivalent_prefix(start, stop) == (prefix if prefix != b"\xff" else None)
 
 
 @pytest.mark.parametrize("number", [0, 1, 127, 128, 300, 2**31, 2**63 - 1, -1, -(2**63)])
@@ -429,10 +429,10 @@ def test_history_is_delivered_slowly_while_writes_arrive_and_otherwise_at_once()
             "no more than a slice, and what the last gets"
         )
     assert node.hub.buffered_bytes > 0.2 / PAUSE_S * SLICE_BYTES / 2, "and not much less"
-    assert node.hub.behind
-    node.steps.run(BUSY_S + PAUSE_S)  # there are no more writes
+    assert node.hub.behind_count
+    node.steps.run(BUSY_AFTER_WRITE_S + PAUSE_S)  # there are no more writes
     node.steps.run(0.0)
-    assert node.hub.behind == 0
+    assert node.hub.behind_count == 0
     for client in clients:
         client.read()
         assert len(client.events[0]) == 50
@@ -445,7 +445,7 @@ def test_the_longer_a_watch_is_unsynced_the_shorter_are_the_pauses() -> None:
 
     def pause_s() -> float:
         pacer.on_write()
-        pacer.set_unsynced(True)
+        pacer.set_any_unsynced(True)
         pacer.count_delivered(SLICE_BYTES)
         pacer.end_step()
         return pacer.pause_s()
@@ -455,7 +455,7 @@ def test_the_longer_a_watch_is_unsynced_the_shorter_are_the_pauses() -> None:
     assert pause_s() == pytest.approx(PAUSE_S / 4)
     now += 5_000 * PAUSE_HALVES_EVERY_S
     assert pause_s() == 0.0, "after a week"
-    pacer.set_unsynced(False)
+    pacer.set_any_unsynced(False)
     assert pause_s() == pytest.approx(PAUSE_S)
     pacer.count_delivered(SLICE_BYTES - 1)
     now += 1
@@ -479,7 +479,7 @@ def test_a_watch_that_has_nearly_caught_up_does_not_wait_for_those_far_behind() 
     near.read()
     assert len(near.events[0]) > 4
     turns = 0
-    while node.hub.behind:
+    while node.hub.behind_count:
         for client in far:
             client.read()
         node.steps.step()
@@ -585,7 +585,7 @@ async def test_a_client_that_only_asks_waits_for_room() -> None:
         client.buffer.respond(1, watch_id=-1, created=True, canceled=True, cancel_reason="no")
     waiting = asyncio.ensure_future(client.buffer.wait_for_capacity())
     await asyncio.sleep(0.01)
-    client.buffer.closed()  # the node stops
+    client.buffer.on_shutdown()  # the node stops
     await asyncio.wait_for(waiting, 20)
 
 

@@ -51,7 +51,7 @@ class Hub:
     revision = 1
     buffered_bytes = 0
 
-    def drained(self, sink: object) -> None: ...
+    def on_sink_drained(self, sink: object) -> None: ...
 
 
 class Writer:

@@ -25,7 +25,7 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
 )
 from raftkv.state.commands import Command, CommandKind, Group, encode_as_user, encode_session_call
-from raftkv.state.keys import LEASE, LEASE_END, LEASE_ID, LEASE_KEY, LEASE_RECORD, LEASES_END
+from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LEASE_DATA_END, LEASE_END, LEASE_ID, LEASE_PREFIX, LEASE_RECORD
 from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone, Refusal, Refused, Result
@@ -146,16 +146,16 @@ class Driver:
 
 def stored_leases(store: KeyValueStore) -> dict[int, LeaseRecord]:
     return {
-        LEASE_ID.unpack(key[len(LEASE) :])[0]: LeaseRecord(*LEASE_RECORD.unpack(value))
-        for key, value in store.iterate(LEASE, LEASE_END)
+        LEASE_ID.unpack(key[len(LEASE_PREFIX) :])[0]: LeaseRecord(*LEASE_RECORD.unpack(value))
+        for key, value in store.iterate(LEASE_PREFIX, LEASE_END)
     }
 
 
 def attachments(store: KeyValueStore) -> set[tuple[int, bytes]]:
     """The pairs of lease and key in the index of leases."""
     found = set()
-    for stored, _ in store.iterate(LEASE_KEY, LEASES_END):
-        pair = stored[len(LEASE_KEY) :]
+    for stored, _ in store.iterate(KEYS_BY_LEASE_PREFIX, LEASE_DATA_END):
+        pair = stored[len(KEYS_BY_LEASE_PREFIX) :]
         found.add((LEASE_ID.unpack_from(pair)[0], pair[LEASE_ID.size :]))
     return found
 

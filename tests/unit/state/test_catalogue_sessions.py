@@ -153,12 +153,12 @@ def what_is_acknowledged_is_not_done_again() -> None:
 
 def keeps_no_answers(patch: pytest.MonkeyPatch) -> None:
     """M-73: each attempt is executed."""
-    patch.setattr(Sessions, "keep", lambda self, *arguments: None)
+    patch.setattr(Sessions, "store_answer", lambda self, *arguments: None)
 
 
 def keeps_answers_in_memory_only(patch: pytest.MonkeyPatch) -> None:
     """M-73 after a restart: the answers are not stored with the changes."""
-    patch.setattr(Sessions, "flush", lambda self, overlay: self.changed.clear())
+    patch.setattr(Sessions, "flush", lambda self, overlay: self.unwritten_answers.clear())
 
 
 class _Everybody(dict[int, int]):

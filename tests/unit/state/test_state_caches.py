@@ -87,7 +87,7 @@ def test_cached_listings_equal_the_store(seed: int) -> None:
 
 def test_a_key_with_a_million_slashes_costs_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     cache = ListingCache()
-    cache.remember(b"d/", b"d0", [])
+    cache.add_listing(b"d/", b"d0", [])
     looked_up = []
 
     class Counted(dict[bytes, Any]):
@@ -171,7 +171,7 @@ def test_leases_with_many_keys_and_many_leases_are_read_from_the_store(monkeypat
         known.attach(2, key)
         known.attach(1, key)
     assert [known.keys_of(lease) for lease in (1, 2, 3)] == [None, None, []]
-    known.forget()
+    known.clear()
     assert known.keys_of(3) is None
 
 
@@ -194,14 +194,14 @@ def test_the_listing_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listing_cache, "LISTING_KEYS_MAX", 3)
     known = ListingCache()
     for name in (b"a/", b"b/", b"c/"):
-        known.remember(name, name[:-1] + b"0", [(name + b"1", b"v")])
+        known.add_listing(name, name[:-1] + b"0", [(name + b"1", b"v")])
     assert [known.listing(name, name[:-1] + b"0") is not None for name in (b"a/", b"b/", b"c/")] == [False, True, True]
     for number in range(2, 4):
         known.put(b"b/%d" % number, b"v")
     assert known.listing(b"b/", b"b0") == [(b"b/%d" % number, b"v") for number in (1, 2, 3)]
     known.put(b"b/4", b"v")
     assert known.listing(b"b/", b"b0") is None
-    known.remember(b"d/", b"d0", [(b"d/%d" % number, b"v") for number in range(4)])
-    known.remember(b"e", b"f", [])
-    known.remember(b"f/", b"f/5", [])
+    known.add_listing(b"d/", b"d0", [(b"d/%d" % number, b"v") for number in range(4)])
+    known.add_listing(b"e", b"f", [])
+    known.add_listing(b"f/", b"f/5", [])
     assert [known.listing(*each) for each in ((b"d/", b"d0"), (b"e", b"f"), (b"f/", b"f/5"))] == [None] * 3

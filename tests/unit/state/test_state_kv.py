@@ -14,7 +14,7 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, PutResponse, Range
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.state import mvcc
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import RECORD, STATE_KEY
+from raftkv.state.keys import RECORD_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.ranges import RangeTooLong
 from raftkv.state.results import Done, Refusal, RefusalCode, Refused
@@ -332,8 +332,8 @@ def test_a_range_can_be_given_up_before_it_costs(kv: Driver) -> None:
     for fields in ({}, {"count_only": True}, {"limit": 3}, {"sort_order": RangeRequest.DESCEND}):
         request = RangeRequest(**ALL, **fields)
         with pytest.raises(RangeTooLong):
-            kv.machine.range(request, walk_max=9)
-        assert kv.machine.range(request, walk_max=10) == kv.machine.range(request)
+            kv.machine.range(request, range_keys_max=9)
+        assert kv.machine.range(request, range_keys_max=10) == kv.machine.range(request)
 
 
 def test_changes_give_whole_revisions_in_order(kv: Driver) -> None:
@@ -353,7 +353,7 @@ def test_a_store_that_contradicts_itself_is_damaged() -> None:
     store = MemoryStore()
     kv = Driver(store)
     kv.put(b"a", b"1")
-    record = next(key for key, _ in store.iterate(RECORD, b"s"))
+    record = next(key for key, _ in store.iterate(RECORD_PREFIX, b"s"))
     store.write((), [record])
     with pytest.raises(StateDamaged, match="missing record: change 0 of revision 2"):
         kv.range(b"a")

@@ -20,11 +20,27 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
     SessionOpened,
 )
-from raftkv.state.keys import CONF_KEY, MEMBER, MEMBER_END, RECORD, SESSIONS, SESSIONS_END, STATE_KEY, StateHeader
+from raftkv.state.keys import (
+    CONF_KEY,
+    MEMBER_END,
+    MEMBER_PREFIX,
+    RECORD_PREFIX,
+    SESSION_DATA_END,
+    SESSION_DATA_PREFIX,
+    STATE_KEY,
+    StateHeader,
+)
 from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
-from raftkv.state.restoring import BUMP_MAX, BUMP_MIN, BumpOverflow, head_of, renew, summarize
+from raftkv.state.restoring import (
+    BUMP_MAX,
+    BUMP_MIN,
+    BumpOverflow,
+    convert_for_new_cluster,
+    read_state_header,
+    summarize,
+)
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.store import MemoryStore, StateDamaged
 
@@ -33,7 +49,7 @@ def restored(kv: Driver, bump: int = BUMP_MIN) -> Driver:
     """A new cluster that begins with the current state of the old one, which can continue."""
     assert isinstance(kv.store, MemoryStore)
     store = kv.store.copy()
-    renew(store, bump)
+    convert_for_new_cluster(store, bump)
     new = Driver(store)
     new.term = new.machine.applied_term + 1
     return new
@@ -66,7 +82,7 @@ def test_keys_are_as_they_were_and_the_numbers_jump() -> None:
     old.delete(b"gone")
     new = restored(old)
     assert list(new.range(b"\0", b"\0").kvs) == list(old.range(b"\0", b"\0").kvs)
-    before, after = head_of(old.store), head_of(new.store)
+    before, after = read_state_header(old.store), read_state_header(new.store)
     for field in ("revision", "applied_index", "applied_term"):
         assert getattr(after, field) == getattr(before, field) + BUMP_MIN, field
     put = new.put(b"a", b"3", prev_kv=True)
@@ -126,7 +142,7 @@ def test_sessions_are_gone_and_their_ids_never_come_again() -> None:
     lost = [opened(old) for _ in range(50)]
     assert opened(other) > max(lost)
     assert new.machine.sessions == {}
-    assert list(new.store.iterate(SESSIONS, SESSIONS_END)) == []
+    assert list(new.store.iterate(SESSION_DATA_PREFIX, SESSION_DATA_END)) == []
     for session in (in_backup, *lost):
         for seq in (1, 2):
             again = new.call(call_of(session, seq, PutRequest(key=b"a", value=b"2")))
@@ -158,7 +174,7 @@ def test_members_are_the_new_clusters_and_alarms_stay() -> None:
     old.call(AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=7, alarm=NOSPACE))
     new = restored(old)
     assert new.machine.members == {}
-    assert list(new.store.iterate(MEMBER, MEMBER_END)) == []
+    assert list(new.store.iterate(MEMBER_PREFIX, MEMBER_END)) == []
     assert new.machine.conf == b""
     assert new.store.get(CONF_KEY) is None
     assert new.machine.alarms == {(7, NOSPACE)}
@@ -180,7 +196,7 @@ def test_the_history_is_taken_out_by_the_sweep() -> None:
     before = new.machine.hash_kv(0)
     new.sweep()
     assert new.machine.hash_kv(0) == before
-    assert [key for key, _ in new.store.iterate(RECORD, b"s")] != []
+    assert [key for key, _ in new.store.iterate(RECORD_PREFIX, b"s")] != []
     reader = Reader(new.store, new.machine.revision, new.machine.compact_revision, swept=True)
     assert [place for place, _ in reader.records(new.machine.revision)] == [
         place for place, _ in new.machine.reader().records(new.machine.revision)
@@ -214,22 +230,22 @@ def test_numbers_that_would_run_out_are_refused(field: str) -> None:
     kv = Driver()
     kv.put(b"a")
     high = 1 << 62 if field != "applied_index" else 1 << 43
-    kv.store.write([(STATE_KEY, head_of(kv.store)._replace(**{field: high}).encode())], ())
+    kv.store.write([(STATE_KEY, read_state_header(kv.store)._replace(**{field: high}).encode())], ())
     before = list(kv.store.iterate(b"", None))
     with pytest.raises(BumpOverflow, match=str(high)):
-        renew(kv.store, BUMP_MIN)
+        convert_for_new_cluster(kv.store, BUMP_MIN)
     assert list(kv.store.iterate(b"", None)) == before
 
 
 def test_a_store_without_a_state_is_refused() -> None:
     with pytest.raises(StateDamaged, match="no record"):
-        renew(MemoryStore(), BUMP_MIN)
+        convert_for_new_cluster(MemoryStore(), BUMP_MIN)
     with pytest.raises(StateDamaged, match="no record"):
         summarize([(b"ca", b"")])
     store = MemoryStore()
     store.write([(STATE_KEY, b"\x63" + StateHeader(1, 1, 1, -1, 0).encode()[1:])], ())
     with pytest.raises(StateDamaged, match="not in format 2"):
-        renew(store, BUMP_MIN)
+        convert_for_new_cluster(store, BUMP_MIN)
 
 
 def test_a_summary_counts_living_keys() -> None:
@@ -238,7 +254,7 @@ def test_a_summary_counts_living_keys() -> None:
         kv.put(key)
     kv.delete(b"b")
     summary = summarize(kv.store.iterate(b"", None))
-    assert (summary.keys, summary.head) == (2, head_of(kv.store))
+    assert (summary.keys, summary.head) == (2, read_state_header(kv.store))
     assert summary.head.revision == kv.machine.revision
 
 

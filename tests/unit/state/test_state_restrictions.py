@@ -19,7 +19,7 @@ from raftkv.state.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import RESTRICTED_FORMAT, STATE_FORMAT
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import BUMP_MIN, head_of, renew
+from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster, read_state_header
 from raftkv.state.results import Refusal, RefusalCode
 from raftkv.state.rights import KeyRanges
 from raftkv.state.store import MemoryStore
@@ -127,14 +127,14 @@ def test_a_lease_with_many_keys_is_checked_in_the_store(kv: Driver) -> None:
 def test_the_format_changes_with_the_first_restriction() -> None:
     kv = Driver()
     kv.apply(AuthChange(disable={}), AuthChange(enable={}), QuotaDeleteRequest(prefix=b"a"))
-    assert head_of(kv.store).state_format == STATE_FORMAT
+    assert read_state_header(kv.store).state_format == STATE_FORMAT
     kv.apply(QuotaSetRequest(prefix=b"a", max_keys=1))
-    assert head_of(kv.store).state_format == RESTRICTED_FORMAT
+    assert read_state_header(kv.store).state_format == RESTRICTED_FORMAT
 
 
 def test_a_restored_state_has_the_users_but_not_their_logins(kv: Driver) -> None:
     old = log_in(kv, "a")
-    renew(kv.store, BUMP_MIN)
+    convert_for_new_cluster(kv.store, BUMP_MIN)
     kv = Driver(kv.store)
     assert kv.machine.has_had_restrictions
     assert kv.machine.auth.rights_of(old) is None

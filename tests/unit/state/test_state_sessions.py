@@ -27,7 +27,13 @@ from raftkv._pb.maintenance_pb2 import CORRUPT, NONE, NOSPACE, AlarmRequest, Ala
 from raftkv._pb.state_pb2 import LeaseExpire, SessionExpire, SessionOpen, SessionOpened
 from raftkv.state import sessions
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import LARGE_ANSWER, SESSION_ANSWERS, SESSION_ID, SESSIONS, SESSIONS_END
+from raftkv.state.keys import (
+    LARGE_ANSWER_PREFIX,
+    SESSION_ANSWERS_PREFIX,
+    SESSION_DATA_END,
+    SESSION_DATA_PREFIX,
+    SESSION_ID,
+)
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.listing_cache import ListingCache
 from raftkv.state.machine import StateMachine
@@ -75,11 +81,11 @@ def code(result: Any) -> RefusalCode:
 
 
 def stored(kv: Driver) -> dict[bytes, bytes]:
-    return dict(kv.store.iterate(SESSIONS, SESSIONS_END))
+    return dict(kv.store.iterate(SESSION_DATA_PREFIX, SESSION_DATA_END))
 
 
 def kept(kv: Driver, session: int) -> list[int]:
-    data = kv.store.get(SESSION_ANSWERS + SESSION_ID.pack(session))
+    data = kv.store.get(SESSION_ANSWERS_PREFIX + SESSION_ID.pack(session))
     return [] if data is None else list(sessions.SessionAnswers.decode(session, data).items)
 
 
@@ -311,7 +317,7 @@ def test_large_answers_lie_apart_and_go_with_the_small_ones(kv: Driver) -> None:
     first = [call(kv, session, seq, PutRequest(key=b"a", value=b"x" * 255, prev_kv=True)) for seq in range(1, 6)]
 
     def large() -> list[bytes]:
-        return [key[-1:] for key in stored(kv) if key.startswith(LARGE_ANSWER)]
+        return [key[-1:] for key in stored(kv) if key.startswith(LARGE_ANSWER_PREFIX)]
 
     assert large() == [b"\2", b"\3", b"\4", b"\5"], "the first had no value before it"
     for machine in (kv.machine, StateMachine(kv.store)):
@@ -470,7 +476,7 @@ def test_the_answer_of_a_put_is_kept_as_any_answer_would_be(seq: int, revision: 
     overlay = Overlay(MemoryStore(), 1, ListingCache(), LeaseKeyCache())
     table = sessions.Sessions(MemoryStore())
     table._answers[1] = kept
-    table.keep(overlay, 1, seq, PutDone(revision), -1)
+    table.store_answer(overlay, 1, seq, PutDone(revision), -1)
     other = sessions.SessionAnswers(1)
     assert other.keep(seq, encoded) == kept.items[seq]
     assert (other.bytes, other.encode()) == (kept.bytes, kept.encode())

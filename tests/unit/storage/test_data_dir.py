@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.private_files import opener, umask
+from raftkv.private_files import owner_only_opener, temporary_umask
 from raftkv.storage.data_dir import make_private, umask_for
 
 
@@ -15,7 +15,7 @@ def mode(path: Path) -> int:
 
 
 def test_a_new_directory_is_private(tmp_path: Path) -> None:
-    with umask(0):
+    with temporary_umask(0):
         make_private(tmp_path / "data")
     assert mode(tmp_path / "data") == 0o700
 
@@ -40,7 +40,7 @@ def test_files_of_older_versions_become_private(tmp_path: Path, given: int, mask
 def test_a_file_becomes_private_even_if_it_exists(tmp_path: Path) -> None:
     (tmp_path / "old").touch()
     (tmp_path / "old").chmod(0o644)
-    with umask(0):
+    with temporary_umask(0):
         for name in ("old", "new"):
-            with open(tmp_path / name, "ab", opener=opener):
+            with open(tmp_path / name, "ab", opener=owner_only_opener):
                 assert mode(tmp_path / name) == 0o600

@@ -68,12 +68,12 @@ def test_every_key_may_exist_until_the_filter_is_complete() -> None:
 
 
 def test_a_store_adds_existing_keys_to_its_filter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with closing(StateStore.open(tmp_path / "state", create=True, filtered=b"c")) as store:
+    with closing(StateStore.open(tmp_path / "state", create=True, filter_prefix=b"c")) as store:
         assert not store.filter_incomplete
         store.write([(b"c%04d" % number, b"%d" % number) for number in range(1000)], ())
         store.write([(b"b", b""), (b"d", b"")], [b"c0500"])
-    monkeypatch.setattr(state_store, "FILTERED_AT_OPEN", 300)
-    with closing(StateStore.open(tmp_path / "state", create=False, filtered=b"c")) as store:
+    monkeypatch.setattr(state_store, "FILTER_KEYS_AT_OPEN", 300)
+    with closing(StateStore.open(tmp_path / "state", create=False, filter_prefix=b"c")) as store:
         assert store.filter_incomplete
         store.write([(b"c2000", b"2000")], [b"c0600"])
         for _ in range(4):
@@ -98,23 +98,23 @@ def test_a_store_without_a_filter(tmp_path: Path) -> None:
 
 def test_an_unreadable_key_is_not_taken_for_a_missing_one(tmp_path: Path) -> None:
     path = tmp_path / "state"
-    with closing(StateStore.open(path, create=True, filtered=b"c")) as store:
+    with closing(StateStore.open(path, create=True, filter_prefix=b"c")) as store:
         store.write([(b"c%06d" % number, bytes(100)) for number in range(20_000)], ())
         store.compact()
     flip(max(path.glob("*.ldb"), key=lambda file: file.stat().st_size), 5000)
     with pytest.raises(CorruptRecord, match="block checksum mismatch"):
-        StateStore.open(path, create=False, filtered=b"c")
+        StateStore.open(path, create=False, filter_prefix=b"c")
     with closing(StateStore.open(path, create=False)) as store:  # the first one was closed
         assert store.get(b"c019999") == bytes(100)
 
 
-@pytest.mark.parametrize(("filtered", "merges"), [(b"", True), (b"c", False)])
+@pytest.mark.parametrize(("filter_prefix", "merges"), [(b"", True), (b"c", False)])
 def test_new_keys_make_leveldb_merge_nothing_before_its_levels_are_full(
-    tmp_path: Path, filtered: bytes, merges: bool
+    tmp_path: Path, filter_prefix: bytes, merges: bool
 ) -> None:
     """Without the filter, LevelDB merges after a few hundred lookups of missing keys. If that ends, the filter can
     go."""
-    with closing(StateStore.open(tmp_path / "state", create=True, filtered=filtered)) as store:
+    with closing(StateStore.open(tmp_path / "state", create=True, filter_prefix=filter_prefix)) as store:
         for number in range(0, 90_000, 100):  # three memtables
             keys = [b"c%08d" % (number * 7919 % 1_000_003 + place) for place in range(100)]
             assert [store.get(key) for key in keys] == [None] * 100

@@ -16,7 +16,7 @@ from raftkv.raft.types import Entry, HardState, SnapshotMeta
 from raftkv.storage import keys, log_store
 from raftkv.storage.errors import CorruptRecord, StoreDamaged
 from raftkv.storage.leveldb_files import log_files, read_log
-from raftkv.storage.log_opening import knows_members
+from raftkv.storage.log_opening import log_has_members
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.watermark import Watermark
 from tests.unit.storage.contracts import CONF, entries, entry, everything
@@ -228,7 +228,7 @@ def test_a_torn_write_that_was_not_acknowledged_is_cut_off(
 ) -> None:
     data_dir = torn(original, tear, acknowledged=False)
     if tear in (flip_it, zero_it):
-        assert knows_members(data_dir / "log")  # a node that has joined a cluster asks this first
+        assert log_has_members(data_dir / "log")  # a node that has joined a cluster asks this first
     log = open_log(data_dir)
     assert everything(log) == original.written
     if tear in (flip_it, zero_it):  # LevelDB itself takes the others for the end of the file
@@ -375,7 +375,7 @@ CHAIN_FAULTS: list[tuple[Callable[[LogStore], None], str]] = [
     (lambda log: put(log, keys.tail_key(80), None), "but batch "),
     (lambda log: put(log, keys.tail_key(80), bytes(52)), "checksum does not match"),
     (without_tails, "the record with the hard state is missing"),
-    (lambda log: put(log, keys.KEY_META, keys.append_checksum(keys.KEY_META, b"short")), "too short"),
+    (lambda log: put(log, keys.KEY_SNAPSHOT_META, keys.append_checksum(keys.KEY_SNAPSHOT_META, b"short")), "too short"),
     (lambda log: put(log, keys.KEY_STATE_NAME, b"state-1"), "checksum does not match"),
     (lambda log: put(log, keys.KEY_IDENTITY, keys.encode_identity(IDENTITY)[:-1] + b"?"), "identity: checksum"),
 ]

@@ -82,7 +82,7 @@ def test_each_start_has_a_new_number(tmp_path: Path) -> None:
     numbers = []
     for create in (True, False, True):
         log = open_log(tmp_path, create=create)
-        numbers.append(log.boots)
+        numbers.append(log.boot_count)
         log.close()
     assert numbers == [1, 2, 3]
 

@@ -21,7 +21,7 @@ from raftkv.state.store import MemoryStore
 from raftkv.storage import received_file, snapshot_format
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed
 from raftkv.storage.snapshot_assembly import AssembledSnapshot
-from raftkv.storage.snapshot_blocks import Pieces, make_recipe, read_list
+from raftkv.storage.snapshot_blocks import Pieces, decode_block_list, make_recipe
 from raftkv.storage.snapshot_format import Records
 from raftkv.storage.snapshots import SnapshotFile, SnapshotSpool
 from raftkv.storage.state_store import StateStore
@@ -116,7 +116,7 @@ def test_a_node_killed_while_building_the_state_requests_only_the_lost_part(
 
 def test_a_node_with_the_same_state_gets_head_and_end(tmp_path: Path, file: SnapshotFile, content: Content) -> None:
     receiving = begin(tmp_path, file, view_of(content))
-    assert transfer(file, receiving) < 2 * snapshot_format.UNIT_BYTES
+    assert transfer(file, receiving) < 2 * snapshot_format.ALIGNMENT_BYTES
     assert state_in(tmp_path / receiving.finish()) == content
 
 
@@ -284,7 +284,7 @@ def test_few_blocks_change_with_few_records(tmp_path: Path, file: SnapshotFile, 
 
 
 def _blocks(file: SnapshotFile) -> Iterator[object]:
-    return read_list(file.blocks(), file.size)[1]
+    return decode_block_list(file.blocks(), file.size)[1]
 
 
 @given(records, records)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.storage import store_identity
-from raftkv.storage.store_identity import birth_time_ns, claim, renew
+from raftkv.storage.store_identity import assign_new_id, birth_time_ns, claim
 
 
 @pytest.fixture
@@ -79,7 +79,7 @@ def test_a_new_log_does_not_inherit_the_identity_of_the_old_one(directory: Path)
 
 def test_a_store_that_lost_something_is_another_one(directory: Path) -> None:
     first = claimed(directory, new=True).store
-    second = renew(directory, directory / "mark", first)
+    second = assign_new_id(directory, directory / "mark", first)
     assert second.origins == (first.id,)
     assert claimed(directory).store == second
 
