@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.raft import errors as raft
 from raftkv.server import errors
-from raftkv.server.grpc_errors import EXCEPTIONS, INVALID, REFUSALS, TIMEOUTS, status_for_error
+from raftkv.server.grpc_errors import EXCEPTIONS, INVALID_REQUEST_NAMES, REFUSALS, TIMEOUTS, status_for_error
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.validate import InvalidCode, InvalidRequest
 
@@ -17,7 +17,7 @@ ABSTRACT = {errors.RequestError, errors.Unavailable, errors.Overloaded, errors.R
 
 def test_nothing_is_missing_from_the_table() -> None:
     assert set(REFUSALS) == set(RefusalCode)
-    assert set(INVALID) == set(InvalidCode)
+    assert set(INVALID_REQUEST_NAMES) == set(InvalidCode)
     assert set(TIMEOUTS) == set(errors.TimeoutKind)
     own = {
         each
@@ -34,7 +34,7 @@ def test_names_are_upper_snake_and_texts_carry_a_prefix() -> None:
         assert not row.text or row.text.startswith(
             ("etcdserver: ", "raftkv: ", "mutex: ", "election: ", '"leader" field', "context deadline exceeded")
         )
-    assert all(code.value.startswith(("etcdserver: ", "raftkv: ")) for code in INVALID)
+    assert all(code.value.startswith(("etcdserver: ", "raftkv: ")) for code in INVALID_REQUEST_NAMES)
 
 
 @pytest.mark.parametrize("code", RefusalCode)

@@ -29,7 +29,7 @@ def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     hub = served.services.watches
     if deaf:
         hub = WatchHub(
-            lambda: served.node.machine, asyncio.get_running_loop(), reads.start_in_thread, served.node.fatal
+            lambda: served.node.machine, asyncio.get_running_loop(), reads.start_in_thread, served.node.exit_fatal
         )
     return LockQueue(served.node, Access(served.node), reads, StorageQuota(served.node, served.services.inflight), hub)
 

@@ -25,7 +25,7 @@ async def test_a_node_without_anybody_to_ask_does_not_wait_for_ever(tmp_path: Pa
 async def test_a_node_that_stops_gives_up_telling_its_addresses(tmp_path: Path) -> None:
     """`propose` refuses at once then, so that trying again would keep the event loop busy for ever."""
 
-    async def propose(*_: object) -> None:
+    async def propose(*_: object, deadline: None) -> None:
         raise Stopping
 
     runtime = SimpleNamespace(node_id=1, machine=SimpleNamespace(members={}), propose=propose)

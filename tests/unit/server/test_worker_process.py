@@ -94,7 +94,7 @@ def test_an_ended_worker_does_no_more_work(tmp_path: Path, state: StateStore) ->
             faults.append(fault)
 
     waiting = threading.Thread(target=build)
-    apart.end()
+    apart.cancel()
     waiting.start()
     waiting.join(30)
     assert [str(fault) for fault in faults] == ["the snapshot job was cancelled"]
@@ -107,7 +107,9 @@ async def test_a_cancelled_wait_ends_the_process(tmp_path: Path, state: StateSto
         (log,) = copy.directory.glob("*.log.whole")
         log.unlink()
         os.mkfifo(log)
-        waiting = asyncio.create_task(in_stoppable_thread(apart.end, apart.write, copy, MARK, tmp_path / "file", META))
+        waiting = asyncio.create_task(
+            in_stoppable_thread(apart.cancel, apart.write, copy, MARK, tmp_path / "file", META)
+        )
         await asyncio.wait((waiting,), timeout=0.5)
         assert not waiting.done()
         waiting.cancel()
