@@ -6,18 +6,21 @@ the messages themselves, because the SDK's work for them would leave the nodes n
     stream    over session streams, as the SDK
     unary     with one gRPC call for each put, as etcd's clients
 
-The callers run in a separate process and time their own refusals. The main process renews leases with the shortest TTL.
+The callers run in a separate process. They connect first, then start at the rate `--arrivals`, and time their own
+refusals. The main process renews leases with the shortest TTL.
 Overload rounds alternate with rounds of the best load, because the rate drifts with the machine and the store's size.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import concurrent.futures
 import contextlib
 import functools
 import itertools
 import multiprocessing
+import os
 import statistics
 import sys
 import time
@@ -25,6 +28,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
+import psutil
 import uvloop
 from common import Report, make_cluster, make_parser, summary
 from unary_callers import run_callers
@@ -38,6 +42,7 @@ from raftkv.rpc.limits import Limits
 
 CALLERS_PER_CONNECTION = 100
 LEASES = 100
+CORES = sorted(os.sched_getaffinity(0))
 PATIENT = Limits(keepalive_s=60.0, answer_s=60.0, batches_writes=True)
 PUTS = [PutRequest(key=b"load/%05d" % number, value=bytes(128)).SerializeToString() for number in range(10_000)]
 
@@ -54,7 +59,8 @@ class Outcome(NamedTuple):
 class Load:
     """The callers of one round."""
 
-    def __init__(self) -> None:
+    def __init__(self, delay_factor: float) -> None:
+        self._delay_factor = delay_factor  # multiplies the retry delay that the node asks for
         self.done = 0
         self.refusal_ms: list[float] = []  # the latency of each refusal
         self._payloads = itertools.cycle(PUTS)
@@ -66,7 +72,9 @@ class Load:
             else:
                 self.done += 1
 
-        await run_callers(endpoint, CALLERS_PER_CONNECTION, self._payloads, wait_for_start, on_response)
+        await run_callers(
+            endpoint, CALLERS_PER_CONNECTION, self._payloads, wait_for_start, on_response, self._delay_factor
+        )
 
     async def stream(self, endpoint: str, wait_for_start: Callable[[], Awaitable[None]]) -> None:
         connection = await dial(endpoint, 10.0, PATIENT)
@@ -100,7 +108,7 @@ class Load:
                 else:
                     served.append(response.id)
             for wait_ms, callers in refused.items():
-                asyncio.get_running_loop().call_later(wait_ms / 1000, send, *callers)
+                asyncio.get_running_loop().call_later(self._delay_factor * wait_ms / 1000, send, *callers)
             self.done += len(served)
             send(*served)
 
@@ -129,8 +137,9 @@ class Load:
         return Outcome(self.done / passed, len(self.refusal_ms) / passed, self.refusal_ms, warm_up_refusal_ms)
 
 
-def run_load(endpoint: str, way: str, callers: int, seconds: float, arrivals_per_s: float) -> Outcome:
-    return uvloop.run(Load().run(endpoint, way, callers, seconds, arrivals_per_s))
+def run_load(options: argparse.Namespace, endpoint: str, way: str, callers: int, seconds: float) -> Outcome:
+    load = Load(delay_factor=0 if options.ignore_delay else 1)
+    return uvloop.run(load.run(endpoint, way, callers, seconds, options.arrivals))
 
 
 async def report_stalls(report: Report) -> None:
@@ -149,6 +158,15 @@ async def sample_lease_margins(leases: list[Lease], margins_s: list[float]) -> N
         await asyncio.sleep(0.05)
 
 
+def reserve_core(pid: int) -> None:
+    """Give the process `pid` one core, and move this process and its other descendants to the remaining cores."""
+    reserved_core, *other_cores = CORES
+    for process in (psutil.Process(), *psutil.Process().children(recursive=True)):
+        for thread in process.threads():
+            with contextlib.suppress(ProcessLookupError):
+                os.sched_setaffinity(thread.id, [reserved_core] if process.pid == pid else other_cores)
+
+
 async def main() -> int:
     """Run the benchmark; returns the exit code."""
     parser = make_parser(__doc__.partition("\n")[0])
@@ -156,6 +174,8 @@ async def main() -> int:
     parser.add_argument("--callers", type=int, default=10_000, help="number of callers in the overload")
     parser.add_argument("--seconds", type=float, default=12.0, help="length of an overload round")
     parser.add_argument("--arrivals", type=float, default=5000, help="new callers a second; inf starts all at once")
+    parser.add_argument("--ignore-delay", action="store_true", help="callers retry at once after a refusal")
+    parser.add_argument("--leader-core", action="store_true", help="give the leader a core that nothing else uses")
     parser.add_argument("--rounds", type=int, default=1, help="overload rounds of each way")
     parser.add_argument("--ways", nargs="+", choices=["stream", "unary"], default=["stream", "unary"])
     options = parser.parse_args()
@@ -179,8 +199,10 @@ async def main() -> int:
                     await client.put(f"leased/{number}", "", lease=lease.id)
                     held.append(lease)
                 leases.callback(asyncio.create_task(sample_lease_margins(held, margins_s)).cancel)
-                leader, rates = cluster.endpoint(await cluster.wait_leader()), {}
-                load = functools.partial(run_load, leader, way, arrivals_per_s=options.arrivals)
+                leader, rates = await cluster.wait_leader(), {}
+                if options.leader_core:
+                    reserve_core(cluster.process(leader).pid)
+                load = functools.partial(run_load, options, cluster.endpoint(leader), way)
                 for callers in (100, 300, 1000):
                     rate, *_ = await loop.run_in_executor(pool, load, callers, options.seconds / 8)
                     report.line(f"{way}, {callers} callers: {rate:.0f} puts/s")

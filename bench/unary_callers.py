@@ -36,12 +36,14 @@ async def run_callers(
     payloads: Iterator[bytes],
     wait_for_start: Callable[[], Awaitable[None]],
     on_response: Callable[[float, bool], None],
+    delay_factor: float,
 ) -> None:
-    """Run callers on one connection until cancelled. Each repeats its put, and obeys the retry delay of a refusal.
+    """Run callers on one connection until cancelled. Each repeats its put, and waits after a refusal.
 
     Args:
         wait_for_start: awaited once the node has accepted the connection. The callers start when it returns.
         on_response: called with the monotonic time at which the put was sent, and whether the put was refused.
+        delay_factor: multiplies the retry delay that the node asks for.
     """
     reader, writer = await asyncio.open_connection(*endpoint.split(":"))
     encoder, decoder, stream_ids = HeaderEncoder(), HeaderDecoder(), itertools.count(1, 2)
@@ -77,7 +79,7 @@ async def run_callers(
                         retry_after_ms = headers.get(RETRY_AFTER_TRAILER.encode())
                         assert retry_after_ms, headers
                         on_response(sent_at.pop(stream_id), True)
-                        asyncio.get_running_loop().call_later(int(retry_after_ms) / 1000, send_puts, 1)
+                        asyncio.get_running_loop().call_later(delay_factor * int(retry_after_ms) / 1000, send_puts, 1)
                 elif kind == PingFrame.type:
                     writer.write(frame_header(len(body), kind, ACK, 0) + body)
                 elif kind == SettingsFrame.type and not flags & ACK:

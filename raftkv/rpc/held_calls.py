@@ -1,14 +1,14 @@
 """Limits how many new gRPC calls a server starts per event-loop iteration, by holding back their HTTP/2 frames.
 
-Most of a call's cost lies in starting it. A server that started ten thousand calls at once would stall for
-seconds, even if it rejected them all. Holding back a frame costs almost nothing. Pings are not held, and neither are
+Most of a call's cost lies in starting it. A server that started ten thousand calls at once would stall long
+enough to cause an election. Holding back a frame costs almost nothing. Pings are not held, and neither are the
 messages of running calls, such as lease keepalives. Connections are served round-robin.
 
 Header blocks must reach the h2 library in their original order, because each block may change the HPACK table. So calls
 start in order. Some header blocks, such as request trailers, cannot be held. The connection releases all its held calls
 before it processes such a block.
 
-A `Budget` counts the calls that may still start in this iteration. If it is overdrawn, later iterations repay the debt.
+A `Budget` counts the work that may still start in this iteration. If it is overdrawn, later iterations repay the debt.
 """
 
 from __future__ import annotations
@@ -22,10 +22,14 @@ from typing import Final
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.trailers import LIMIT_TRAILER
 
-TASK_COST: Final = 2
-CALLS_PER_ITERATION: Final = 960
-"""How many calls may start per iteration. The value must exceed what a node can serve in one iteration, so that
-excess calls reach the node's in-flight limit and are rejected."""
+UNITS_PER_ITERATION: Final = 960
+"""The budget of one iteration. Each new call costs one unit, which also covers a rejection on arrival."""
+CHECKED_CALL_UNITS: Final = 2
+"""The extra cost of a call that has passed the server's overload check. The cost is low because the handler of such a
+call waits for another budget before it does much work. It must be low, so that a burst of calls fills the node's
+in-flight limit quickly and the excess is rejected instead of held."""
+UNCHECKED_CALL_UNITS: Final = 5
+"""The extra cost of a call whose method has no overload check, such as Status or Watch."""
 RESERVE_PER_ITERATION: Final = 16
 """How many additional calls may start on connections that have no held calls."""
 CALLS_PER_BATCH: Final = 8
@@ -35,9 +39,9 @@ BYTES_MAX: Final = 1 << 20
 
 # Clients that ignore the retry delay could make an overloaded server spend most of its time on rejections. Each
 # rejection therefore takes a token from a bucket. While the bucket is empty, a rejection costs the budget
-# `REJECTION_PENALTY` calls. The server then holds new calls longer, which is cheaper than rejecting them.
-REJECTIONS_PER_S: Final = 400  # the bucket's refill rate
-REJECTIONS_BURST: Final = 12_000  # the bucket's capacity
+# `REJECTION_PENALTY` units. The server then holds new calls longer, which is cheaper than rejecting them.
+REJECTIONS_PER_S: Final = 1_000  # the bucket's refill rate
+REJECTIONS_BURST: Final = 30_000  # the bucket's capacity
 REJECTION_PENALTY: Final = 192
 
 
@@ -45,14 +49,10 @@ class CallBudgets:
     """The budgets for new calls, shared by all connections of a server."""
 
     def __init__(self) -> None:
-        self.shared = Budget(CALLS_PER_ITERATION)
+        self.shared = Budget(UNITS_PER_ITERATION)
         self.reserve = Budget(RESERVE_PER_ITERATION)
         """Only for connections without held calls, so that a quiet client does not queue behind busy clients."""
         self._rejections_paid_at = 0.0  # the monotonic time at which the bucket is full again
-
-    def count_task(self) -> None:
-        """Count a call that was not rejected on arrival, and so gets a task."""
-        self.shared.overdraw(TASK_COST)
 
     def count_rejection(self, trailers: Iterable[tuple[str, str]]) -> None:
         """Count a call that was rejected because of overload (an in-flight limit)."""

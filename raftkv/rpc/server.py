@@ -23,7 +23,7 @@ from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.call import OK, Call, CallStatus, internal_error
 from raftkv.rpc.connection import LOG, Connection, Traffic, address_text
 from raftkv.rpc.dropped import DroppedLog
-from raftkv.rpc.held_calls import CallBudgets
+from raftkv.rpc.held_calls import CHECKED_CALL_UNITS, UNCHECKED_CALL_UNITS, CallBudgets
 from raftkv.rpc.limits import BETWEEN_NODES, Limits
 from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
@@ -252,16 +252,22 @@ class Server:
     def _create_http2_connection(self, is_excess: bool) -> Connection:
         new_calls: list[Call] = []
 
+        def on_call(call: Call) -> None:
+            if call.headers.get(":path") not in self.overload_checks:
+                self._call_budgets.shared.overdraw(UNCHECKED_CALL_UNITS)
+            if is_excess:
+                self._serve_excess(connection, call)
+            elif call.headers.get("grpc-encoding", "identity") != "identity":
+                self.serve(call)  # at once, so that the call can be rejected before a compressed message arrives
+            else:
+                new_calls.append(call)  # a small request usually follows in the same chunk of data
+
         def serve_new_calls() -> None:
             for call in new_calls:
-                if is_excess:
-                    self._serve_excess(connection, call)
-                else:
-                    self._serve_unless_overloaded(connection, call)
+                self._serve_unless_overloaded(connection, call)
             new_calls.clear()
 
-        # Calls are served after the whole chunk of data is handled. By then, a small request has usually arrived too.
-        connection = Connection(self._limits, on_call=new_calls.append, on_lost=self._on_connection_lost)
+        connection = Connection(self._limits, on_call=on_call, on_lost=self._on_connection_lost)
         connection.after_read = serve_new_calls
         connection.traffic = self.traffic
         connection.limit_new_calls(self._call_budgets)
@@ -302,14 +308,14 @@ class Server:
     def _serve_unless_overloaded(self, connection: Connection, call: Call) -> None:
         """Serve a call, or reject it at once. This rejection is much cheaper than one by the handler's task."""
         path = call.headers.get(":path", "")
-        check = self.overload_checks.get(path)
-        # Wait for the whole request. A grpcio client that is still sending would lose the status.
-        if check and call.remote_closed and call.ended is None and (status := check(call, self._unstarted[path])):
-            connection.send_rejection(call, status)
-            self._call_budgets.count_rejection(status.trailers)
-        else:
-            self._call_budgets.count_task()
-            self.serve(call)
+        if check := self.overload_checks.get(path):
+            # Reject only complete requests here. A grpcio client that is still sending would lose the status.
+            if call.remote_closed and call.ended is None and (status := check(call, self._unstarted[path])):
+                connection.send_rejection(call, status)
+                self._call_budgets.count_rejection(status.trailers)
+                return
+            self._call_budgets.shared.overdraw(CHECKED_CALL_UNITS)
+        self.serve(call)
 
     def _on_connection_lost(self, connection: ServedConnection) -> None:
         self._connections.discard(connection)

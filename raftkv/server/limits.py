@@ -24,7 +24,7 @@ RETRY_GROUP = 50
 # Rejected callers should retry at this rate. Each caller gets at most SPREAD_S_MAX of extra delay.
 RETRIES_PER_S = 1_000
 SPREAD_S_MAX = 4.0
-# Unary gRPC calls must retry more slowly, because rejecting a call costs over half as much as serving it.
+# Unary gRPC calls must retry more slowly, because each rejection needs its own HTTP/2 stream.
 UNARY_RETRIES_PER_S = 250
 UNARY_SPREAD_S_MAX = 30.0
 

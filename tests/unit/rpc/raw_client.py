@@ -13,7 +13,7 @@ from h2.events import DataReceived, Event
 
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.limits import Limits
-from raftkv.rpc.server import Server
+from raftkv.rpc.server import OverloadCheck, Server
 
 SMALL = Limits(call_window_bytes=1 << 16, window_bytes=1 << 16, frame_bytes=1 << 14)
 ECHO = "/test.Echo/Echo"
@@ -74,8 +74,10 @@ async def idle(call: Call) -> None:
 
 
 @asynccontextmanager
-async def client_of(limits: Limits = SMALL) -> AsyncIterator[Client]:
+async def client_of(limits: Limits = SMALL, echo_check: OverloadCheck | None = None) -> AsyncIterator[Client]:
     server = Server({ECHO: echo, REFUSE: refuse, IDLE: idle}, limits)
+    if echo_check is not None:
+        server.overload_checks[ECHO] = echo_check
     port = await server.bind("127.0.0.1:0")
     await server.start()
     client = Client(*await asyncio.open_connection("127.0.0.1", port))

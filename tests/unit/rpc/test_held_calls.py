@@ -24,7 +24,7 @@ async def test_endless_overload_rejections_delay_new_calls(limit: str, is_delaye
 
 @pytest.mark.parametrize("oddity", ["none", "trailers", "long headers", "reset", "no room"])
 async def test_a_flood_of_calls(oddity: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(held_calls, "CALLS_PER_ITERATION", 2)
+    monkeypatch.setattr(held_calls, "UNITS_PER_ITERATION", 12)
     monkeypatch.setattr(held_calls, "RESERVE_PER_ITERATION", 1)
     if oddity == "no room":
         monkeypatch.setattr(held_calls, "BYTES_MAX", 500)

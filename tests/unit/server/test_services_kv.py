@@ -617,6 +617,26 @@ async def test_requests_above_the_limit_are_refused_at_once(tmp_path: Path) -> N
         assert served.services.inflight.requests == served.services.inflight.bytes == 0
 
 
+@pytest.mark.parametrize(
+    ("method", "limit", "room"), [("Put", "inflight_requests_max", 8), ("Range", "inflight_reads_max", 6)]
+)
+async def test_a_burst_fills_the_limit_exactly(tmp_path: Path, method: str, limit: str, room: int) -> None:
+    """The server rejects plain calls on arrival, and leaves traced calls to the handler. Callers see no difference."""
+    traced = [("traceparent", f"00-{'1' * 32}-{'2' * 16}-01")]
+    async with serve(FakeNode(tmp_path, inflight_requests_max=8)) as served:
+        served.node.hold()
+        send, request = getattr(served.kv, method), getattr(pb, f"{method}Request")(key=b"k")
+        calls = [asyncio.ensure_future(send(request, metadata=traced if n == 49 else ())) for n in range(50)]
+        await until(lambda: sum(call.done() for call in calls) == 50 - room)
+        errors = [call.exception() for call in calls if call.done()]
+        seen = {(error.code(), error.details(), trailers(error)["raftkv-limit"], *trailers(error)) for error in errors}
+        assert [each[:3] for each in seen] == [(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", limit)]
+        served.node.release()
+        await asyncio.wait(calls)
+        counts = served.services.counts[f"raftkv.v1.KV/{method}"]
+        assert (counts.started, counts.ok, counts.failed) == (50, room, {Code.RESOURCE_EXHAUSTED: 50 - room})
+
+
 async def test_requests_above_the_limit_of_bytes_are_refused(tmp_path: Path) -> None:
     async with serve(FakeNode(tmp_path, inflight_bytes_max=1_600_000)) as served:
         served.node.hold()
