@@ -2,6 +2,9 @@
 
 The cluster has ten held locks, whose leases are renewed, and 500 other leases. The load overwrites 500 keys, including
 the keys on screen. The benchmark needs Chromium on PATH.
+
+The cost without load is the rise in a node's total CPU time. A busy browser or neighbour slows all work on the machine,
+by more than that rise. So a second cluster without a dashboard runs alongside, as a control.
 """
 
 from __future__ import annotations
@@ -53,6 +56,22 @@ async def core_percents(cluster: AsyncLocalCluster, seconds: float, cpu_ns: Call
     start_ns = {pid: cpu_ns(pid) for pid in (cluster.process(name).pid for name in cluster.names)}
     await asyncio.sleep(seconds)
     return [(cpu_ns(pid) - ns) / seconds / 1e7 for pid, ns in start_ns.items()]
+
+
+async def add_leases_and_locks(client: AsyncClient) -> None:
+    for number in range(10):
+        await client.lock(f"lock{number}", ttl=5 + number / 3).acquire()
+    await asyncio.gather(*(client.grant_lease(3600) for _ in range(500)))
+
+
+async def quiet_percents(
+    cluster: AsyncLocalCluster, control: AsyncLocalCluster, seconds: float
+) -> tuple[list[float], float]:
+    """Return the share of a core that each node of `cluster` uses, and the sum for the nodes of `control`."""
+    percents, control_percents = await asyncio.gather(
+        core_percents(cluster, seconds, event_loop_ns), core_percents(control, seconds, event_loop_ns)
+    )
+    return percents, sum(control_percents)
 
 
 class Bench:
@@ -158,7 +177,8 @@ def report_view(report: Report, view: str, figures: dict[str, Any]) -> None:
 async def main() -> int:
     """Run the benchmark, and return the exit code."""
     parser = make_parser(__doc__)
-    parser.add_argument("--seconds", type=float, default=2.5, help="length of each measurement")
+    parser.add_argument("--seconds", type=float, default=2.5, help="length of each measurement under load")
+    parser.add_argument("--quiet-seconds", type=float, default=10.0, help="length of each measurement without load")
     parser.add_argument("--views", nargs="+", choices=VIEWS, default=VIEWS)
     options = parser.parse_args()
     report = Report("dashboard", options)
@@ -173,17 +193,22 @@ async def main() -> int:
         await stack.enter_async_context(cluster)
         client = await stack.enter_async_context(AsyncClient(cluster.endpoints, timeout=30))
         probe_lease = (await client.grant_lease(3600)).id
-        for number in range(10):
-            await client.lock(f"lock{number}", ttl=5 + number / 3).acquire()
-        await asyncio.gather(*(client.grant_lease(3600) for _ in range(500)))
-        await asyncio.sleep(2)
-        baseline = await core_percents(cluster, options.seconds, event_loop_ns)
-        bench = Bench(cluster, client, await open_page(stack, cluster), probe_lease)
+        await add_leases_and_locks(client)
         quiet_costs = {}
-        for view in options.views:
-            await bench.open(view)
-            totals = await core_percents(cluster, options.seconds, event_loop_ns)
-            quiet_costs[view] = round(max(total - base for base, total in zip(baseline, totals, strict=True)), 2)
+        async with AsyncLocalCluster(options.nodes) as control, AsyncClient(control.endpoints) as control_client:
+            await add_leases_and_locks(control_client)
+            await asyncio.sleep(2)
+            baseline, control_baseline = await quiet_percents(cluster, control, options.quiet_seconds)
+            bench = Bench(cluster, client, await open_page(stack, cluster), probe_lease)
+            for view in options.views:
+                await bench.open(view)
+                totals, control_total = await quiet_percents(cluster, control, options.quiet_seconds)
+                slowdown = control_total / control_baseline
+                rises = [total - base * slowdown for base, total in zip(baseline, totals, strict=True)]
+                quiet_costs[view] = round(max(rises), 2)
+                report.line(
+                    f"{view}, quiet: {max(rises):.2f} % of a core; the control took {slowdown:.2f} times as long"
+                )
         for view in options.views:
             await bench.open(view)
             figures: dict[str, Any] = {"quiet_core_percent": quiet_costs[view]}
