@@ -28,12 +28,12 @@ class PageAccess:
     def __init__(self, host: str) -> None:
         self.token = secrets.token_urlsafe(18)
         self.ticket = secrets.token_urlsafe(18)
-        """A single-use secret that the page exchanges for the token at /api/hello. The browser is started with the
-        ticket, because other local users could read the token in its command line."""
+        """A single-use secret that the page exchanges for the token at /api/hello. The browser's command line contains
+        the ticket instead of the token, because other local users can read that command line."""
         self._only_loopback = is_loopback(host)
 
-    def refusal(self, method: str, path: str, headers: Mapping[str, str], client: str) -> str:
-        """Return why a request from the address `client` is rejected, or "". Header names must be lower-case."""
+    def refusal(self, method: str, path: str, headers: Mapping[str, str], client_ip: str) -> str:
+        """Return why a request from `client_ip` is rejected, or "". Header names must be lower-case."""
         host = headers.get("host", "")
         host_name = host if host.endswith("]") else host.rsplit(":", 1)[0]
         if self._only_loopback and not is_loopback(host_name):
@@ -47,6 +47,6 @@ class PageAccess:
             self.ticket = secrets.token_urlsafe(18)
         elif not secrets.compare_digest(credential, self.token.encode()):
             return "Open the whole address that the command printed. It ends with this page's token."
-        if method == "POST" and not is_loopback(client):
+        if method == "POST" and not is_loopback(client_ip):
             return "Only a page on the machine running the command may change the cluster."
         return ""

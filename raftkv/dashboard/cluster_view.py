@@ -12,10 +12,10 @@ from typing import Any
 
 from raftkv.client import Member
 from raftkv.dashboard import failover
-from raftkv.dashboard.callers import CallStatistics
-from raftkv.dashboard.event_descriptions import NodeEvent, sentence, step_of
-from raftkv.dashboard.node_feed import NodeFeed, now  # `now` returns seconds since 1970, but is monotonic
-from raftkv.dashboard.rates import Rate
+from raftkv.dashboard.call_statistics import CallStatistics
+from raftkv.dashboard.event_descriptions import NodeEvent, describe_event, timeline_step
+from raftkv.dashboard.node_feed import NodeFeed, dashboard_time
+from raftkv.dashboard.rates import RateMeter
 from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState, RecordedFault, RecordedStep
 
 EVENTS_MAX = 2000
@@ -25,9 +25,10 @@ HISTORY_S = 60  # how long the write and read rates are kept
 LINK_ACTIVE_S = 0.7
 """A link is shown as active if a message has arrived over it within this time."""
 RECENT_ELECTION_S = 3.0
-"""A story uses the current faults and process states only if its election was detected within this time."""
+"""An election counts as recent for this long. Only the story of a recent election uses the current faults and process
+states, because they may have changed since an older election."""
 STORY_REBUILD_S = 12.0
-"""A story keeps being rebuilt for this long, because reports and the results of blocked calls arrive late."""
+"""A story keeps being rebuilt for this long, because reports and the outcomes of stalled client calls arrive late."""
 _STOPPED_STATES = ("down", "paused")
 _REPEATED_KINDS = frozenset({"pre_campaign", "pre_vote_won", "vote_refused", "leader_doubted", "stepped_down"})
 """A node without a majority repeats these events indefinitely. Only the first and the latest of each are kept."""
@@ -38,9 +39,9 @@ class ClusterView:
 
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
-        self.processes: dict[str, str] = {}  # "up", "down" or "paused" by node name; only for a local cluster
+        self.process_states: dict[str, str] = {}  # "up", "down" or "paused" by node name; only for a local cluster
         self.faults: list[RecordedFault] = []
-        self.callers = CallStatistics()  # the latencies and errors that clients experienced
+        self.call_statistics = CallStatistics()  # the latencies and errors that clients experienced
         self.stories: dict[int, failover.Story] = {}  # by term
         self.feeds: dict[int, NodeFeed] = {}  # by member id; a feed holds the latest report of one node
         self._events: list[NodeEvent] = []  # sorted by time
@@ -48,10 +49,10 @@ class ClusterView:
         self._elections: dict[int, NodeEvent] = {}  # by term: the first event that names its leader
         self._shown_events: list[RecordedStep] | None = None  # a cache; None after a new event
         # Stories that are still being rebuilt: term -> (time the election was detected, process states, active faults)
-        self._open_stories: dict[int, tuple[float, dict[str, str], list[RecordedFault]]] = {}
+        self._unfinished_stories: dict[int, tuple[float, dict[str, str], list[RecordedFault]]] = {}
         self._last_message_at: dict[tuple[int, int], float] = {}  # by sender and receiver
         self._messages: Counter[tuple[str, str, str]] = Counter()  # by sender, receiver and kind; reset by `frame`
-        self._writes, self._reads = Rate(), Rate()
+        self._writes, self._reads = RateMeter(), RateMeter()
         self._history: deque[tuple[int, int, int]] = deque(maxlen=HISTORY_S)  # (second, write rate, read rate)
 
     def name_of(self, member: int) -> str:
@@ -69,8 +70,9 @@ class ClusterView:
         self.feeds[member] = feed
         name = self.name_of(member)
         if feed.error:
-            self.add_event(NodeEvent(now(), name, "unreachable"))
+            self.add_event(NodeEvent(dashboard_time(), name, kind="unreachable"))
             # A dead leader cannot send its "last_write" event, so build the event from its last report.
+            # `written_at` is the time of the node's latest write.
             if report.written_at and report.role == "leader":
                 at, header = feed.to_dashboard_time(report.written_at), report.header
                 self.add_event(NodeEvent(at, name, "last_write", header.raft_term, revision=header.revision))
@@ -78,11 +80,8 @@ class ClusterView:
         for event in report.events:
             if event.number > self._last_event_numbers.get(report.incarnation, 0):  # a new stream repeats old events
                 self._last_event_numbers[report.incarnation] = event.number
-                at, leader, peer = (
-                    feed.to_dashboard_time(event.at),
-                    self.name_of(event.leader),
-                    self.name_of(event.peer),
-                )
+                at = feed.to_dashboard_time(event.at)
+                leader, peer = self.name_of(event.leader), self.name_of(event.peer)
                 self.add_event(NodeEvent(at, name, event.kind, event.term, leader, peer, event.detail, event.revision))
         for received in report.received:
             self._last_message_at[received.sender, member] = feed.reported_at
@@ -90,16 +89,18 @@ class ClusterView:
                 self._messages[self.name_of(received.sender), name, kind] += received.count
         self._writes.add(feed.reported_at, report.writes)
         self._reads.add(feed.reported_at, report.reads)
-        self.callers.add_report(feed.reported_at, report)
+        self.call_statistics.add_report(feed.reported_at, report)
 
     def add_event(self, event: NodeEvent) -> None:
         """Insert an event into the timeline."""
         if event.kind == "became_leader" and any(
             term >= event.term and earlier.at < event.at - RECENT_ELECTION_S
             for term, earlier in self._elections.items()
-        ):  # terms never decrease, so this is a new cluster at the same addresses
+        ):
+            # An earlier election had the same or a higher term. Terms never decrease within a cluster, so this must be
+            # a new cluster at the same addresses.
             self._events = [each for each in self._events if each.at > event.at - RECENT_ELECTION_S]
-            self._elections, self._open_stories, self.stories = {}, {}, {}
+            self._elections, self._unfinished_stories, self.stories = {}, {}, {}
         if event.kind in _REPEATED_KINDS:
             identity = (event.node, event.kind, event.term, event.peer)
             repeats = [old for old in self._events if (old.node, old.kind, old.term, old.peer) == identity]
@@ -111,14 +112,14 @@ class ClusterView:
 
     def frame(self) -> dict[str, Any]:
         """Return the current frame. Its `messages` section counts the Raft messages since the previous call."""
-        at = now()
+        at = dashboard_time()
         members = sorted(self.members, key=lambda member: (len(self.name_of(member)), self.name_of(member)))
         nodes = [self._node(member) for member in members]
         has_new_events = self._shown_events is None
         is_new_second = not self._history or self._history[-1][0] < int(at)
         if has_new_events:
             self._shown_events = self._latest_steps()
-            self._find_elections(nodes)
+            self._start_stories_for_new_elections(nodes)
         if has_new_events or is_new_second:
             self._rebuild_stories(nodes)
         writes, reads = self._writes.summary(at), self._reads.summary(at)
@@ -134,7 +135,7 @@ class ClusterView:
             "links": [self._link(sender, receiver) for sender in members for receiver in members if sender != receiver],
             "messages": {"at": at, "counts": [(*route, count) for route, count in messages.items()]},
             "rates": {"writes": writes, "reads": reads},
-            # Incarnation 0 marks a node that supports only status polls. Such a node reports no rates.
+            # Incarnation 0 marks a node that cannot stream reports, so its status is polled. Such a node has no rates.
             "measured": any(feed.report.incarnation for feed in self.feeds.values()),
             "history": list(self._history),
             "events": self._shown_events,
@@ -145,13 +146,13 @@ class ClusterView:
         }
 
     @property
-    def commit(self) -> int:
+    def commit_index(self) -> int:
         """The highest commit index that a node has reported."""
         return max((feed.report.commit for member, feed in self.feeds.items() if member in self.members), default=0)
 
     def _process_state(self, member: int) -> str:
         """Return "up", "down", "paused", or "silent" for a node that should be up but does not respond."""
-        state, feed = self.processes.get(self.name_of(member), "up"), self.feeds.get(member)
+        state, feed = self.process_states.get(self.name_of(member), "up"), self.feeds.get(member)
         return state if state != "up" or (feed is not None and feed.is_responding) else "silent"
 
     def _node(self, member: int) -> NodeState:
@@ -164,7 +165,7 @@ class ClusterView:
                 last=report.last_index,
                 commit=report.commit,
                 applied=report.applied,
-                lag=max(0, self.commit - report.applied),
+                lag=max(0, self.commit_index - report.applied),
                 log=list(report.log_terms),  # the terms of the last few entries
                 notes=list(report.not_serving) if state["process"] == "up" else [],  # why the node does not serve
             )
@@ -190,38 +191,40 @@ class ClusterView:
         elif sender not in feed.report.connected:  # the peers with an open stream to the receiver
             state = "broken"
         else:
-            state = "heard" if now() - self._last_message_at.get((sender, receiver), 0) < LINK_ACTIVE_S else "idle"
+            silent_s = dashboard_time() - self._last_message_at.get((sender, receiver), 0)
+            state = "heard" if silent_s < LINK_ACTIVE_S else "idle"
         return self.name_of(sender), self.name_of(receiver), state
 
     def _latest_steps(self) -> list[RecordedStep]:
         """Return the latest events as *steps*, the entries of the page's timeline, newest first."""
-        # The page hides events that have no `sentence` to describe them.
+        # `describe_event` returns "" for the events that the page does not show.
         return [
-            step_of(event)
+            timeline_step(event)
             for event in reversed(self._events[-10 * EVENTS_SHOWN :])
-            if event.kind not in ("last_write", "first_write", "pre_vote_won") and sentence(event)
+            if event.kind not in ("last_write", "first_write", "pre_vote_won") and describe_event(event)
         ][:EVENTS_SHOWN]
 
-    def _find_elections(self, nodes: list[NodeState]) -> None:
-        elections = failover.elections(self._events)
+    def _start_stories_for_new_elections(self, nodes: list[NodeState]) -> None:
+        elections = failover.find_elections(self._events)
         for term in sorted(elections.keys() - self._elections.keys())[-STORIES_MAX:]:
-            is_recent = now() - elections[term].at < RECENT_ELECTION_S
-            processes = {node["name"]: node["process"] if is_recent else "silent" for node in nodes}
-            self._open_stories[term] = (now(), processes, self.faults if is_recent else [])
+            is_recent = dashboard_time() - elections[term].at < RECENT_ELECTION_S
+            process_states = {node["name"]: node["process"] if is_recent else "silent" for node in nodes}
+            self._unfinished_stories[term] = (dashboard_time(), process_states, self.faults if is_recent else [])
         self._elections = elections
 
     def _rebuild_stories(self, nodes: list[NodeState]) -> None:
-        for term, (detected_at, processes, faults) in list(self._open_stories.items()):
-            if now() - detected_at > STORY_REBUILD_S:
-                del self._open_stories[term]
-            elif now() - detected_at < RECENT_ELECTION_S / 2:  # news of a killed node may arrive after the election
-                processes.update(
+        for term, (detected_at, process_states, faults) in list(self._unfinished_stories.items()):
+            if dashboard_time() - detected_at > STORY_REBUILD_S:
+                del self._unfinished_stories[term]
+            elif dashboard_time() - detected_at < RECENT_ELECTION_S / 2:
+                # News of a killed node may arrive after the election.
+                process_states.update(
                     {node["name"]: node["process"] for node in nodes if node["process"] in _STOPPED_STATES}
                 )
-            if story := failover.story_of(term, self._events, processes, faults):
+            if story := failover.build_story(term, self._events, process_states, faults):
                 elected_at = story["began"] + story["elected"] / 1000  # `elected` is in milliseconds since `began`
                 # Describe in words what clients experienced during the failover.
-                story["callers"] = self.callers.sentences(story["began"], elected_at + LINK_ACTIVE_S)
+                story["callers"] = self.call_statistics.describe_calls(story["began"], elected_at + LINK_ACTIVE_S)
                 self.stories[term] = story
         for term in sorted(self.stories)[:-STORIES_MAX]:
             del self.stories[term]

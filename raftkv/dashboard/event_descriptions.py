@@ -48,7 +48,7 @@ class NodeEvent:
     revision: int = 0
 
 
-def sentence(event: NodeEvent) -> str:
+def describe_event(event: NodeEvent) -> str:
     """Return the sentence for an event, or "" if the page does not show such events."""
     if event.kind == "leader_changed" and event.leader not in ("", event.node):
         return f"{event.node} follows {event.leader}"
@@ -57,6 +57,6 @@ def sentence(event: NodeEvent) -> str:
     )
 
 
-def step_of(event: NodeEvent) -> RecordedStep:
+def timeline_step(event: NodeEvent) -> RecordedStep:
     """Convert an event to a timeline entry."""
-    return RecordedStep(at=event.at, node=event.node, text=sentence(event), major=event.kind in MAJOR_KINDS)
+    return RecordedStep(at=event.at, node=event.node, text=describe_event(event), major=event.kind in MAJOR_KINDS)

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from raftkv.dashboard.event_descriptions import MAJOR_KINDS, NodeEvent, sentence, step_of
+from raftkv.dashboard.event_descriptions import MAJOR_KINDS, NodeEvent, describe_event, timeline_step
 from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording
 
 CAUSE_WINDOW_S = 3.0
@@ -50,7 +50,7 @@ class Story(Recording):
     callers: list[str]  # sentences about the errors and latency that clients experienced
 
 
-def elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
+def find_elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
     """Return, by term, the first event that names the term's leader. `events` must be sorted by time."""
     first_events: dict[int, NodeEvent] = {}
     for event in events:
@@ -59,25 +59,25 @@ def elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
     return first_events
 
 
-def story_of(
-    term: int, events: Sequence[NodeEvent], processes: Mapping[str, str], faults: list[RecordedFault]
+def build_story(
+    term: int, events: Sequence[NodeEvent], process_states: Mapping[str, str], faults: list[RecordedFault]
 ) -> Story | None:
     """Return the story of the election in `term`, or None if no earlier leader is known.
 
     Args:
         events: the events of all nodes, sorted by time.
-        processes: the state of each node's process at the time of the election, such as "up" or "down", by node name.
+        process_states: the state of each node's process during the election, such as "up" or "down", by node name.
         faults: the faults that were active during the election.
     """
-    elections_by_term = elections(events)
-    earlier_terms = [each for each in elections_by_term if each < term]
+    elections_by_term = find_elections(events)
+    earlier_terms = [other_term for other_term in elections_by_term if other_term < term]
     if term not in elections_by_term or not earlier_terms:
         return None
     old_election, new_election = elections_by_term[max(earlier_terms)], elections_by_term[term]
     noticed_at = _leader_lost_at(events, old_election, new_election)
     # If all nodes were stopped together, no node reported losing the leader, and the cause may be much older.
     was_leader_lost = any(
-        each.kind == "leader_changed" and each.peer and noticed_at <= each.at <= new_election.at for each in events
+        event.kind == "leader_changed" and event.peer and noticed_at <= event.at <= new_election.at for event in events
     )
     earliest_cause_at = max(old_election.at, noticed_at - CAUSE_WINDOW_S) if was_leader_lost else old_election.at
     causes = [
@@ -87,10 +87,11 @@ def story_of(
         and event.kind in ("fault", "unreachable")
         and event.node in ("", old_election.leader)  # "" marks a fault event that names no node
     ]
-    # Prefer the latest injected fault to the latest loss of contact.
-    cause = [event for event in causes if event.kind == "fault"][-1:] or causes[-1:]
-    began = cause[0].at if cause else noticed_at
-    end = min([new_election.at + AFTERMATH_S, *(event.at for each, event in elections_by_term.items() if each > term)])
+    # Choose at most one cause: the latest injected fault, or else the latest loss of contact.
+    cause_events = [event for event in causes if event.kind == "fault"][-1:] or causes[-1:]
+    began = cause_events[0].at if cause_events else noticed_at
+    later_election_times = [event.at for later_term, event in elections_by_term.items() if later_term > term]
+    end = min([new_election.at + AFTERMATH_S, *later_election_times])
     last_writes = [
         event
         for event in events
@@ -99,13 +100,13 @@ def story_of(
     # Each node reports its own last write. Take the earliest report of the highest revision.
     last_write = max(last_writes, key=lambda event: (event.revision, -event.at), default=None)
     first_write = next(
-        (each for each in events if each.kind == "first_write" and each.term == term and each.at < end), None
+        (event for event in events if event.kind == "first_write" and event.term == term and event.at < end), None
     )
     writes = [event for event in (last_write, first_write) if event is not None and event.at > began - IDLE_S]
     election_events = _select_events(
         [event for event in events if noticed_at <= event.at < end and event.term <= term], old_election, new_election
     )
-    story_events = sorted([*cause, *writes, *election_events], key=lambda event: event.at)
+    story_events = sorted([*cause_events, *writes, *election_events], key=lambda event: event.at)
     story_events = [replace(event, at=round((event.at - began) * 1000, 3)) for event in story_events]
     if not story_events:
         return None
@@ -121,10 +122,10 @@ def story_of(
         callers=[],
         start=start,
         end=story_events[-1].at,
-        states=_states(story_events, start, old_election, processes),
-        faults=[(0, faults)],
+        states=_states(story_events, start, old_election, process_states),
+        faults=[(0, faults)],  # active from time 0 on
         flights=_flights(story_events),
-        steps=[step_of(event) for event in story_events],
+        steps=[timeline_step(event) for event in story_events],
         summary=_summary(story_events, new_election),
     )
 
@@ -132,9 +133,10 @@ def story_of(
 def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> float:
     """Return the earliest time at which a node lost the old leader for good.
 
-    Only the old leader, the new leader and its voters count. Other nodes may have been partitioned long before.
+    Only the old leader, the new leader and the nodes that voted for the new leader count. Any other node may have been
+    partitioned long before the failover.
     """
-    voters = {each.node for each in events if each.kind == "vote_granted" and each.term == new_election.term}
+    voters = {event.node for event in events if event.kind == "vote_granted" and event.term == new_election.term}
     lost_at_by_node: dict[str, float] = {}
     for event in events:
         if not old_election.at < event.at <= new_election.at or event.node not in {
@@ -146,7 +148,7 @@ def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_el
         if event.kind == "transfer_aborted" or (
             event.kind == "leader_changed" and event.leader and event.term < new_election.term
         ):
-            lost_at_by_node.pop(event.node, None)  # it was a false alarm
+            lost_at_by_node.pop(event.node, None)  # the node still has a leader, so the earlier loss was temporary
         elif event.kind in ("leader_changed", "leader_gone", "transfer_started", "quorum_lost", "pre_campaign"):
             lost_at_by_node.setdefault(event.node, event.at)
     return min(lost_at_by_node.values(), default=new_election.at)
@@ -155,6 +157,7 @@ def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_el
 def _select_events(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> list[NodeEvent]:
     """Return the events that belong in the story, without duplicates."""
     story_events: dict[tuple[str, int], NodeEvent] = {}
+    # These nodes know why they lost the leader. Any other follower lost it because the heartbeats stopped.
     nodes_with_known_cause = {event.node for event in events if event.kind == "leader_gone"}
     nodes_with_known_cause |= {event.peer for event in events if event.kind == "transfer_started"}
     for event in events:
@@ -170,21 +173,21 @@ def _select_events(events: Sequence[NodeEvent], old_election: NodeEvent, new_ele
             "quorum_lost",
         }:
             continue
-        if text := sentence(event):  # empty for events that the page does not show
+        if text := describe_event(event):  # empty for events that the page does not show
             story_events.setdefault((text, event.term), event)
     return list(story_events.values())
 
 
 def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list[RecordedStep]:
     first_reaction = next(
-        (each for each in story_events if each.kind in ("leader_gone", "leader_silent", "transfer_started")), None
+        (event for event in story_events if event.kind in ("leader_gone", "leader_silent", "transfer_started")), None
     )
     winning_events = {
         ("campaign", new_election.leader, new_election.term),
         ("vote_granted", new_election.leader, new_election.term),
     }
     return [
-        step_of(event)
+        timeline_step(event)
         for event in story_events
         if event is first_reaction
         or event.kind in {*MAJOR_KINDS, "unreachable"}  # the major kinds are those that the page highlights
@@ -193,12 +196,12 @@ def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list
 
 
 def _states(
-    story_events: Sequence[NodeEvent], start: float, old_election: NodeEvent, processes: Mapping[str, str]
+    story_events: Sequence[NodeEvent], start: float, old_election: NodeEvent, process_states: Mapping[str, str]
 ) -> list[tuple[float, NodeState]]:
     """Return the role and term of each node over time, as its events show them."""
     active_nodes = {old_election.leader, *(event.node for event in story_events)}
     states = []
-    for name, process in processes.items():
+    for name, process in process_states.items():
         role = "leader" if name == old_election.leader else "follower"
         state = NodeState(
             name=name, process="up" if name in active_nodes else process, role=role, term=old_election.term
@@ -209,9 +212,9 @@ def _states(
     states.extend(
         (event.at, NodeState(name=event.node, process="up", role=_ROLE_AFTER[event.kind], term=event.term))
         for event in story_events
-        if event.kind in _ROLE_AFTER and event.node in processes
+        if event.kind in _ROLE_AFTER and event.node in process_states
     )
-    return sorted(states, key=lambda each: each[0])
+    return sorted(states, key=lambda time_and_state: time_and_state[0])
 
 
 def _flights(story_events: Sequence[NodeEvent]) -> list[Flight]:

@@ -20,12 +20,12 @@ def as_text(data: bytes, limit: int = PREVIEW_BYTES) -> str:
     # The limit may split a character. Drop the fragment, so that valid text does not look corrupt.
     text = codecs.getincrementaldecoder("utf-8")("backslashreplace").decode(data[:limit], final=is_complete)
     if not text.isprintable():
-        text = "".join(each if each.isprintable() or each in "\n\t" else ascii(each)[1:-1] for each in text)
+        text = "".join(char if char.isprintable() or char in "\n\t" else ascii(char)[1:-1] for char in text)
     return text if is_complete else f"{text}…"
 
 
 def contender_row(item: KeyValue | KeyVersion) -> dict[str, Any]:
-    """Return the row for a key in the queue of a lock. The key's create revision is the fencing token."""
+    """Return the row for a *contender*, a key in the queue of a lock. Its create revision is the fencing token."""
     return {"owner": as_text(item.value), "lease": f"{item.lease:x}", "fence": item.create_revision}
 
 

@@ -43,12 +43,12 @@ class LiveCluster:
         self.open_list_count = 0  # how many of the open pages show keys, locks or leases
         self._connect = connect
         self._frame: dict[str, Any] = {}
-        self._pages: set[asyncio.Event] = set()  # one for each open page; set when there is a new frame
+        self._page_events: set[asyncio.Event] = set()  # one for each open page; set when there is a new frame
         self._report_arrived = asyncio.Event()
         self._members_changed = asyncio.Event()
         self._feed_tasks: dict[str, asyncio.Task[None]] = {}  # by node address
         self._node_clients: dict[str, AsyncClient] = {}  # by node address
-        self._problem = ""  # an error message for the page
+        self._error_text = ""  # shown on the page
 
     async def run(self) -> None:
         """Follow the cluster until cancelled."""
@@ -57,15 +57,16 @@ class LiveCluster:
                 tasks.create_task(self._follow_members(tasks))
                 tasks.create_task(self.faults.follow())
                 tasks.create_task(self._publish_frames())
-                # `view.callers` collects the latencies and errors of the load.
-                await load.run_load(self.client, lambda: self.load_rate if self._pages else 0, self.view.callers)
+                await load.run_load(
+                    self.client, lambda: self.load_rate if self._page_events else 0, self.view.call_statistics
+                )
         finally:
             self._publish({"error": "The command has stopped monitoring the cluster."})
 
     async def updates(self) -> AsyncGenerator[dict[str, Any], None]:
         """Yield the sections that have changed since the previous update. A slow page skips frames."""
         frame: dict[str, Any] = {}
-        self._pages.add(has_frame := asyncio.Event())
+        self._page_events.add(has_frame := asyncio.Event())
         try:
             while True:
                 has_frame.clear()
@@ -75,7 +76,7 @@ class LiveCluster:
                 }
                 await has_frame.wait()
         finally:
-            self._pages.remove(has_frame)
+            self._page_events.remove(has_frame)
 
     def best_node_client(self) -> AsyncClient | None:
         """Return a client for the leader with the highest term, or else for any responding node, or else None."""
@@ -87,19 +88,19 @@ class LiveCluster:
 
     def _shows_only_lists(self) -> bool:
         """Return whether all open pages show keys, locks or leases. The nodes can then report less often."""
-        return self.open_list_count >= max(1, len(self._pages))
+        return self.open_list_count >= max(1, len(self._page_events))
 
     async def _publish_frames(self) -> None:
         while True:
-            await _wait(self._report_arrived, FRAME_INTERVAL_MAX_S)
+            await _wait_at_most(self._report_arrived, FRAME_INTERVAL_MAX_S)
             await asyncio.sleep(BATCH_DELAY_S)
             self._report_arrived.clear()
             controls = {"actions": self.faults.actions, "load": {"rate": self.load_rate, "rates": load.RATES}}
-            self._publish({**self.view.frame(), **controls, "problem": self._problem})
+            self._publish({**self.view.frame(), **controls, "problem": self._error_text})
 
     def _publish(self, frame: dict[str, Any]) -> None:
         self._frame = frame
-        for has_frame in self._pages:
+        for has_frame in self._page_events:
             has_frame.set()
 
     def _on_change(self, feed: NodeFeed) -> None:
@@ -115,13 +116,13 @@ class LiveCluster:
             try:
                 members = await self.client.cluster.members(linearizable=False)
             except RaftkvError as error:
-                self._problem = f"The endpoints are not responding: {error.message}"
+                self._error_text = f"The endpoints are not responding: {error.message}"
             else:
-                self.view.members, self._problem = {member.id: member for member in members}, ""
+                self.view.members, self._error_text = {member.id: member for member in members}, ""
                 self._set_feeds({*self.client.endpoints, *(() if is_first_read else self._member_addresses())}, tasks)
             await asyncio.sleep(MEMBERS_INTERVAL_MIN_S)
-            if not (is_first_read or self._problem):
-                await _wait(self._members_changed, MEMBERS_INTERVAL_S)
+            if not (is_first_read or self._error_text):
+                await _wait_at_most(self._members_changed, MEMBERS_INTERVAL_S)
 
     def _member_addresses(self) -> list[str]:
         """Return the advertised addresses of the members that are not among the user's endpoints.
@@ -146,7 +147,7 @@ class LiveCluster:
                 self._feed_tasks[address] = tasks.create_task(feed.follow(client, self._on_change))
 
 
-async def _wait(event: asyncio.Event, timeout_s: float) -> None:
+async def _wait_at_most(event: asyncio.Event, timeout_s: float) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

@@ -14,7 +14,7 @@ from typing import Any
 
 from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.event_descriptions import NodeEvent
-from raftkv.dashboard.node_feed import now
+from raftkv.dashboard.node_feed import dashboard_time
 from raftkv.dashboard.recording import RecordedFault
 from raftkv.local.control import ask_cluster
 from raftkv.local.errors import LocalClusterError
@@ -38,7 +38,7 @@ class LocalFaults:
         self.actions: tuple[str, ...] = ()  # the actions that the page may currently request
         self.is_allowed: Callable[[], bool] = lambda: True  # while this returns False, no actions are offered
         self._directory = directory
-        self._endpoints = {each.replace("localhost:", "127.0.0.1:") for each in endpoints}
+        self._endpoints = {endpoint.replace("localhost:", "127.0.0.1:") for endpoint in endpoints}
         self._view = view
         self._announced_faults: list[RecordedFault] = []  # faults with a start event but no repair event yet
 
@@ -56,19 +56,19 @@ class LocalFaults:
     def _apply_overview(self, overview: dict[str, Any]) -> None:
         view = self._view
         self.actions = (*_PROCESS_EVENTS, *INJECTED_FAULTS, "heal") if overview["nodes"] and self.is_allowed() else ()
-        view.processes = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
+        view.process_states = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
         view.faults = overview["faults"]
         if not overview["nodes"]:
             return  # the supervisor did not respond, but its faults may still be active
         for fault in overview["faults"]:
             fault["text"] = fault["text"][:1].upper() + fault["text"][1:]
             if fault not in self._announced_faults:
-                # Convert the fault's start from the wall clock to `now`, the dashboard's monotonic clock.
-                # The event belongs to no single node, so its node name is "".
-                view.add_event(NodeEvent(now() - (time.time() - fault["since"]), "", "fault", detail=fault["text"]))
+                # `fault["since"]` is on the wall clock, whereas the dashboard's clock is monotonic.
+                started_at = dashboard_time() - (time.time() - fault["since"])
+                view.add_event(NodeEvent(started_at, node="", kind="fault", detail=fault["text"]))
         for fault in self._announced_faults:
             if fault not in overview["faults"]:
-                view.add_event(NodeEvent(now(), "", "repair", detail=f"Healed: {fault['text']}"))
+                view.add_event(NodeEvent(dashboard_time(), node="", kind="repair", detail=f"Healed: {fault['text']}"))
         self._announced_faults = overview["faults"]
 
     async def act(self, action: str, target: str) -> None:
@@ -86,7 +86,7 @@ class LocalFaults:
         elif action == "heal":
             await self._call_supervisor("heal", id=int(target) if target else None)
         else:
-            requested_at, (kind, text) = now(), _PROCESS_EVENTS[action]
+            requested_at, (kind, text) = dashboard_time(), _PROCESS_EVENTS[action]
             for name in await self._call_supervisor(action, target=target, wait=False):
                 self._view.add_event(NodeEvent(requested_at, name, kind, detail=text.format(name)))
 

@@ -19,7 +19,7 @@ from raftkv.client.methods import STATUS, Method
 from raftkv.dashboard.access import is_loopback
 
 FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
-RETRY_S = 0.1  # the pause before reconnecting
+RECONNECT_DELAY_S = 0.1
 STATUS_EVERY_S = 0.15
 """The interval for polling etcd's Status call when the Activity service is missing or forbidden."""
 SLOW_INTERVAL_S = 0.5
@@ -32,12 +32,12 @@ SAME_CLOCK_S = 1.0
 A larger difference means that the loopback address is a tunnel to another machine.
 """
 
-_EPOCH = time.time() - time.perf_counter()  # converts a `perf_counter` value to Unix time
+_UNIX_TIME_OFFSET = time.time() - time.perf_counter()  # converts a `perf_counter` value to Unix time
 
 
-def now() -> float:
+def dashboard_time() -> float:
     """Return the time on the dashboard's clock, which counts seconds since 1970 but is monotonic."""
-    return _EPOCH + time.perf_counter()
+    return _UNIX_TIME_OFFSET + time.perf_counter()
 
 
 class NodeFeed:
@@ -57,23 +57,24 @@ class NodeFeed:
     def is_responding(self) -> bool:
         """Whether `report` is fresh."""
         timeout_s = SILENT_S + (SLOW_INTERVAL_S if self._is_slow_stream else 0)
-        return not self.error and now() - self.reported_at < timeout_s
+        return not self.error and dashboard_time() - self.reported_at < timeout_s
 
     def to_dashboard_time(self, at: float) -> float:
         """Convert a time on the node's clock to the dashboard's clock.
 
-        For a node on another machine, the result includes the smallest recent network delay.
+        For a node on another machine, the clock offset is estimated from the fastest recent report. The result is
+        therefore too late by that report's network delay.
         """
         delay = min(self._delays)
         same_clock = 0 <= delay < SAME_CLOCK_S and is_loopback(self.address.rpartition(":")[0])
-        return _EPOCH + at + (0 if same_clock else delay)
+        return _UNIX_TIME_OFFSET + at + (0 if same_clock else delay)
 
     def add_report(self, report: ActivityReport) -> None:
         """Store a report that has just arrived."""
         if report.incarnation != self.report.incarnation:  # this id changes whenever the node restarts
             self._delays.clear()  # if the machine rebooted, the node's clock was reset
         self._delays.append(time.perf_counter() - report.at)
-        self.report, self.reported_at, self.error = report, now(), ""
+        self.report, self.reported_at, self.error = report, dashboard_time(), ""
 
     async def follow(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
         """Call `on_change` after each report, and when the stream fails. `client` has only this node's address."""
@@ -85,7 +86,7 @@ class NodeFeed:
                     was_connected, self.error = not self.error, error.message or error.code
                     if was_connected:
                         on_change(self)
-                    await asyncio.sleep(RETRY_S)
+                    await asyncio.sleep(RECONNECT_DELAY_S)
 
     async def _read(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
         """Read one stream. Return when `wants_slow_reports` changes, because a new interval needs a new stream."""

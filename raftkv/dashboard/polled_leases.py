@@ -5,8 +5,8 @@ Those servers lack the gRPC service `Samples`, which streams pages of locks and 
 In a lock or an election, each contender has the key `<name>/<its lease id in hex>`. The contender with the oldest
 key is the holder. The leases' keys therefore reveal all lock names, and no full scan is needed.
 
-A watch marks a lease as *stale* when one of its keys changes. Every `UPDATE_S` seconds, an *update* rereads the stale
-leases. The watch misses renewals, and it is paused on a busy cluster. So the leases are also polled round-robin.
+A watch marks a lease as *stale* when one of its keys changes. A periodic *update* rereads the stale leases. The watch
+misses renewals, and it is paused on a busy cluster. So the leases are also polled round-robin.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.client import AsyncClient, LeaseInfo, LeaseNotFound, PermissionDenied, RaftkvError
 from raftkv.dashboard import load
 from raftkv.dashboard.keys import as_text, contender_row
-from raftkv.dashboard.node_feed import now  # seconds since 1970, but monotonic
-from raftkv.dashboard.watched_keys import UPDATE_S, WATCH_PAUSE_S
+from raftkv.dashboard.node_feed import dashboard_time
+from raftkv.dashboard.watched_keys import UPDATE_INTERVAL_S, WATCH_PAUSE_S
 
 LEASES_SHOWN = 100
 KEYS_PER_LEASE = 5  # the maximum number of keys shown for one lease
@@ -33,23 +33,28 @@ LIST_S_PER_LEASE = 0.0005
 """Each lease adds this much to the minimum interval between reads of the lease list: 1 s for 2,000 leases."""
 
 
-class _LeaseView:
+class _PolledLease(NamedTuple):
+    info: LeaseInfo
+    read_at: float
+
+
+class _LeaseTracker:
     """The leases that are shown, and their locks."""
 
     def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self.count = 0  # the number of leases in the cluster, shown or not
-        self._leases: dict[int, tuple[LeaseInfo, float]] = {}  # by id: the lease, and when it was read
+        self.lease_count = 0  # the number of leases in the cluster, shown or not
+        self._leases: dict[int, _PolledLease] = {}  # by lease id
         self._locks: dict[bytes, dict[str, Any]] = {}  # rows by lock name
         self._stale_ids: set[int] = set()  # leases to read at the next update
         self._change_count = 0  # watch events since the last update
 
-    async def watch(self, first: bytes, end: bytes) -> None:
+    async def watch(self, start: bytes, end: bytes) -> None:
         """Mark leases as stale when their keys in this range change, until cancelled."""
         has_paused = False
         while True:
             with contextlib.suppress(RaftkvError):  # the user may lack permission to watch everything
-                async with self._client.watch(first, end, prev=True) as watch:
+                async with self._client.watch(start, end, prev=True) as watch:
                     if not has_paused:
                         self._stale_ids.update(self._leases)  # the leases may have changed before the watch began
                     async for event in watch:
@@ -67,28 +72,28 @@ class _LeaseView:
     async def read_list(self) -> None:
         """Read the list of all leases, and mark new and removed leases as stale."""
         ids = set(await self._client.leases())
-        self.count = len(ids)
+        self.lease_count = len(ids)
         free_rows = LEASES_SHOWN - len(ids & self._leases.keys())
         self._stale_ids.update(self._leases.keys() - ids, sorted(ids - self._leases.keys())[:free_rows])
 
     async def update(self) -> bool:
         """Read the stale leases and their locks. Return whether any lease was stale."""
         leases = self._leases
-        oldest_id = min(leases, key=lambda each: leases[each][1], default=0)
-        if oldest_id and now() > leases[oldest_id][1] + REFRESH_S:
-            self._stale_ids.add(oldest_id)
+        least_recently_read_id = min(leases, key=lambda lease_id: leases[lease_id].read_at, default=0)
+        if least_recently_read_id and dashboard_time() > leases[least_recently_read_id].read_at + REFRESH_S:
+            self._stale_ids.add(least_recently_read_id)
         stale_ids, self._change_count = list(self._stale_ids), 0
-        # Read a new lease again at the next update. The watch ignores changes that occur during the first read.
+        # A new lease stays stale, so the next update reads it again. The watch tracks only the leases in `leases`, so
+        # it misses any change during the first read of a lease.
         self._stale_ids = self._stale_ids - leases.keys()
-        changed_leases = [leases[each][0] for each in stale_ids if each in leases]
-        for lease, info in zip(
-            stale_ids, await asyncio.gather(*(_read_lease(self._client, each) for each in stale_ids)), strict=True
-        ):
+        changed_leases = [leases[lease_id].info for lease_id in stale_ids if lease_id in leases]
+        infos = await asyncio.gather(*(_read_lease(self._client, lease_id) for lease_id in stale_ids))
+        for lease, info in zip(stale_ids, infos, strict=True):
             if info is None:
                 leases.pop(lease, None)
                 self._stale_ids.discard(lease)
             else:
-                leases[lease] = (info, now())
+                leases[lease] = _PolledLease(info, dashboard_time())
                 changed_leases.append(info)
         changed_names = {name for info in changed_leases for key in info.keys if (name := _lock_name(key, info.id))}
         names = [
@@ -96,38 +101,38 @@ class _LeaseView:
             *sorted(changed_names - self._locks.keys())[: LEASES_SHOWN - len(self._locks)],
         ]
         self._locks.update(
-            zip(names, await asyncio.gather(*(_read_lock(self._client, each) for each in names)), strict=True)
+            zip(names, await asyncio.gather(*(_read_lock(self._client, name) for name in names)), strict=True)
         )
         # Keep a lock only if a contender's lease is shown. Otherwise nothing would refresh the lock.
-        shown_ids = {f"{each:x}" for each in leases}
+        shown_ids = {f"{lease_id:x}" for lease_id in leases}
         self._locks = {
             name: lock
             for name, lock in sorted(self._locks.items())
-            if any(each["lease"] in shown_ids for each in lock["queue"])
+            if any(contender["lease"] in shown_ids for contender in lock["queue"])
         }
         return bool(stale_ids)
 
     def page(self) -> dict[str, Any]:
         """Return the data for the browser."""
-        leases = [_lease_row(*self._leases[each]) for each in sorted(self._leases)]
-        return {"count": self.count, "leases": leases, "locks": list(self._locks.values())}
+        leases = [_lease_row(*self._leases[lease_id]) for lease_id in sorted(self._leases)]
+        return {"count": self.lease_count, "leases": leases, "locks": list(self._locks.values())}
 
 
-async def follow_leases(client: AsyncClient, commit: Callable[[], int]) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield the leases and locks now and whenever they change. `commit` returns the cluster's commit index."""
-    view, load_key = _LeaseView(client), load.KEY.encode()
+async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) -> AsyncGenerator[dict[str, Any], None]:
+    """Yield the leases and locks now and whenever they change. `commit_index` returns the cluster's commit index."""
+    tracker, load_key = _LeaseTracker(client), load.KEY.encode()
     # Watch all keys except the key of the dashboard's test load, which changes often and has no lease.
-    watches = [asyncio.create_task(view.watch(*span)) for span in ((b"\0", load_key), (load_key + b"\0", b"\0"))]
+    watches = [asyncio.create_task(tracker.watch(*span)) for span in ((b"\0", load_key), (load_key + b"\0", b"\0"))]
     listed_commit, next_list_at = -1, 0.0
     try:
         while True:
-            if must_list := commit() != listed_commit and now() >= next_list_at:
-                listed_commit = commit()
-                await view.read_list()
-                next_list_at = now() + view.count * LIST_S_PER_LEASE
-            if await view.update() or must_list:
-                yield view.page()
-            await asyncio.sleep(UPDATE_S)
+            if must_list := commit_index() != listed_commit and dashboard_time() >= next_list_at:
+                listed_commit = commit_index()
+                await tracker.read_list()
+                next_list_at = dashboard_time() + tracker.lease_count * LIST_S_PER_LEASE
+            if await tracker.update() or must_list:
+                yield tracker.page()
+            await asyncio.sleep(UPDATE_INTERVAL_S)
     finally:
         for task in watches:
             task.cancel()

@@ -19,7 +19,7 @@ class Summary(TypedDict):
     p99: float | None
 
 
-class Rate:
+class RateMeter:
     """The recent requests of one kind: either reads or writes."""
 
     def __init__(self) -> None:
@@ -41,12 +41,12 @@ class Rate:
         )
 
 
-def _quantile_ms(counts: Counter[tuple[float, float]], share: float) -> float | None:
-    """Estimate a quantile by linear interpolation within a bucket, as Prometheus does. `share` is 0.99 for p99.
+def _quantile_ms(counts: Counter[tuple[float, float]], quantile: float) -> float | None:
+    """Estimate a quantile by linear interpolation within a bucket, as Prometheus does.
 
-    `counts` maps (low, high) bucket bounds to request counts. The bounds are in seconds.
+    `counts` maps (low, high) bucket bounds to request counts. The bounds are in seconds. For p99, `quantile` is 0.99.
     """
-    rank = counts.total() * share
+    rank = counts.total() * quantile
     for (low, high), count in sorted(counts.items()):
         if rank <= count:
             return round(1000 * (low + (high - low) * rank / count), 3)

@@ -22,7 +22,7 @@ from raftkv.dashboard.live import LiveCluster
 from raftkv.dashboard.story_file import story_file
 from raftkv.local.errors import LocalClusterError
 
-Play = Callable[[str, int, Sequence[tuple[float, str, str]], float], dict[str, Any]]
+RunSimulation = Callable[[str, int, Sequence[tuple[float, str, str]], float], dict[str, Any]]
 """Runs the simulator, and returns a recording for the browser to replay.
 
 The arguments are (lesson name, seed, user actions, duration). A lesson is a scripted scenario. Each user action is a
@@ -52,7 +52,7 @@ def live_routes(live: LiveCluster) -> list[Route]:
             raise HTTPException(404, "No failover recording is available for this term.")
         return HTMLResponse(await asyncio.to_thread(story_file, stored_story))
 
-    async def fault(request: Request) -> Response:
+    async def run_fault_action(request: Request) -> Response:
         body = await request.json()
         await live.faults.act(str(body["action"]), str(body["target"]))
         return JSONResponse({})
@@ -71,12 +71,12 @@ def live_routes(live: LiveCluster) -> list[Route]:
         _route("GET", "leases", partial(follow_list, SampleRequest.LEASES)),
         _route("GET", "history", history),
         _route("GET", "stories/{term:int}", story),
-        _route("POST", "faults", fault),
+        _route("POST", "faults", run_fault_action),
         _route("POST", "load", set_load),
     ]
 
 
-def simulator_routes(play: Play) -> list[Route]:
+def simulator_routes(run_simulation: RunSimulation) -> list[Route]:
     """Return the routes for the simulator. They are stateless, because each request describes a whole run."""
 
     async def run(request: Request) -> Response:
@@ -84,7 +84,9 @@ def simulator_routes(play: Play) -> list[Route]:
         if not query["seed"].isdecimal():
             raise ValueError(f"seed: {query['seed']!r} is not a non-negative integer")
         actions = [(float(at), str(action), str(target)) for at, action, target in orjson.loads(query["actions"])]
-        recording = await asyncio.to_thread(play, query["lesson"], int(query["seed"]), actions, float(query["length"]))
+        recording = await asyncio.to_thread(
+            run_simulation, query["lesson"], int(query["seed"]), actions, float(query["length"])
+        )
         return JSONResponse(recording)
 
     return [_route("GET", "run", run)]
@@ -107,8 +109,8 @@ def _route(method: str, path: str, handle: Callable[[Request], Awaitable[Respons
 class _Stream(Response):
     """Sends updates until the browser disconnects. An error from the cluster is sent as a final update.
 
-    Starlette's `StreamingResponse` does not work here. It cancels every await after a disconnect, so `updates` could
-    not close its watch.
+    Starlette's `StreamingResponse` does not work here. After a disconnect it cancels every await, including those
+    in cleanup code. The `updates` generator could then not close its watch on the cluster.
     """
 
     def __init__(self, updates: AsyncGenerator[dict[str, Any], None]) -> None:

@@ -20,7 +20,7 @@ from raftkv.client.methods import Method
 from raftkv.dashboard import load, polled_leases, watched_keys
 from raftkv.dashboard.keys import CHANGES_SHOWN, as_text, contender_row, key_row
 from raftkv.dashboard.live import LiveCluster
-from raftkv.dashboard.node_feed import RETRY_S, now
+from raftkv.dashboard.node_feed import RECONNECT_DELAY_S, dashboard_time
 
 FOLLOW = Method("/raftkv.v1.Samples/Follow", SampleRequest.SerializeToString, Sample.FromString)
 ROWS_PER_PAGE = {SampleRequest.KEYS: 20, SampleRequest.LEASES: 50, SampleRequest.LOCKS: 20}
@@ -31,7 +31,8 @@ RECOUNT_S = 10.0
 RECOUNT_S_PER_KEY = 0.002
 """The extra pause per key. Counting is costly, because it visits every key with the prefix."""
 
-Update = dict[str, Any]
+JsonObject = dict[str, Any]
+"""A page, or one row of a page, as it is sent to the browser."""
 
 
 def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: str) -> SampleRequest:
@@ -49,7 +50,7 @@ def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: s
     return request
 
 
-async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerator[Update, None]:
+async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerator[JsonObject, None]:
     """Yield the page whenever it changes. A slow consumer skips intermediate states."""
     follower = _ListFollower(live, request)
     task = asyncio.create_task(follower.run())
@@ -73,17 +74,17 @@ class SampleDecoder:
     def __init__(self, request: SampleRequest) -> None:
         self._request = request
         self._versions: dict[bytes, KeyVersion] = {}  # by version id, which identifies one change of a key
-        self._leases: dict[int, Update] = {}  # rows by lease id
-        self._changes: deque[Update] = deque(maxlen=CHANGES_SHOWN)  # the newest first
+        self._leases: dict[int, JsonObject] = {}  # rows by lease id
+        self._changes: deque[JsonObject] = deque(maxlen=CHANGES_SHOWN)  # the newest first
 
-    def decode(self, sample: Sample) -> Update:
+    def decode(self, sample: Sample) -> JsonObject:
         """Return the page as of `sample`. All samples of a stream must be decoded, in order."""
-        version_ids = [*sample.version_ids, *(each for lock in sample.locks for each in lock.version_ids)]
+        version_ids = [*sample.version_ids, *(version_id for lock in sample.locks for version_id in lock.version_ids)]
         versions = self._versions | {item.id: item for item in sample.new_versions}
-        self._versions = {each: versions[each] for each in version_ids if each in versions}
+        self._versions = {version_id: versions[version_id] for version_id in version_ids if version_id in versions}
         return self._keys_page(sample) if self._request.subject == SampleRequest.KEYS else self._leases_page(sample)
 
-    def _keys_page(self, sample: Sample) -> Update:
+    def _keys_page(self, sample: Sample) -> JsonObject:
         for item in sample.changes:
             kind = "put" if item.version else "expire" if item.expired else "delete"
             self._changes.appendleft({**_version_row(item), "kind": kind})
@@ -97,13 +98,14 @@ class SampleDecoder:
             page["count"] = len(sample.version_ids)
         return page
 
-    def _leases_page(self, sample: Sample) -> Update:
+    def _leases_page(self, sample: Sample) -> JsonObject:
         leases = self._leases | {lease.id: _lease_row(lease) for lease in sample.changed_leases}
-        self._leases = {each: leases[each] for each in sample.lease_ids}
+        self._leases = {lease_id: leases[lease_id] for lease_id in sample.lease_ids}
         locks = []
         for lock in sample.locks:
-            if all(each in self._versions for each in lock.version_ids):  # a partial queue could lack the holder
-                queue = [self._versions[each] for each in lock.version_ids]
+            # Skip a lock until all keys of its queue have arrived, because a partial queue could lack the holder.
+            if all(version_id in self._versions for version_id in lock.version_ids):
+                queue = [self._versions[version_id] for version_id in lock.version_ids]
                 name, unlisted_count = as_text(queue[0].key.rpartition(b"/")[0]), lock.contender_count - len(queue)
                 locks.append({"name": name, "queue": list(map(contender_row, queue)), "more": unlisted_count})
         next_offset = self._request.offset + self._request.limit
@@ -115,15 +117,15 @@ class SampleDecoder:
         }
 
 
-def _version_row(item: KeyVersion) -> Update:
+def _version_row(item: KeyVersion) -> JsonObject:
     return {**key_row(item), "bytes": item.value_bytes}
 
 
-def _lease_row(lease: SampledLease) -> Update:
+def _lease_row(lease: SampledLease) -> JsonObject:
     return {
         "id": f"{lease.id:x}",
         "ttl": lease.ttl_ms / 1000,
-        "ends": now() + lease.remaining_s if lease.HasField("remaining_s") else None,
+        "ends": dashboard_time() + lease.remaining_s if lease.HasField("remaining_s") else None,
         "keys": [as_text(key) for key in lease.keys],
         "keyCount": lease.key_count,
     }
@@ -133,7 +135,7 @@ class _ListFollower:
     """Keeps `page` current, and sets `changed` after each change."""
 
     def __init__(self, live: LiveCluster, request: SampleRequest) -> None:
-        self.page: Update = {}
+        self.page: JsonObject = {}
         self.changed = asyncio.Event()
         self._live = live
         self._request = request
@@ -162,12 +164,13 @@ class _ListFollower:
         except Overloaded:
             raise  # the browser shows this error, and retries more slowly
         except Unavailable:
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(RECONNECT_DELAY_S)
         finally:
             reading.cancel()
 
     async def _read(self, client: AsyncClient) -> None:
-        # Changes between two streams are missed. `sampled` tells the browser that its change log has gaps.
+        # If a page exists already, this stream replaces an earlier stream, and the changes in between were missed.
+        # The field `sampled` tells the browser that its list of changes has gaps.
         gap_fields = {"sampled": True} if self.page else {}
         try:
             async with contextlib.aclosing(client.stream(FOLLOW, self._request)) as samples:
@@ -183,10 +186,10 @@ class _ListFollower:
                 async for page in pages:
                     self._publish({**page, "next": "", "polled": True})
 
-    def _fallback(self) -> AsyncGenerator[Update, None]:
+    def _fallback(self) -> AsyncGenerator[JsonObject, None]:
         if self._request.subject == SampleRequest.KEYS:
             return watched_keys.follow_keys(self._live.client, self._request.prefix)
-        return polled_leases.follow_leases(self._live.client, lambda: self._live.view.commit)  # the commit index
+        return polled_leases.follow_leases(self._live.client, lambda: self._live.view.commit_index)
 
     async def _count_keys(self) -> None:
         """Count the keys with the prefix periodically, while they fill more than one page."""
@@ -202,6 +205,6 @@ class _ListFollower:
                     self._publish({"count": count})
             await asyncio.sleep(RECOUNT_S + count * RECOUNT_S_PER_KEY)
 
-    def _publish(self, fields: Update) -> None:
+    def _publish(self, fields: JsonObject) -> None:
         self.page |= fields
         self.changed.set()

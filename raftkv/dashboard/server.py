@@ -22,7 +22,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftkv.dashboard.access import PageAccess, is_loopback
 
-STATIC = Path(__file__).with_name("static")
+STATIC_DIRECTORY = Path(__file__).with_name("static")
 _HEADERS = [
     # The browser blocks external requests and inline scripts, and does not let other sites embed the page.
     ("content-security-policy", "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"),
@@ -56,12 +56,14 @@ class _Server(uvicorn.Server):
 
 
 @contextlib.asynccontextmanager
-async def serve(routes: Sequence[Route], hello: Mapping[str, Any], listener: socket.socket) -> AsyncIterator[Page]:
+async def serve(
+    routes: Sequence[Route], page_settings: Mapping[str, Any], listener: socket.socket
+) -> AsyncIterator[Page]:
     """Serve the page during the block.
 
     Args:
         routes: the API.
-        hello: the settings that the page fetches when it starts.
+        page_settings: the settings that the page fetches from /api/hello when it starts.
         listener: a listening socket, which is closed when the block exits.
     """
     host, port = listener.getsockname()[:2]
@@ -70,9 +72,9 @@ async def serve(routes: Sequence[Route], hello: Mapping[str, Any], listener: soc
     async def greet(request: Request) -> Response:
         # Only a browser on this machine may change the cluster.
         is_local = request.client is not None and is_loopback(request.client.host)
-        return JSONResponse({**hello, "token": access.token, "mayChange": is_local})
+        return JSONResponse({**page_settings, "token": access.token, "mayChange": is_local})
 
-    files = Mount("/", StaticFiles(directory=STATIC, html=True))
+    files = Mount("/", StaticFiles(directory=STATIC_DIRECTORY, html=True))
     app = Starlette(
         routes=[Route("/api/hello", greet), *routes, files], exception_handlers={HTTPException: _error_response}
     )
@@ -97,12 +99,12 @@ async def serve(routes: Sequence[Route], hello: Mapping[str, Any], listener: soc
 
 
 def _with_access_check(app: ASGIApp, access: PageAccess) -> ASGIApp:
-    async def guard(scope: Scope, receive: Receive, send: Send) -> None:
-        client, _ = scope["client"] or ("", 0)
-        refusal = access.refusal(scope["method"], scope["path"], Headers(scope=scope), client)
+    async def checked_app(scope: Scope, receive: Receive, send: Send) -> None:
+        client_ip, _ = scope["client"] or ("", 0)
+        refusal = access.refusal(scope["method"], scope["path"], Headers(scope=scope), client_ip)
         await (JSONResponse({"error": refusal}, 403) if refusal else app)(scope, receive, send)
 
-    return guard
+    return checked_app
 
 
 async def _error_response(_: Request, error: Exception) -> Response:

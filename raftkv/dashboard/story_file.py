@@ -9,7 +9,7 @@ import posixpath
 import re
 
 from raftkv.dashboard.failover import Story
-from raftkv.dashboard.server import STATIC
+from raftkv.dashboard.server import STATIC_DIRECTORY
 
 _IMPORT = re.compile(r'from ?"(\.[^"]+)"')
 _FONT = "vendor/inter.woff2"
@@ -32,13 +32,13 @@ def story_file(story: Story) -> str:
     """Return the contents of the HTML file."""
     modules: dict[str, str] = {}
     _add_module("saved.js", modules)  # the page's entry point
-    styles = "".join(path.read_text("utf-8") for path in sorted(STATIC.glob("styles/*.css")))
+    styles = "".join(path.read_text("utf-8") for path in sorted(STATIC_DIRECTORY.glob("styles/*.css")))
     return _PAGE.format(
         title=html.escape(story["title"]),
         story=json.dumps(story).replace("<", "\\u003c"),  # a node's name could contain "</script>"
-        styles=styles.replace(f"../{_FONT}", _data_url("font/woff2", (STATIC / _FONT).read_bytes())),
+        styles=styles.replace(f"../{_FONT}", _data_url("font/woff2", (STATIC_DIRECTORY / _FONT).read_bytes())),
         imports=json.dumps({"imports": modules}),
-        licences=html.escape((STATIC / "vendor/LICENSES.txt").read_text("utf-8")),
+        licences=html.escape((STATIC_DIRECTORY / "vendor/LICENSES.txt").read_text("utf-8")),
     )
 
 
@@ -54,7 +54,7 @@ def _add_module(name: str, modules: dict[str, str]) -> None:
         return f'from "{imported}"'
 
     if name not in modules:
-        source = _IMPORT.sub(rewrite_import, (STATIC / name).read_text("utf-8"))
+        source = _IMPORT.sub(rewrite_import, (STATIC_DIRECTORY / name).read_text("utf-8"))
         modules[name] = _data_url("text/javascript", source.encode())
 
 

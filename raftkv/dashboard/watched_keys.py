@@ -17,13 +17,13 @@ from raftkv.dashboard import load
 from raftkv.dashboard.keys import CHANGES_SHOWN, key_row
 
 KEYS_SHOWN = 100
-UPDATE_S = 0.1  # the interval between updates sent to the browser
+UPDATE_INTERVAL_S = 0.1  # the interval between updates sent to the browser
 CHANGES_PER_UPDATE_MAX = 100
 """If more changes arrive between two updates, the watch pauses for `WATCH_PAUSE_S` to save the node's CPU time."""
 WATCH_PAUSE_S = 2.0
 
 
-class _Listing:
+class _KeyListing:
     """The first `KEYS_SHOWN` keys under a prefix, kept up to date by a watch."""
 
     def __init__(self) -> None:
@@ -45,39 +45,39 @@ class _Listing:
             else:
                 if self.count == len(self.rows) or event.key <= max(self.rows):
                     self.rows[event.key] = row
-                self.count += event.item.version == 1
+                self.count += event.item.version == 1  # version 1 is a new key
                 if len(self.rows) > KEYS_SHOWN:
                     del self.rows[max(self.rows)]
             if self.unsent_change_count > CHANGES_PER_UPDATE_MAX or len(self.rows) < min(self.count, KEYS_SHOWN // 2):
                 return
 
-    def update(self, *, sampled: bool) -> dict[str, Any]:
-        """Return the next update for the browser. `sampled` is True if some changes were skipped."""
+    def update(self, *, has_skipped_changes: bool) -> dict[str, Any]:
+        """Return the next update for the browser."""
         self.unsent_change_count = 0
         rows = [row for _, row in sorted(self.rows.items())]
-        return {"keys": rows, "count": self.count, "changes": list(self.changes), "sampled": sampled}
+        return {"keys": rows, "count": self.count, "changes": list(self.changes), "sampled": has_skipped_changes}
 
 
 async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict[str, Any], None]:
     """Yield the keys with this prefix and their latest changes. Yield again whenever the keys have changed."""
-    listing, sampled = _Listing(), False
+    listing, has_skipped_changes = _KeyListing(), False
     loop = asyncio.get_running_loop()
     while True:
         started_at = loop.time()
         result = await client.range(prefix, prefix=True, limit=KEYS_SHOWN, serializable=True)
         read_s = loop.time() - started_at
         listing.rows, listing.count = {item.key: key_row(item) for item in result.items}, result.count
-        yield listing.update(sampled=sampled)
+        yield listing.update(has_skipped_changes=has_skipped_changes)
         async with client.watch(prefix, prefix=True, start_revision=result.revision + 1) as watch:
             watch_task = asyncio.create_task(listing.follow(watch))
             try:
-                while not (await asyncio.wait([watch_task], timeout=UPDATE_S))[0]:
+                while not (await asyncio.wait([watch_task], timeout=UPDATE_INTERVAL_S))[0]:
                     if listing.unsent_change_count:
-                        yield listing.update(sampled=sampled)
+                        yield listing.update(has_skipped_changes=has_skipped_changes)
                 with contextlib.suppress(Compacted):
                     watch_task.result()
             finally:
                 watch_task.cancel()
-        sampled = True
-        yield listing.update(sampled=sampled)
+        has_skipped_changes = True
+        yield listing.update(has_skipped_changes=has_skipped_changes)
         await asyncio.sleep(max(WATCH_PAUSE_S, 20 * read_s))  # back off after a costly range read

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftkv.dashboard.event_descriptions import NodeEvent, sentence
+from raftkv.dashboard.event_descriptions import NodeEvent, describe_event
 from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
@@ -194,7 +194,7 @@ class _StageCluster(SimCluster):
         if isinstance(message, VoteReply | PreVoteReply) and not message.granted:
             kind = "refusal"
             refusal_event = NodeEvent(at=0, node=receiver_name, kind="vote_refused", peer=sender_name)
-            self._stage.narrate(sentence(refusal_event), sender_name)
+            self._stage.narrate(describe_event(refusal_event), sender_name)
         elif isinstance(message, AppendReply) and message.rejected:
             kind = "refusal"
         elif isinstance(message, Append) and message.entries:
@@ -220,5 +220,5 @@ class _StageCluster(SimCluster):
             leader=_node_name(event.leader),
             peer=_node_name(event.peer),
         )
-        if text := sentence(node_event):  # empty for events that the page does not show
+        if text := describe_event(node_event):  # empty for events that the page does not show
             self._stage.narrate(text, name, major=event.kind == "became_leader" and not self._stage.scripted)

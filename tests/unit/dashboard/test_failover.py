@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb.activity_pb2 import ActivityReport, LatencyBucket
-from raftkv.dashboard.callers import CallStatistics
+from raftkv.dashboard.call_statistics import CallStatistics
 from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.event_descriptions import NodeEvent
-from raftkv.dashboard.failover import Story, story_of
+from raftkv.dashboard.failover import Story, build_story
 from raftkv.dashboard.local_faults import LocalFaults
-from raftkv.dashboard.node_feed import NodeFeed, now
-from raftkv.dashboard.rates import Rate
+from raftkv.dashboard.node_feed import NodeFeed, dashboard_time
+from raftkv.dashboard.rates import RateMeter
 from raftkv.dashboard.story_file import story_file
 
 ELECTION = [
@@ -33,7 +33,9 @@ KILL = [NodeEvent(10, "a", "fault", detail="a is killed"), NodeEvent(10.004, "b"
 
 
 def story_with(*more: NodeEvent) -> Story:
-    story = story_of(2, sorted([*ELECTION, *more], key=lambda each: each.at), {"a": "down", "b": "up", "c": "up"}, [])
+    story = build_story(
+        2, sorted([*ELECTION, *more], key=lambda each: each.at), {"a": "down", "b": "up", "c": "up"}, []
+    )
     assert story is not None
     return story
 
@@ -79,7 +81,7 @@ def test_a_transfer_blames_no_silence() -> None:
 
 def test_the_story_of_a_whole_outage_begins_with_the_outage() -> None:
     outage = [NodeEvent(2, "a", "unreachable"), NodeEvent(10, "b", "pre_campaign", 1)]
-    story = story_of(2, [ELECTION[0], *outage, *ELECTION[2:]], {}, [])
+    story = build_story(2, [ELECTION[0], *outage, *ELECTION[2:]], {}, [])
     assert story is not None
     assert story["elected"] == 8015
     assert [step["text"] for step in story["summary"][:2]] == [
@@ -89,7 +91,7 @@ def test_the_story_of_a_whole_outage_begins_with_the_outage() -> None:
 
 
 def test_the_first_election_is_no_failover() -> None:
-    assert story_of(1, ELECTION, {}, []) is None
+    assert build_story(1, ELECTION, {}, []) is None
 
 
 def test_a_new_cluster_at_the_same_addresses_begins_without_stories() -> None:
@@ -116,13 +118,13 @@ def test_errors_of_callers_are_told() -> None:
     callers.add_call(1, 2, "Unavailable")  # long before
     callers.add_call(9.9, 14.9, "OutcomeUnknown")
     callers.add_report(10.1, ActivityReport(failed=3, writes=[LatencyBucket(low=0.032, high=0.064, count=1)]))
-    load, nodes = callers.sentences(10, 11)
+    load, nodes = callers.describe_calls(10, 11)
     assert "saw 1 OutcomeUnknown. Its slowest call took 5,000 ms" in load
     assert "3 of the writes failed. The slowest response took at most 64 ms" in nodes
 
 
 def test_rates_are_those_of_the_last_second() -> None:
-    rate = Rate()
+    rate = RateMeter()
     rate.add(1.0, [LatencyBucket(low=1, high=2, count=500)])
     rate.add(2.0, [LatencyBucket(low=0.001, high=0.002, count=80), LatencyBucket(low=0.004, high=0.008, count=20)])
     assert rate.summary(2.5) == {"rate": 100, "p50": 1.625, "p99": 7.8}
@@ -130,7 +132,7 @@ def test_rates_are_those_of_the_last_second() -> None:
 
 
 def test_the_clock_of_another_machine_is_set_by_its_fastest_report() -> None:
-    feed, ours, theirs = NodeFeed("node.example:2379"), now(), time.perf_counter() + 86_400
+    feed, ours, theirs = NodeFeed("node.example:2379"), dashboard_time(), time.perf_counter() + 86_400
     for late_s in (500, 0, 900):
         feed.add_report(ActivityReport(at=theirs - late_s))
     assert feed.to_dashboard_time(theirs) == pytest.approx(ours, abs=60)

@@ -22,7 +22,7 @@ class _RequestStats(NamedTuple):
 
     at: float  # the time of the report
     failure_count: int  # writes that timed out, or whose outcome is unknown
-    slowest: tuple[float, float]  # the bounds of the slowest request's histogram bucket, in seconds
+    slowest_bounds: tuple[float, float]  # (low, high) of the slowest request's histogram bucket, in seconds
 
 
 class CallStatistics:
@@ -43,7 +43,7 @@ class CallStatistics:
         if bounds or report.failed:
             self._request_stats.append(_RequestStats(at, report.failed, max(bounds, default=(0.0, 0.0))))
 
-    def sentences(self, since: float, until: float) -> list[str]:
+    def describe_calls(self, since: float, until: float) -> list[str]:
         """Return sentences about the calls between these times. The list is empty if no call was recorded."""
         sentences = []
         if calls := [call for call in self._calls if call.ended_at >= since and call.started_at <= until]:
@@ -53,7 +53,7 @@ class CallStatistics:
             sentences.append(f"The test load saw {error_text}. Its slowest call took {longest_ms:,.0f} ms.")
         if stats := [sample for sample in self._request_stats if since <= sample.at <= until]:
             failure_count = sum(sample.failure_count for sample in stats)
-            low, high = max(sample.slowest for sample in stats)
+            low, high = max(sample.slowest_bounds for sample in stats)
             # The last bucket has no upper bound, and is reported with `low == high`.
             latency_text = f"at most {1000 * high:,g} ms" if low < high else f"over {1000 * low:,g} ms"
             slowest = f" The slowest response took {latency_text}." if high else ""
