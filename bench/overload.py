@@ -43,7 +43,7 @@ from raftkv.rpc.limits import Limits
 CALLERS_PER_CONNECTION = 100
 LEASES = 100
 CORES = sorted(os.sched_getaffinity(0))
-PATIENT = Limits(keepalive_s=60.0, answer_s=60.0, batches_writes=True)
+PATIENT = Limits(keepalive_s=60.0, ping_timeout_s=60.0, batches_writes=True)
 PUTS = [PutRequest(key=b"load/%05d" % number, value=bytes(128)).SerializeToString() for number in range(10_000)]
 
 

@@ -66,7 +66,7 @@ async def serve(directory: Path) -> None:
     received = asyncio.Event()
 
     async def snapshot(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         head = raft_pb2.SnapshotChunk.FromString(await call.read() or b"")
         async with sending_keepalives(call):
             with closing(StateStore.open(directory / "state-1", create=True)) as state, closing(state.view()) as view:

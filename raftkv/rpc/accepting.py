@@ -15,7 +15,7 @@ from typing import Final
 
 ACCEPTS_PER_ITERATION: Final = 8
 """The maximum number of connections to accept per event-loop iteration. The rest stay in the kernel's backlog.
-Setting up a connection and reading its first requests can take 2 ms, so a larger number would delay heartbeats."""
+Setting up a connection and reading its first requests can take 2 ms, so a larger number would delay Raft heartbeats."""
 PAUSE_S: Final = 0.2
 """How long to stop accepting after running out of file descriptors or memory. Without this pause, the event loop would
 retry in every iteration."""
@@ -57,13 +57,13 @@ class SocketAcceptor:
                 accepted, _ = self._socket.accept()
             except (BlockingIOError, InterruptedError):
                 return
-            except OSError as fault:
-                if fault.errno not in _NO_RESOURCES:
+            except OSError as error:
+                if error.errno not in _NO_RESOURCES:
                     continue  # the client has already closed this connection
                 self._loop.remove_reader(self._socket)
                 self._resume_timer = self._loop.call_later(PAUSE_S, self._loop.add_reader, self._socket, self._accept)
                 if not self._was_out_of_resources:
-                    _log.warning("raftkv: out of resources, so new connections must wait: %s", fault.strerror)
+                    _log.warning("raftkv: out of resources, so new connections must wait: %s", error.strerror)
                 self._was_out_of_resources = True
                 return
             self._was_out_of_resources = False

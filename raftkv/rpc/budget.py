@@ -13,7 +13,7 @@ class Budget:
     """An allowance of work per event-loop iteration.
 
     Work of any cost may start while the balance is positive. Later iterations pay off a negative balance.
-    Only a spent budget is refilled, so an idle server schedules no callbacks.
+    A refill is scheduled only once the balance is used up, so an idle server schedules no callbacks.
     """
 
     __slots__ = ("_balance", "_per_iteration", "_waiters")
@@ -23,7 +23,7 @@ class Budget:
         self._balance = per_iteration  # `_refill` is scheduled whenever the balance is zero or negative
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()  # (cost, future that resumes the waiter)
 
-    def take(self, cost: int) -> bool:
+    def try_charge(self, cost: int) -> bool:
         """Charge `cost` and return True if work may start now. Otherwise charge nothing and return False."""
         if self._balance <= 0:
             return False
@@ -34,21 +34,21 @@ class Budget:
 
     def overdraw(self, cost: int) -> None:
         """Charge `cost` even if the budget is spent."""
-        if not self.take(cost):
+        if not self.try_charge(cost):
             self._balance -= cost
 
     async def wait(self, cost: int) -> None:
         """Wait until work may start, and charge `cost`."""
-        if not self.take(cost):
+        if not self.try_charge(cost):
             waiter = asyncio.get_running_loop().create_future()
             self._waiters.append((cost, waiter))
             await waiter
 
     def _refill(self) -> None:
         debt, self._balance = -self._balance, self._per_iteration
-        self.take(debt)
+        self.try_charge(debt)
         while self._waiters and self._balance > 0:
             cost, waiter = self._waiters.popleft()
             if not waiter.cancelled():
                 waiter.set_result(None)
-                self.take(cost)
+                self.try_charge(cost)

@@ -45,10 +45,10 @@ class CallStatus(Exception):
 OK: Final = CallStatus(grpc.StatusCode.OK)
 
 
-def internal_error(fault: Exception) -> CallStatus:
+def internal_error(error: Exception) -> CallStatus:
     """Return the status for an unexpected error. It omits the error's text, which could end up in the peer's log."""
     return CallStatus(
-        grpc.StatusCode.UNKNOWN, f"raftkv: internal error {type(fault).__name__}; see this node's log for details"
+        grpc.StatusCode.UNKNOWN, f"raftkv: internal error {type(error).__name__}; see this node's log for details"
     )
 
 
@@ -56,15 +56,15 @@ class CallTransport(Protocol):
     """The interface through which a call uses its HTTP/2 connection."""
 
     message_bytes_max: int  # the longest message that a call accepts
-    arrivals: int  # the number of socket reads so far
-    peer_name: str  # `host:port` of the other side
+    socket_read_count: int
+    peer_address: str  # `host:port` of the other side
     common_name: str  # from the peer's verified certificate; empty if there is no such certificate
 
     def send_pending(self, call: Call) -> None: ...
     def send_response(self, call: Call, response: bytes) -> bool: ...
     def flush(self) -> None: ...
     def send_headers(self, call: Call) -> None: ...
-    def send_status(self, call: Call, ended: CallStatus) -> None: ...
+    def send_status(self, call: Call, status: CallStatus) -> None: ...
     def acknowledge(self, call: Call) -> None: ...
     def reset(self, call: Call) -> None: ...
 
@@ -78,18 +78,18 @@ class Call:
         "_on_message",
         "_receive_buffer",
         "_state_changed",
-        "answered",
         "bypasses_h2",
-        "ended",
+        "final_status",
         "h2_unacked_bytes",
-        "half_close_due",
+        "has_response_headers",
         "headers",
+        "is_half_close_pending",
         "is_queued",
         "on_end",
         "on_unblocked",
+        "pending_trailers",
         "remote_closed",
         "stream_id",
-        "trailers_due",
         "unacked_bytes",
         "unsent",
         "window",
@@ -104,10 +104,10 @@ class Call:
         """Runs when the call is no longer blocked."""
         self.on_end: Callable[[], object] | None = None
         """Runs when the call ends, unless it ends through `close`, `respond` or `cancel`."""
-        self.ended: CallStatus | None = None
-        """The status, once the call has ended."""
+        self.final_status: CallStatus | None = None
+        """None until the call has ended."""
         self.stream_id: Final = stream_id
-        self.answered = False
+        self.has_response_headers = False
         """Whether the response headers were sent (server) or received (client)."""
         self.remote_closed = False
         """Whether the peer has closed its side of the stream and will send no more messages."""
@@ -115,15 +115,15 @@ class Call:
         # Used by the connection only.
         self.unsent = bytearray()
         """Outgoing bytes that wait for room in the peer's flow-control window or the socket."""
-        self.half_close_due = False
+        self.is_half_close_pending = False
         """Whether to send END_STREAM once `unsent` is empty."""
-        self.trailers_due: Metadata | None = None
+        self.pending_trailers: Metadata | None = None
         """Server only: the trailers with the final status, to be sent once `unsent` is empty."""
         self.is_queued = False
         """Whether the call is in the connection's round-robin queue of calls with data to send."""
         self.bypasses_h2 = "content-length" not in headers
-        """Whether received DATA frames may skip the h2 library for speed. h2 needs the frames to check a content-length
-        header."""
+        """Whether received DATA frames may skip h2, the HTTP/2 library, for speed. If there is a content-length header,
+        h2 must see the frames to check their total length."""
         self.unacked_bytes = 0
         """The number of received bytes that are not acknowledged yet."""
         self.h2_unacked_bytes = 0
@@ -143,7 +143,7 @@ class Call:
 
     def send(self, *messages: bytes) -> None:
         """Send messages in one write; if the call has ended, drop them."""
-        if self.ended is None:
+        if self.final_status is None:
             unsent = self.unsent
             for message in messages:
                 unsent += len(message).to_bytes(PREFIX_BYTES, _BYTE_ORDER)
@@ -152,7 +152,7 @@ class Call:
 
     def send_last(self, message: bytes) -> None:
         """Send the last message and half-close the call. Client only."""
-        self.half_close_due = True
+        self.is_half_close_pending = True
         self.send(message)
 
     def flush(self) -> None:
@@ -172,59 +172,59 @@ class Call:
         """
         while self.unsent:
             await self._wait()
-            if self.ended is not None:
-                raise self.ended
+            if self.final_status is not None:
+                raise self.final_status
 
     @property
-    def arrivals(self) -> int:
+    def socket_read_count(self) -> int:
         """The number of socket reads on this call's connection, including reads that completed no message."""
-        return self._connection.arrivals
+        return self._connection.socket_read_count
 
     @property
-    def peer_name(self) -> str:
+    def peer_address(self) -> str:
         """The `host:port` of the other side."""
-        return self._connection.peer_name
+        return self._connection.peer_address
 
     @property
     def peer_host(self) -> str:
         """The IP address of the other side."""
-        return self._connection.peer_name.rpartition(":")[0]
+        return self._connection.peer_address.rpartition(":")[0]
 
     @property
     def common_name(self) -> str:
         """The common name in the peer's verified certificate, or "" if there is no such certificate."""
         return self._connection.common_name
 
-    def accept(self) -> None:
+    def send_response_headers(self) -> None:
         """Send the response headers if they have not been sent yet. A server must call this before `send`."""
-        if not self.answered and self.ended is None:
-            self.answered = True
+        if not self.has_response_headers and self.final_status is None:
+            self.has_response_headers = True
             self._connection.send_headers(self)
 
-    def close(self, ended: CallStatus) -> None:
+    def close(self, status: CallStatus) -> None:
         """Send the final status after any buffered messages. Server only; does nothing if the call has ended."""
-        if self.ended is None:
+        if self.final_status is None:
             self.on_end = None
-            self._connection.send_status(self, ended)
+            self._connection.send_status(self, status)
 
     def respond(self, response: bytes) -> None:
         """Send a unary response and the status OK. Server only; does nothing if the call has ended."""
         self.on_end = None
         # `send_response` is a fast path that sends everything or nothing.
-        if self.ended is None and not self._connection.send_response(self, response):
-            self.accept()
+        if self.final_status is None and not self._connection.send_response(self, response):
+            self.send_response_headers()
             self.send(response)
             self.close(OK)
 
     def half_close(self) -> None:
         """Send END_STREAM after any buffered messages. Client only."""
-        if self.ended is None:
-            self.half_close_due = True
+        if self.final_status is None:
+            self.is_half_close_pending = True
             self._connection.send_pending(self)
 
     def cancel(self) -> None:
         """Cancel the call with RST_STREAM. Does nothing if the call has already ended."""
-        if self.ended is None:
+        if self.final_status is None:
             self.on_end = None
             self._connection.reset(self)
 
@@ -237,27 +237,27 @@ class Call:
             CallStatus: the call has failed.
         """
         while not self._inbox:
-            if self.remote_closed and (self.ended is None or self.ended.code is grpc.StatusCode.OK):
+            if self.remote_closed and (self.final_status is None or self.final_status.code is grpc.StatusCode.OK):
                 return None
             await self._wait_unless_ended()
         message = self._inbox.popleft()
         self._acknowledge()
         return message
 
-    async def feed(self, take: Callable[[bytes], bool]) -> bytes | None:
-        """Pass each message to the callback `take` as it arrives, until the callback returns False.
+    async def read_until_declined(self, try_handle: Callable[[bytes], bool]) -> bytes | None:
+        """Pass each message to the callback `try_handle` as it arrives, until the callback returns False.
 
         Return the message that the callback declined, or None at the end of the stream. The callback must not raise.
 
         Raises:
             CallStatus: the call has failed.
         """
-        while self._inbox and take(self._inbox[0]):
+        while self._inbox and try_handle(self._inbox[0]):
             self._inbox.popleft()
         self._acknowledge()
 
         def on_message(message: bytes) -> None:
-            if self._inbox or not take(message):  # a message must not overtake the queued messages
+            if self._inbox or not try_handle(message):  # a message must not overtake the queued messages
                 self._enqueue(message)
 
         self._on_message = on_message
@@ -276,20 +276,20 @@ class Call:
             on_message(self._inbox.popleft())
         self._acknowledge()
 
-    async def wait_accepted(self) -> None:
+    async def wait_for_response_headers(self) -> None:
         """Wait for the response headers or for the end of the call."""
-        while not self.answered and self.ended is None:
+        while not self.has_response_headers and self.final_status is None:
             await self._wait()
 
     async def wait_end(self) -> CallStatus:
         """Wait for the end of the call."""
-        while self.ended is None:
+        while self.final_status is None:
             await self._wait()
-        return self.ended
+        return self.final_status
 
     async def _wait_unless_ended(self) -> None:
-        if self.ended is not None:
-            raise self.ended
+        if self.final_status is not None:
+            raise self.final_status
         await self._wait()
 
     async def _wait(self) -> None:
@@ -305,7 +305,7 @@ class Call:
         if self._state_changed is not None:
             self._state_changed.set()
 
-    def received(self, data: bytes, window_bytes: int) -> None:
+    def on_data(self, data: bytes, window_bytes: int) -> None:
         """Handle the payload of a DATA frame. `window_bytes` is its flow-controlled size, which includes padding.
 
         Raises:

@@ -38,9 +38,9 @@ RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
 CONNECT_TIMEOUT_S: Final = 5.0  # for one attempt to connect
-PAUSE_S: Final = 0.1  # the initial reconnect backoff; multiplied by PAUSE_GROWTH after each failed attempt
-PAUSE_MAX_S: Final = 0.8
-PAUSE_GROWTH: Final = 1.6
+BACKOFF_S: Final = 0.1  # the first delay before reconnecting; multiplied by BACKOFF_FACTOR after each failed attempt
+BACKOFF_MAX_S: Final = 0.8
+BACKOFF_FACTOR: Final = 1.6
 REFUSALS_MAX: Final = 5
 """How many times to retry a call that the server refused without processing it."""
 REFUSAL_PAUSE_S: Final = 0.01  # the delay before each such retry
@@ -59,17 +59,17 @@ class Channel:
         connect_error: why the last attempt to connect failed; empty if it succeeded.
     """
 
-    def __init__(self, address: str, limits: Limits, secured: ClientTls | None = None) -> None:
+    def __init__(self, address: str, limits: Limits, tls: ClientTls | None = None) -> None:
         """
         Args:
             address: `host:port`.
             limits: the size limits and keepalive settings of the connection.
-            secured: the TLS settings, or None for plaintext.
+            tls: the TLS settings, or None for plaintext.
         """
         self.connect_error = ""
         self._address: Final = address
         self._limits: Final = limits
-        self._secured: Final = secured
+        self._tls: Final = tls
         self._state = IDLE
         self._connection: Connection | None = None  # not None in the state READY
         self._old_connections: weakref.WeakSet[Connection] = weakref.WeakSet()  # their calls may still be running
@@ -102,22 +102,24 @@ class Channel:
     ) -> Callable[..., UnaryCall[ResponseT]]:
         """Return a function that starts a unary call to the method at `path`."""
 
-        def begin(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> UnaryCall[ResponseT]:
+        def start_call(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> UnaryCall[ResponseT]:
             return UnaryCall(self, path, request_serializer(request), response_deserializer, timeout, metadata)
 
-        return begin
+        return start_call
 
     def unary_stream(
         self, path: str, request_serializer: Callable[[Any], bytes], response_deserializer: Callable[[bytes], ResponseT]
     ) -> Callable[..., StreamCall[Any, ResponseT]]:
         """Return a function that starts a server-streaming call to the method at `path`."""
 
-        def begin(request: Any, *, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[Any, ResponseT]:
+        def start_call(
+            request: Any, *, timeout: float | None = None, metadata: Metadata = ()
+        ) -> StreamCall[Any, ResponseT]:
             call = StreamCall(self, path, request_serializer, response_deserializer, timeout, metadata)
-            call.begin_with(request)
+            call.send_only_request(request)
             return call
 
-        return begin
+        return start_call
 
     def stream_stream(
         self,
@@ -127,10 +129,10 @@ class Channel:
     ) -> Callable[..., StreamCall[RequestT, ResponseT]]:
         """Return a function that starts a bidirectional streaming call to the method at `path`."""
 
-        def begin(*, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[RequestT, ResponseT]:
+        def start_call(*, timeout: float | None = None, metadata: Metadata = ()) -> StreamCall[RequestT, ResponseT]:
             return StreamCall(self, path, request_serializer, response_deserializer, timeout, metadata)
 
-        return begin
+        return start_call
 
     async def close(self, grace: float | None = None) -> None:
         """Disconnect. Calls in flight get `grace` seconds to finish before they are cancelled."""
@@ -139,7 +141,8 @@ class Channel:
             connection.go_away()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(grace):
-                    await connection.retired.wait()  # until the connection closes after its last call
+                    # `go_away` does not set this event. The connection sets it when it closes, after its last call.
+                    await connection.closed_to_new_calls.wait()
         self._connection = None
         self._set_state(SHUTDOWN)
         if connection is not None:
@@ -153,14 +156,14 @@ class Channel:
     def begin(self, call: _WaitingCall) -> None:
         """Start a call as soon as the channel is ready and the server's limit on concurrent calls allows it."""
         connection = self._connection
-        if connection is not None and connection.has_room and not self._waiting_calls:
+        if connection is not None and connection.has_free_stream and not self._waiting_calls:
             call.begin(connection)
         elif self._state is TRANSIENT_FAILURE or self._state is SHUTDOWN:
             call.fail(self._unavailable())
         else:
             self._start()
             self._waiting_calls.append(call)
-            self._start_waiting_calls()  # if this call is a retry, its first attempt has freed a stream
+            self._start_waiting_calls()  # a stream may be free if this call is the retry of a refused call
 
     def schedule_retry(self, call: _WaitingCall) -> None:
         """Retry a call that the server refused, after a short delay."""
@@ -179,26 +182,26 @@ class Channel:
             self._task = asyncio.get_running_loop().create_task(self._stay_connected(), name=f"channel {self._address}")
 
     async def _stay_connected(self) -> None:
-        pause_s = PAUSE_S
+        backoff_s = BACKOFF_S
         try:
             while True:
                 self._set_state(CONNECTING)
                 try:
-                    connection = await connect(self._address, CONNECT_TIMEOUT_S, self._limits, self._secured)
+                    connection = await connect(self._address, CONNECT_TIMEOUT_S, self._limits, self._tls)
                 except (OSError, ValueError) as error:  # ssl raises ValueError for an invalid host name
                     self.connect_error = _connect_error_text(error)
                     self._set_state(TRANSIENT_FAILURE)
                     while self._waiting_calls:
                         self._waiting_calls.popleft().fail(self._unavailable())
-                    await asyncio.sleep(pause_s * random.uniform(0.8, 1.2))
-                    pause_s = min(pause_s * PAUSE_GROWTH, PAUSE_MAX_S)
+                    await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
+                    backoff_s = min(backoff_s * BACKOFF_FACTOR, BACKOFF_MAX_S)
                     continue
-                pause_s, self.connect_error = PAUSE_S, ""
+                backoff_s, self.connect_error = BACKOFF_S, ""
                 self._connection = connection
                 self._set_state(READY)
                 self._start_waiting_calls()
                 try:
-                    await connection.retired.wait()  # until the connection can start no new calls
+                    await connection.closed_to_new_calls.wait()
                 except asyncio.CancelledError:
                     connection.abort("the client's event loop has shut down")
                     raise
@@ -215,7 +218,7 @@ class Channel:
                 self._waiting_calls.popleft().fail(CallStatus(grpc.StatusCode.CANCELLED, "the channel was closed"))
 
     def _start_waiting_calls(self) -> None:
-        while self._waiting_calls and self._connection is not None and self._connection.has_room:
+        while self._waiting_calls and self._connection is not None and self._connection.has_free_stream:
             self._waiting_calls.popleft().begin(self._connection)
 
     def _unavailable(self) -> CallStatus:
@@ -302,7 +305,7 @@ class UnaryCall(Generic[ResponseT]):
         if self._future.done():
             return
         call = self._call = connection.open(self._path, self._metadata)
-        if call.ended is not None:  # `ended` is the final status
+        if call.final_status is not None:
             self._on_end()
             return
         call.on_end = self._on_end
@@ -312,7 +315,7 @@ class UnaryCall(Generic[ResponseT]):
     def fail(self, status: CallStatus) -> None:
         """Fail the call with this status."""
         if not self._future.done():
-            self._future.set_exception(error_of(status))
+            self._future.set_exception(to_grpc_error(status))
         self._clean_up()
 
     def _on_response(self, message: bytes) -> None:
@@ -320,7 +323,7 @@ class UnaryCall(Generic[ResponseT]):
 
     def _on_end(self) -> None:
         assert self._call is not None
-        status = self._call.ended
+        status = self._call.final_status
         assert status is not None
         if status.code is not grpc.StatusCode.OK:
             if _was_refused_unprocessed(status) and self._refusal_count < REFUSALS_MAX:
@@ -335,8 +338,8 @@ class UnaryCall(Generic[ResponseT]):
             if not self._future.done():
                 try:
                     self._future.set_result(self._parse(self._response))
-                except Exception as fault:  # noqa: BLE001 - protobuf's DecodeError, for instance
-                    self.fail(CallStatus(grpc.StatusCode.INTERNAL, f"cannot decode the response: {fault}"))
+                except Exception as error:  # noqa: BLE001 - protobuf's DecodeError, for instance
+                    self.fail(CallStatus(grpc.StatusCode.INTERNAL, f"cannot decode the response: {error}"))
             self._clean_up()
 
     def _on_timeout(self) -> None:
@@ -385,9 +388,9 @@ class StreamCall(Generic[RequestT, ResponseT]):
         if channel.get_state() is READY:
             channel.begin(self)
         else:
-            loop.call_soon(channel.begin, self)  # deferred, so that the caller can call `begin_with` first
+            loop.call_soon(channel.begin, self)  # deferred, so that the caller can call `send_only_request` first
 
-    def begin_with(self, request: RequestT) -> None:
+    def send_only_request(self, request: RequestT) -> None:
         """Send the only request of this call."""
         message = self._serialize(request)
         if self._call is not None:
@@ -414,7 +417,7 @@ class StreamCall(Generic[RequestT, ResponseT]):
             asyncio.InvalidStateError: the call has already ended.
         """
         call = await self._wait_started()
-        if self._status is not None or call.ended is not None:
+        if self._status is not None or call.final_status is not None:
             if self._is_cancelled:
                 raise asyncio.CancelledError
             raise asyncio.InvalidStateError("the call has ended")
@@ -468,8 +471,8 @@ class StreamCall(Generic[RequestT, ResponseT]):
             return
         call = self._call = connection.open(self._path, self._metadata)
         call.on_end = self._on_end
-        if call.ended is not None:
-            self.fail(call.ended)
+        if call.final_status is not None:
+            self.fail(call.final_status)
         elif self._only_request is not None:
             call.send_last(self._only_request)
         if not self._started.done():
@@ -482,7 +485,7 @@ class StreamCall(Generic[RequestT, ResponseT]):
 
     def _on_end(self) -> None:
         assert self._call is not None
-        status = self._call.ended
+        status = self._call.final_status
         assert status is not None
         self._finish(status, keep_call=True)  # there may still be unread messages
 
@@ -502,7 +505,7 @@ class StreamCall(Generic[RequestT, ResponseT]):
         """Return the exception to raise for `status`. An earlier local cancellation or timeout takes precedence."""
         if self._is_cancelled:
             return asyncio.CancelledError()
-        return error_of(self._status or status)
+        return to_grpc_error(self._status or status)
 
     def _finish(self, status: CallStatus, *, keep_call: bool = False) -> None:
         if self._status is not None:
@@ -521,7 +524,7 @@ class StreamCall(Generic[RequestT, ResponseT]):
         self._channel.on_call_ended()
 
 
-def error_of(status: CallStatus) -> grpc.aio.AioRpcError:
+def to_grpc_error(status: CallStatus) -> grpc.aio.AioRpcError:
     """Convert a call's final status to the equivalent grpc.aio error."""
     trailers = grpc.aio.Metadata(*status.trailers)
     return grpc.aio.AioRpcError(status.code, grpc.aio.Metadata(), trailers, details=status.reason)
@@ -530,7 +533,8 @@ def error_of(status: CallStatus) -> grpc.aio.AioRpcError:
 def _was_refused_unprocessed(status: CallStatus) -> bool:
     """Return whether the call was refused at the HTTP/2 level, before the server processed it.
 
-    `Connection` gives such a call only the "not executed" trailer. A request handler never sends that trailer alone.
+    `Connection` marks such a call with a single trailer, which says that the call was not executed. When a request
+    handler sends that trailer, it always sends other trailers too.
     """
     return status.code is grpc.StatusCode.UNAVAILABLE and tuple(status.trailers) == ((EXECUTED_TRAILER, "no"),)
 

@@ -7,14 +7,11 @@ flags, pings, and the frames of a successful unary call on the server.
 A stream error fails only the affected call. After a connection error, we send a GOAWAY with the reason and close the
 connection.
 
-Each gRPC call has one HTTP/2 stream and one `Call` object, whose attributes include:
+Each gRPC call has one HTTP/2 stream and one `Call` object. `Call.unsent` buffers the outgoing bytes that wait for room
+in the peer's flow-control window or in the socket. A pending half-close and pending trailers are sent once that buffer
+is empty.
 
-    answered         whether the response headers have been sent (on a server) or received (on a client)
-    remote_closed    whether the peer has closed its side of the stream
-    unsent           outgoing bytes that wait for room in the peer's flow-control window or in the socket
-    half_close_due   whether to send END_STREAM once `unsent` is empty
-    trailers_due     the trailers to send once `unsent` is empty
-    ended            the final status, or None while the call is running
+A server starts most calls on a *light stream*, which is a cheap stand-in for h2's stream object.
 """
 
 from __future__ import annotations
@@ -54,20 +51,20 @@ from raftkv.rpc.header_codec import encode_block
 from raftkv.rpc.headers import (
     RESPONSE_HEADERS,
     HeadersTooLong,
-    headers_of,
+    code_for_http_status,
+    code_for_reset,
+    headers_as_text,
     is_grpc,
     percent_encoded,
     replace_unprintable,
-    status_of_http,
-    status_of_reset,
 )
 from raftkv.rpc.held_calls import CallBudgets, HeldCalls
 from raftkv.rpc.http2 import Http2
-from raftkv.rpc.limits import BETWEEN_NODES, Limits
+from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.pings import Pings
-from raftkv.rpc.resolving import addresses_of
+from raftkv.rpc.resolving import resolve_host
 from raftkv.rpc.sending import Sender
-from raftkv.rpc.tls import HANDSHAKE_BYTE, common_name_of, failure_text
+from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, common_name_of, tls_error_text
 from raftkv.rpc.trailers import EXECUTED_TRAILER
 
 LOG: Final = logging.getLogger("raftkv")
@@ -76,7 +73,7 @@ WRITE_BUFFER_BYTES: Final = 1 << 16
 """The transport's high-water mark. Above it, outgoing messages stay buffered in their `Call` objects."""
 BLOCKED_RESPONSES_MAX: Final = 64
 """With `Limits.stops_reading_when_blocked`, reading stops when more than this many responses wait for the socket."""
-CONTROL_BYTES_MAX: Final = 1 << 20
+PAUSE_READING_ABOVE_BYTES: Final = 1 << 20
 """With `Limits.stops_reading_when_blocked`, reading also stops when the transport's write buffer exceeds this size."""
 UNREAD_BYTES_MAX: Final = 16 << 20
 """Drop the connection when the write buffer exceeds this size, because the peer is not reading. The buffer can grow
@@ -105,7 +102,7 @@ class Connection(asyncio.Protocol):
 
     def __init__(
         self,
-        limits: Limits = BETWEEN_NODES,
+        limits: Limits = NODE_TO_NODE_LIMITS,
         *,
         on_call: Callable[[Call], None] | None = None,
         on_lost: Callable[[Connection], None] = lambda _: None,
@@ -118,14 +115,14 @@ class Connection(asyncio.Protocol):
             on_lost: called when the connection is closed.
         """
         self.message_bytes_max = limits.message_bytes_max
-        self.arrivals = 0  # how many times `data_received` has been called
-        self.peer_name = ""  # the peer's `host:port`
+        self.socket_read_count = 0
+        self.peer_address = ""  # the peer's `host:port`
         self.common_name = ""  # the name in the peer's verified certificate, if any
 
         self.before_read: Callable[[], None] | None = None
         """Runs before each chunk of received data is handled."""
         self.after_read: Callable[[], None] | None = None
-        """Runs after each chunk of frames is handled. Its output shares one write with the replies to the frames."""
+        """Runs after each chunk of frames is handled, before the replies are written to the socket."""
         self.traffic = Traffic()
         self.on_round_trip: Callable[[float], None] | None = None
         """Called with the round-trip time of each ping, in seconds."""
@@ -134,23 +131,23 @@ class Connection(asyncio.Protocol):
         """The `:authority` header of outgoing calls."""
         self.scheme = "http"
         """The `:scheme` header of outgoing calls."""
-        self.settled = asyncio.Event()
+        self.handshake_ended = asyncio.Event()
         """Set when the peer's settings have arrived, or the connection is closed."""
         self._limits = limits
         self._on_call = on_call  # None means that this end is the client
         self._on_lost = on_lost
-        self.fault = ""
+        self.failure_reason = ""
         """Why the connection failed or was dropped; empty after a clean shutdown."""
-        self.retired = asyncio.Event()
-        """Set when the connection can no longer start new calls. Calls in flight may continue."""
+        self.closed_to_new_calls = asyncio.Event()
+        """Set when this end can no longer start new calls. Calls in flight may continue."""
         self._h2 = Http2(limits, is_client=on_call is None)  # a subclass of h2's `H2Connection`
         self._sender = Sender(self._h2, self.flush, self._on_sent)  # interleaves the calls' outgoing messages
         self._calls: dict[int, Call] = {}  # the calls in flight, by stream id
         self._peer_calls_max = 1 << 31  # the peer's limit on concurrent calls
         self._goaway_status: CallStatus | None = None  # new calls get this status after the peer's GOAWAY
         self._reader = FrameReader(self._calls, limits.frame_bytes, PREFACE_BYTES if on_call is not None else 0)
-        self._reader.shortcut = self._handle_without_h2
-        self._window = Window(0, limits.window_bytes)  # the connection-level receive window (stream 0)
+        self._reader.fast_path = self._handle_without_h2
+        self._window = Window(stream_id=0, size=limits.window_bytes)  # the connection-level receive window
         self._unacked_bytes = 0  # bytes received in all calls and not yet returned to the receive window
         self._blocked_response_count = 0  # finished calls whose messages and trailers are not fully sent yet
         self._is_reading = True  # whether the transport reads from the socket
@@ -171,10 +168,10 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         if hasattr(transport, "max_size"):
-            # By default, asyncio allocates a 256 KiB buffer for each read. From 128 KiB on, malloc needs system calls,
-            # which cost three times as much as reading a small message. So stay below 128 KiB.
+            # By default, asyncio allocates a 256 KiB buffer for each read. For 128 KiB or more, malloc makes system
+            # calls, which cost three times as much as reading a small message. So stay below 128 KiB.
             transport.max_size = 120 << 10
-        self.peer_name = address_text(transport.get_extra_info("peername"))
+        self.peer_address = address_text(transport.get_extra_info("peername"))
         self.common_name = common_name_of(transport)
         self._h2.initiate_connection()
         self._h2.increment_flow_control_window(limits.window_bytes - INITIAL_WINDOW_BYTES)
@@ -185,8 +182,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self.before_read is not None:
             self.before_read()
-        self._pings.heard = True  # the peer is alive, so no keepalive ping is needed
-        self.arrivals += 1
+        self._pings.peer_was_active = True  # this postpones the next keepalive ping
+        self.socket_read_count += 1
         self.traffic.received += len(data)
         self._receive(self._reader.split(data), data)
 
@@ -195,7 +192,7 @@ class Connection(asyncio.Protocol):
 
         Each part is either (call, the payload of a DATA frame) or (None, raw frames for h2).
         """
-        # `_request_flush` does nothing while a flush is pending. So all replies to these frames go out in one write.
+        # Mark a flush as pending, which disables `_request_flush`. All replies to these frames then share one write.
         should_flush, self._is_flush_pending = not self._is_flush_pending, True
         try:
             for call, part in parts:
@@ -207,15 +204,15 @@ class Connection(asyncio.Protocol):
                     for event in self._h2.receive_data(part):
                         if self._close_status is None:
                             self._on_event(event)
-        except ProtocolError as fault:
+        except ProtocolError as error:
             self._is_flush_pending = False
             # An HTTP/2 client's first bytes are the connection preface, which starts with "PRI".
-            if self.arrivals == 1 and self._on_call is not None and not data.startswith(b"PRI"):
-                is_tls = data.startswith(HANDSHAKE_BYTE)
+            if self.socket_read_count == 1 and self._on_call is not None and not data.startswith(b"PRI"):
+                is_tls = data.startswith(TLS_HANDSHAKE_BYTE)
                 reason = "it speaks TLS, but this port does not" if is_tls else "it does not speak HTTP/2"
             else:
-                reason = f"the peer violated the HTTP/2 protocol: {fault}"
-            self._close_with_error(fault.error_code, reason)
+                reason = f"the peer violated the HTTP/2 protocol: {error}"
+            self._close_with_error(error.error_code, reason)
             return
         finally:
             if self.after_read is not None:
@@ -227,7 +224,7 @@ class Connection(asyncio.Protocol):
         self._sender.is_paused = True
 
     def resume_writing(self) -> None:
-        self._pings.heard = True  # the peer is reading, so it is alive
+        self._pings.peer_was_active = True  # the peer is reading, so it is alive
         self._sender.is_paused = False
         self._sender.run()
         self.flush()
@@ -235,9 +232,9 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None and self._calls and self._close_status is None:
-            self.fault = self.fault or str(exc)
+            self.failure_reason = self.failure_reason or str(exc)
         self._end_all_calls(
-            failure_text(exc) if isinstance(exc, ssl.SSLError) else str(exc or "the connection was closed")
+            tls_error_text(exc) if isinstance(exc, ssl.SSLError) else str(exc or "the connection was closed")
         )
         self._transport = None
         if self._abort_timer is not None:
@@ -252,7 +249,7 @@ class Connection(asyncio.Protocol):
         return self._sender.is_paused
 
     @property
-    def has_room(self) -> bool:
+    def has_free_stream(self) -> bool:
         """Whether the peer's limit on concurrent calls allows another call."""
         return len(self._calls) < self._peer_calls_max
 
@@ -261,9 +258,11 @@ class Connection(asyncio.Protocol):
 
         `budgets` holds the limits, and is shared by all connections of a server.
         """
-        released = FrameReader(self._calls, self._limits.frame_bytes, 0)  # reads the frames that were held back
-        released.shortcut = self._handle_without_h2
-        self._reader.held = HeldCalls(budgets, lambda frames: self._receive(released.split(frames), frames))
+        held_frame_reader = FrameReader(self._calls, self._limits.frame_bytes, preface_bytes=0)
+        held_frame_reader.fast_path = self._handle_without_h2
+        self._reader.held_calls = HeldCalls(
+            budgets, lambda frames: self._receive(held_frame_reader.split(frames), frames)
+        )
 
     async def wait_for_settings(self) -> None:
         """Wait for the peer's initial SETTINGS frame.
@@ -271,22 +270,22 @@ class Connection(asyncio.Protocol):
         Raises:
             ConnectionError: the connection was closed.
         """
-        await self.settled.wait()
+        await self.handshake_ended.wait()
         if self._close_status is not None:
             raise ConnectionError(self._close_status.reason)
 
     def open(self, path: str, metadata: Metadata) -> Call:
         """Start a call to the method at `path`. If no call can be started, return a call that has already failed."""
         refusal = self._close_status or self._goaway_status
-        if refusal is None and not self.has_room:
+        if refusal is None and not self.has_free_stream:
             refusal = _unprocessed_status(f"the peer accepts only {self._peer_calls_max} calls at a time")
         if refusal is not None:
-            call = Call(self, 0, {}, 0)
-            call.ended = refusal
+            call = Call(self, stream_id=0, headers={}, window_bytes=0)
+            call.final_status = refusal
             return call
         stream_id = self._h2.get_next_available_stream_id()
         if stream_id > STREAM_ID_MAX:
-            self.retired.set()
+            self.closed_to_new_calls.set()
         headers = [
             (":method", "POST"),
             (":scheme", self.scheme),
@@ -305,7 +304,7 @@ class Connection(asyncio.Protocol):
         """Send a GOAWAY and refuse new calls. Close the connection once the calls in flight have finished."""
         if not self._going_away and self._transport is not None:
             self._going_away = True
-            self._send_goaway(ErrorCodes.NO_ERROR, b"")
+            self._send_goaway(ErrorCodes.NO_ERROR, debug_data=b"")
             self._close_if_no_calls()
 
     def abort(self, reason: str) -> None:
@@ -324,7 +323,7 @@ class Connection(asyncio.Protocol):
         """Send as many of the call's buffered bytes as the peer's window and the socket allow."""
         if call.unsent:
             self._sender.send(call)
-        if call.half_close_due:
+        if call.is_half_close_pending:
             self._half_close(call)
         self._request_flush()
 
@@ -332,21 +331,21 @@ class Connection(asyncio.Protocol):
         """Try to send a unary response and the status OK in one step. Return False if nothing was sent."""
         if not self._sender.send_response(call.stream_id, response):
             return False
-        call.answered = True
+        call.has_response_headers = True
         self._end_call(call, OK)
         self._request_flush()
         return True
 
     def _half_close(self, call: Call) -> None:
-        if call.half_close_due and not call.unsent:
-            call.half_close_due = False
+        if call.is_half_close_pending and not call.unsent:
+            call.is_half_close_pending = False
             with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
                 self._h2.end_stream(call.stream_id)
 
     def flush(self) -> None:
         """Write all queued frames to the socket."""
         self._is_flush_pending = False
-        data = self._sender.take()
+        data = self._sender.take_frames()
         transport = self._transport
         if transport is None or self._eof_sent or transport.is_closing():
             return
@@ -365,19 +364,22 @@ class Connection(asyncio.Protocol):
             self._h2.send_headers(call.stream_id, RESPONSE_HEADERS)
         self._request_flush()
 
-    def send_status(self, call: Call, ended: CallStatus) -> None:
-        """Finish the call with the status `ended`, which is sent after any buffered messages."""
+    def send_status(self, call: Call, status: CallStatus) -> None:
+        """Finish the call with `status`, which is sent after any buffered messages."""
         if call.unsent:
-            call.trailers_due = _status_trailers(ended)
+            call.pending_trailers = _status_trailers(status)
             self._blocked_response_count += 1
-            self._mark_ended(call, ended)
+            self._mark_ended(call, status)
         else:
-            self._send_trailers(call, _status_trailers(ended))
-            self._end_call(call, ended)
+            self._send_trailers(call, _status_trailers(status))
+            self._end_call(call, status)
         self._request_flush()
 
     def send_rejection(self, call: Call, status: CallStatus) -> None:
-        """Like `send_status`, but cheaper if nothing was sent on the call and many calls share one `status` object."""
+        """Finish a call on which nothing has been sent yet.
+
+        This is cheaper than `send_status` if many calls share one `status` object, because its encoding is cached.
+        """
         if frames := self._h2.fail_light_stream(call.stream_id, _trailers_only_block(status)):
             self._sender.write(frames)
             self._end_call(call, status)
@@ -386,7 +388,7 @@ class Connection(asyncio.Protocol):
             self.send_status(call, status)
 
     def _send_trailers(self, call: Call, trailers: Metadata) -> None:
-        initial_headers = () if call.answered else RESPONSE_HEADERS
+        initial_headers = () if call.has_response_headers else RESPONSE_HEADERS
         self._end_stream(call.stream_id, [*initial_headers, *trailers], call.remote_closed)
 
     def _end_stream(self, stream_id: int, headers: Metadata, remote_closed: bool) -> None:
@@ -398,14 +400,14 @@ class Connection(asyncio.Protocol):
     def acknowledge(self, call: Call) -> None:
         """Return the call's unacknowledged bytes to the flow-control windows, so that the peer may send more."""
         # Bytes that arrived through h2 must also be acknowledged through h2.
-        size, h2_size = call.unacked_bytes - call.h2_unacked_bytes, call.h2_unacked_bytes
+        bypassed_size, h2_size = call.unacked_bytes - call.h2_unacked_bytes, call.h2_unacked_bytes
         self._unacked_bytes -= call.unacked_bytes
         call.unacked_bytes = call.h2_unacked_bytes = 0
         if h2_size:
             self._h2.acknowledge_received_data(h2_size, call.stream_id)
-        update = self._window.release(size)
-        if call.ended is None:
-            update += call.window.release(size)
+        update = self._window.release(bypassed_size)
+        if call.final_status is None:
+            update += call.window.release(bypassed_size)
         if update:
             self._sender.write(update)
         if h2_size or update:
@@ -439,10 +441,10 @@ class Connection(asyncio.Protocol):
 
     def _on_sent(self, call: Call) -> None:
         """Finish or wake a blocked call after its buffer has drained."""
-        if call.trailers_due is not None:
-            assert call.ended is not None, "a call with pending trailers must have a final status"
-            self._send_trailers(call, call.trailers_due)
-            self._end_call(call, call.ended)
+        if call.pending_trailers is not None:
+            assert call.final_status is not None, "a call with pending trailers must have a final status"
+            self._send_trailers(call, call.pending_trailers)
+            self._end_call(call, call.final_status)
             return
         self._half_close(call)
         call.wake()
@@ -461,7 +463,7 @@ class Connection(asyncio.Protocol):
             return
         is_full = self._sender.is_paused and (
             self._blocked_response_count > BLOCKED_RESPONSES_MAX
-            or transport.get_write_buffer_size() > CONTROL_BYTES_MAX
+            or transport.get_write_buffer_size() > PAUSE_READING_ABOVE_BYTES
         )
         if is_full and self._is_reading:
             self._is_reading = False
@@ -479,7 +481,6 @@ class Connection(asyncio.Protocol):
         if frame_type == HEADERS:
             if flags != END_HEADERS or self._on_call is None or self._refuses_calls():
                 return False
-            # A *light stream* is a cheap stand-in for h2's stream object.
             headers = self._h2.open_light_stream(stream_id, payload)
             if headers is None:
                 return False
@@ -498,12 +499,12 @@ class Connection(asyncio.Protocol):
             if self.on_round_trip is not None:
                 self.on_round_trip(time.monotonic() - self._pinged_at)
         else:
-            self._sender.write(self._h2.data_to_send() + frame_header(len(payload), PING, ACK, 0) + payload)
+            self._sender.write(self._h2.data_to_send() + frame_header(len(payload), PING, ACK, stream_id) + payload)
             self._count_ping()
         return True
 
     def _count_ping(self) -> None:
-        if self._pings.is_flood(self._sender.parts_sent):  # `parts_sent` counts our DATA frames
+        if self._pings.is_flood(self._sender.data_frames_sent):
             self._close_with_error(ErrorCodes.ENHANCE_YOUR_CALM, "the peer sent too many pings", b"too_many_pings")
 
     def _refuses_calls(self) -> bool:
@@ -528,7 +529,7 @@ class Connection(asyncio.Protocol):
             self._on_response(event)
         elif isinstance(event, events.RemoteSettingsChanged):
             self._peer_calls_max = self._h2.remote_settings.max_concurrent_streams
-            self.settled.set()
+            self.handshake_ended.set()
             if SettingCodes.INITIAL_WINDOW_SIZE in event.changed_settings:
                 for call in list(self._calls.values()):
                     self._sender.resume(call)
@@ -551,7 +552,7 @@ class Connection(asyncio.Protocol):
         self._unacked_bytes += window_bytes
         if self._unacked_bytes > self._limits.window_bytes:
             raise FlowControlError("received data exceeds the connection's flow-control window")
-        if call.ended is not None:  # the call has finished, but its last responses are still being sent
+        if call.final_status is not None:  # the call has finished, but its last responses are still being sent
             call.unacked_bytes += window_bytes
             self.acknowledge(call)
             return
@@ -561,12 +562,12 @@ class Connection(asyncio.Protocol):
             self._reset_call(call, ErrorCodes.FLOW_CONTROL_ERROR, CallStatus(grpc.StatusCode.INTERNAL, text))
             return
         try:
-            call.received(data, window_bytes)
+            call.on_data(data, window_bytes)
         except CallStatus as status:
             self._fail_call(call, status)
-        except Exception as fault:
-            LOG.exception("raftkv: a call with %s failed", self.peer_name)
-            self._fail_call(call, internal_error(fault))
+        except Exception as error:
+            LOG.exception("raftkv: a call with %s failed", self.peer_address)
+            self._fail_call(call, internal_error(error))
 
     def _fail_call(self, call: Call, status: CallStatus) -> None:
         """Fail a call because one of its incoming messages could not be handled."""
@@ -584,12 +585,12 @@ class Connection(asyncio.Protocol):
             return
         self._last_stream_id = stream_id
         try:
-            headers = headers_of(event.headers)
-        except HeadersTooLong as fault:
-            self._register_call(stream_id, {}).close(CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(fault)))
+            headers = headers_as_text(event.headers)
+        except HeadersTooLong as error:
+            self._register_call(stream_id, headers={}).close(CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error)))
             return
         if not is_grpc(headers.get("content-type", "")):
-            self._end_stream(stream_id, [(":status", "415")], event.stream_ended is not None)
+            self._end_stream(stream_id, [(":status", "415")], remote_closed=event.stream_ended is not None)
             return
         self._on_call(self._register_call(stream_id, headers))
 
@@ -602,9 +603,9 @@ class Connection(asyncio.Protocol):
         if call is None or self._on_call is not None:  # gRPC does not use request trailers
             return
         try:
-            headers = headers_of(event.headers)
-        except HeadersTooLong as fault:
-            self._reset_call(call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(fault)))
+            headers = headers_as_text(event.headers)
+        except HeadersTooLong as error:
+            self._reset_call(call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error)))
             return
         http_status = headers.get(":status", "")
         content_type = headers.get("content-type", "")
@@ -614,16 +615,16 @@ class Connection(asyncio.Protocol):
         elif isinstance(event, events.TrailersReceived):
             return  # the trailers lack a status, so `_on_stream_ended` will fail the call
         elif http_status != "200":
-            status = CallStatus(status_of_http(http_status), f"HTTP status {http_status}")
+            status = CallStatus(code_for_http_status(http_status), f"HTTP status {http_status}")
         elif not is_grpc(content_type):
             status = CallStatus(grpc.StatusCode.UNKNOWN, f"not a gRPC response: content-type {content_type!r}")
         else:
-            call.answered = True
+            call.has_response_headers = True
             call.bypasses_h2 = "content-length" not in headers  # the bypass applies to DATA frames
             call.wake()
             return
         call.remote_closed = True
-        self._reset_call(call, ErrorCodes.NO_ERROR, status)  # a closed stream gets no RST_STREAM
+        self._reset_call(call, ErrorCodes.NO_ERROR, status)  # sends RST_STREAM only if the stream is still open
 
     def _on_stream_ended(self, stream_id: int) -> None:
         call = self._calls.get(stream_id)
@@ -643,7 +644,7 @@ class Connection(asyncio.Protocol):
         elif self._on_call is None and event.error_code == ErrorCodes.REFUSED_STREAM:
             status = _unprocessed_status("the peer is not accepting new calls at the moment")
         else:
-            code = grpc.StatusCode.CANCELLED if self._on_call is not None else status_of_reset(event.error_code)
+            code = grpc.StatusCode.CANCELLED if self._on_call is not None else code_for_reset(event.error_code)
             status = CallStatus(code, "the call was reset by the peer")
         self._end_call(call, status)
 
@@ -655,7 +656,7 @@ class Connection(asyncio.Protocol):
         debug_text = (event.additional_data or b"").decode("utf-8", "backslashreplace")
         if self._on_call is not None:  # we are the server, so there are no outgoing calls to fail
             if event.error_code:
-                self.fault = f"the peer reported HTTP/2 error {event.error_code}" + (
+                self.failure_reason = f"the peer reported HTTP/2 error {event.error_code}" + (
                     f": {debug_text}" if debug_text else ""
                 )
             return
@@ -663,7 +664,7 @@ class Connection(asyncio.Protocol):
             "the peer is closing the connection" + (f": {debug_text}" if debug_text else "")
         )
         self._going_away = True
-        self.retired.set()
+        self.closed_to_new_calls.set()
         for call in list(self._calls.values()):
             if call.stream_id > (event.last_stream_id or 0):
                 self._end_call(call, self._goaway_status)
@@ -675,17 +676,17 @@ class Connection(asyncio.Protocol):
         """Remove a call whose stream is closed. If the call has no final status yet, it gets `status`."""
         if self._calls.pop(call.stream_id, None) is not None:
             call.unsent.clear()
-            if call.trailers_due is not None:
-                call.trailers_due = None
+            if call.pending_trailers is not None:
+                call.pending_trailers = None
                 self._blocked_response_count -= 1
-            if call.ended is None:
+            if call.final_status is None:
                 self._mark_ended(call, status)
             if self._going_away:
                 self._close_if_no_calls()
 
     def _mark_ended(self, call: Call, status: CallStatus) -> None:
         """Set the call's final status, wake its waiting tasks and run its `on_end` callback."""
-        call.ended = status
+        call.final_status = status
         if call.unacked_bytes and self._close_status is None:
             self.acknowledge(call)
         call.wake()
@@ -709,7 +710,7 @@ class Connection(asyncio.Protocol):
     def _close_with_error(self, code: ErrorCodes, reason: str, debug_data: bytes = b"") -> None:
         """Close the connection after a protocol error. The GOAWAY carries `debug_data` if given, else `reason`."""
         if self._close_status is None:
-            self.fault = reason
+            self.failure_reason = reason
             self._send_goaway(code, debug_data or reason.encode())
             self._end_all_calls(reason)
             if self._transport is not None:
@@ -725,17 +726,17 @@ class Connection(asyncio.Protocol):
 
     def _drop(self, reason: str) -> None:
         """Abort the connection because the peer has stopped responding or reading."""
-        self.fault = self.fault or reason
+        self.failure_reason = self.failure_reason or reason
         self.abort(reason)
 
     def _end_all_calls(self, reason: str) -> None:
         self._sender.is_paused = True
         self._pings.stop()
-        if self._reader.held is not None:
-            self._reader.held.close()
+        if self._reader.held_calls is not None:
+            self._reader.held_calls.close()
         self._close_status = self._close_status or CallStatus(grpc.StatusCode.UNAVAILABLE, reason)
-        self.settled.set()
-        self.retired.set()
+        self.handshake_ended.set()
+        self.closed_to_new_calls.set()
         for call in list(self._calls.values()):
             self._end_call(call, self._close_status)
 
@@ -772,7 +773,7 @@ Dial = Callable[[str, float], Awaitable[Connection]]
 
 
 async def dial(
-    address: str, timeout_s: float, limits: Limits = BETWEEN_NODES, tls: ssl.SSLContext | None = None
+    address: str, timeout_s: float, limits: Limits = NODE_TO_NODE_LIMITS, tls: ssl.SSLContext | None = None
 ) -> Connection:
     """Connect to a node.
 
@@ -790,25 +791,25 @@ async def dial(
     timeout_text = f"the host name was not resolved within {timeout_s:g} s"
     try:
         async with asyncio.timeout(timeout_s):
-            hosts = await addresses_of(host)
+            ips = await resolve_host(host)
             timeout_text = f"timed out after {timeout_s:g} s"
             while True:
                 # Divide the remaining time among the IP addresses, so that an unresponsive address cannot use it all.
-                attempt_timeout_s = (deadline - loop.time()) / len(hosts)
-                ip = hosts.pop(0)
+                attempt_timeout_s = (deadline - loop.time()) / len(ips)
+                ip = ips.pop(0)
                 try:
                     async with asyncio.timeout(attempt_timeout_s):
                         _, connection = await loop.create_connection(
                             lambda: Connection(limits), ip, int(port), ssl=tls, server_hostname=server_name
                         )
-                except OSError as fault:  # includes TimeoutError
-                    if not hosts or isinstance(fault, ssl.SSLError):
+                except OSError as error:  # includes TimeoutError
+                    if not ips or isinstance(error, ssl.SSLError):
                         raise
                 else:
                     connection.authority = address
                     connection.scheme = "https" if tls else "http"
                     return connection
-    except TimeoutError as fault:
-        if fault.errno:  # raised by the kernel, not by our timeout
+    except TimeoutError as error:
+        if error.errno:  # raised by the kernel, not by our timeout
             raise
         raise TimeoutError(timeout_text) from None

@@ -14,7 +14,7 @@ import aiohappyeyeballs
 
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
-from raftkv.rpc.resolving import addresses_of
+from raftkv.rpc.resolving import resolve_host
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """If an IP address has not responded within this time, also try the next address (Happy Eyeballs, RFC 8305)."""
@@ -29,14 +29,14 @@ class ClientTls:
     """The name that the server's certificate must contain. Defaults to the dialed host."""
 
 
-async def connect(address: str, timeout_s: float, limits: Limits, secured: ClientTls | None = None) -> Connection:
+async def connect(address: str, timeout_s: float, limits: Limits, tls: ClientTls | None = None) -> Connection:
     """Connect to a gRPC server, and wait for its HTTP/2 SETTINGS frame.
 
     A TCP connection alone proves nothing, because the kernel accepts connections even for a frozen process.
 
     Args:
         address: `host:port`.
-        secured: the TLS settings, or None for a connection without TLS.
+        tls: the TLS settings, or None for a connection without TLS.
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
@@ -46,23 +46,23 @@ async def connect(address: str, timeout_s: float, limits: Limits, secured: Clien
     connection: Connection | None = None
     try:
         async with asyncio.timeout(timeout_s):
-            ips = await addresses_of(host)
+            ips = await resolve_host(host)
             timeout_reason = "no answer"
             sock = await _connect_first(ips, int(port))
             try:
-                connection = await _create_connection(sock, host, limits, secured)
+                connection = await _create_connection(sock, host, limits, tls)
             except BaseException:
                 sock.close()
                 raise
-            connection.authority = address if secured is None or secured.server_name is None else secured.server_name
-            if secured is not None:
+            connection.authority = address if tls is None or tls.server_name is None else tls.server_name
+            if tls is not None:
                 connection.scheme = "https"
             await connection.wait_for_settings()
             return connection
-    except TimeoutError as fault:
+    except TimeoutError as error:
         if connection is not None:
             connection.abort(timeout_reason)
-        if fault.errno:  # raised by the kernel, not by our timeout
+        if error.errno:  # raised by the kernel, not by our timeout
             raise
         raise TimeoutError(f"{timeout_reason} within {timeout_s:g} s") from None
     except BaseException:
@@ -84,10 +84,10 @@ async def _connect_first(ips: Sequence[str], port: int) -> socket.socket:
     return sock
 
 
-async def _create_connection(sock: socket.socket, host: str, limits: Limits, secured: ClientTls | None) -> Connection:
+async def _create_connection(sock: socket.socket, host: str, limits: Limits, tls: ClientTls | None) -> Connection:
     loop = asyncio.get_running_loop()
     tls_arguments: dict[str, Any] = {}
-    if secured is not None:
-        tls_arguments = {"ssl": secured.context, "server_hostname": secured.server_name or host}
+    if tls is not None:
+        tls_arguments = {"ssl": tls.context, "server_hostname": tls.server_name or host}
     _, connection = await loop.create_connection(lambda: Connection(limits), sock=sock, **tls_arguments)
     return connection

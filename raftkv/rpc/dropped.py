@@ -17,7 +17,7 @@ LINES_MAX: Final = 10
 _log = logging.getLogger("raftkv")
 
 
-class DroppedLog:
+class DroppedConnectionLog:
     """The log of one server's dropped connections."""
 
     def __init__(self, now: Callable[[], float]) -> None:

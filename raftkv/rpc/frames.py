@@ -1,15 +1,15 @@
 """Splits received bytes into HTTP/2 frames, so that the most common frames can bypass the h2 library.
 
     bytes ──► FrameReader ──► yields (call, data)    the payload of a call's DATA frame without flags
-                         ├──► calls `shortcut`       HEADERS, PING, and DATA frames with flags
+                         ├──► calls `fast_path`      HEADERS, PING, and DATA frames with flags
                          └──► yields (None, bytes)   all remaining frames, in their original order, for h2
 
-A *plain* DATA frame is one without flags. h2 makes about forty function calls per DATA frame. With one write in flight
-at a time, that overhead was a quarter of the Raft leader's work. A plain DATA frame needs only flow-control
-accounting, which the `Window` class provides.
+A *plain* DATA frame is one without flags. h2 makes about forty function calls per DATA frame. For a client that sends
+one put at a time, that overhead was a quarter of the Raft leader's work. A plain DATA frame needs only
+flow-control accounting, which the `Window` class provides.
 
-h2 still gets every frame that the `shortcut` callback declines. It also gets padded DATA frames, and the DATA frames of
-three kinds of streams: unknown streams, closed streams, and streams with a content-length header.
+h2 still gets every frame that the `fast_path` callback declines. It also gets padded DATA frames, and the DATA frames
+of three kinds of streams: unknown streams, closed streams, and streams with a content-length header.
 
 See RFC 9113, 4.1, 6.1 and 6.9.
 """
@@ -68,9 +68,9 @@ class FrameReader:
             frame_bytes_max: the longest frame that this side accepts, without its header.
             preface_bytes: the length of the connection preface that precedes the first frame.
         """
-        self.held: HeldCalls | None = None
+        self.held_calls: HeldCalls | None = None
         """An optional buffer that holds new calls while the server is too busy to start them."""
-        self.shortcut: Callable[[int, int, int, bytes], bool] | None = None
+        self.fast_path: Callable[[int, int, int, bytes], bool] | None = None
         """An optional fast path for HEADERS frames, PING frames, and DATA frames with flags. It is called with (type,
         flags, stream id, payload), and returns True if it has handled the frame. Otherwise the frame goes to h2."""
         self._newest_stream_id = 0
@@ -96,7 +96,7 @@ class FrameReader:
             data = bytes(self._partial_frame)
             self._partial_frame.clear()
         h2_start = offset = 0  # data[h2_start:offset] holds frames for h2 that have not been yielded yet
-        end, held_calls = len(data), self.held
+        end, held_calls = len(data), self.held_calls
         if self._preface_bytes_left:
             offset = min(self._preface_bytes_left, end)
             self._preface_bytes_left -= offset
@@ -131,13 +131,13 @@ class FrameReader:
                     h2_start = offset
             if (
                 (flags if frame_type == DATA else frame_type in (HEADERS, PING))
-                and self.shortcut
+                and self.fast_path
                 and not self._in_headers
             ):
                 if h2_start < offset:
                     yield None, data[h2_start:offset]
                     h2_start = offset
-                if self.shortcut(frame_type, flags, stream_id, data[offset + _HEADER_BYTES : frame_end]):
+                if self.fast_path(frame_type, flags, stream_id, data[offset + _HEADER_BYTES : frame_end]):
                     h2_start = offset = frame_end
                     continue
             if frame_type != DATA:
@@ -167,8 +167,8 @@ class Window:
     def __init__(self, stream_id: int, size: int) -> None:
         self._stream_id = stream_id
         self._released_bytes = 0  # bytes that the next WINDOW_UPDATE acknowledges
-        # This class leaves at most a quarter of the window unacknowledged. h2 counts its own frames separately, and
-        # leaves at most half. The peer can always use the remaining quarter, so it never stalls.
+        # This class delays acknowledgements for at most a quarter of the window. h2 acknowledges its own frames, and
+        # delays at most half of the window. So a quarter always remains for the peer, which therefore never stalls.
         self._update_threshold = size // 4
 
     def release(self, size: int) -> bytes:

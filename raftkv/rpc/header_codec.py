@@ -23,8 +23,8 @@ CACHE_ENTRIES_MAX: Final = 512
 CACHE_ENTRY_BYTES_MAX: Final = 512
 """The maximum size of a header or block that is cached."""
 SHORT_BLOCK_BYTES: Final = 200
-"""Blocks up to this size skip the check against the 1 MiB limit on decoded headers. In the worst case, each byte refers
-to a table entry of 4 KiB. So 200 bytes decode to at most 800 KiB."""
+"""Blocks up to this size cannot exceed the 1 MiB limit on decoded headers, so they skip that check. In the worst case,
+each byte refers to a table entry of 4 KiB. So 200 bytes decode to at most 800 KiB."""
 
 # The leading bits of a field's first byte give its type (RFC 7541, section 6).
 _INDEXED: Final = 0x80  # a reference to a table entry
@@ -33,7 +33,7 @@ _TABLE_SIZE: Final = 0x20  # a new size of the dynamic table
 _EMPTY_TABLE: Final = bytes([_TABLE_SIZE])  # a table size of 0
 
 HeaderList = list[tuple[bytes, bytes]]
-_encoded: dict[tuple[str, str], bytes] = {}  # (name, value) -> its bytes; shared by all connections
+_encoded_headers: dict[tuple[str, str], bytes] = {}  # (name, value) -> its bytes; shared by all connections
 
 
 class HeaderEncoder:
@@ -42,18 +42,18 @@ class HeaderEncoder:
     def __init__(self) -> None:
         self.header_table_size = 0
         """h2 stores the peer's table size limit here. This encoder uses no table, so it ignores the limit."""
-        self.prefix = _EMPTY_TABLE
-        """The first block starts with this prefix, which sets the size of the dynamic table to 0."""
+        self.pending_table_size_update = _EMPTY_TABLE
+        """These bytes must start the first block. They set the size of the dynamic table to 0. Empty once sent."""
 
     def encode(self, headers: Iterable[tuple[str, str]]) -> bytes:
         """Return the next header block of the connection."""
-        prefix, self.prefix = self.prefix, b""
+        prefix, self.pending_table_size_update = self.pending_table_size_update, b""
         return prefix + encode_block(headers)
 
 
 def encode_block(headers: Iterable[tuple[str, str]]) -> bytes:
     """Return a header block that is valid on any connection."""
-    return b"".join([_encoded.get(header) or _encode_header(*header) for header in headers])
+    return b"".join([_encoded_headers.get(header) or _encode_header(*header) for header in headers])
 
 
 def _encode_header(name: str, value: str) -> bytes:
@@ -67,8 +67,8 @@ def _encode_header(name: str, value: str) -> bytes:
         if not name_index:
             encoded += _encode_string(raw_name)
         encoded += _encode_string(raw_value)
-    if len(_encoded) < CACHE_ENTRIES_MAX and len(encoded) <= CACHE_ENTRY_BYTES_MAX and name != "grpc-timeout":
-        _encoded[(name, value)] = bytes(encoded)
+    if len(_encoded_headers) < CACHE_ENTRIES_MAX and len(encoded) <= CACHE_ENTRY_BYTES_MAX and name != "grpc-timeout":
+        _encoded_headers[(name, value)] = bytes(encoded)
     return bytes(encoded)
 
 
@@ -82,23 +82,23 @@ class HeaderDecoder(hpack.Decoder):
     def __init__(self) -> None:
         super().__init__()
         self._decoded_blocks: dict[bytes, HeaderList] = {}  # block -> its headers, valid for the current dynamic table
-        self.texts: dict[bytes, Mapping[str, str]] = {}
-        """Maps an encoded block to its headers as strings. Filled by `cache_text`."""
-        self.replay: HeaderList | None = None
+        self.text_headers_by_block: dict[bytes, Mapping[str, str]] = {}
+        """Maps an encoded block to its headers as strings. Filled by `cache_text_headers`."""
+        self.predecoded_headers: HeaderList | None = None
         """If set, the next `decode` returns these headers instead of decoding its argument. A caller sets this before
         passing an already decoded block to h2, because decoding a block twice would corrupt the dynamic table."""
 
-    def cache_text(self, block: bytes, headers: Mapping[str, str]) -> None:
-        """Add the block that was just decoded to `texts`, if it may be cached."""
+    def cache_text_headers(self, block: bytes, headers: Mapping[str, str]) -> None:
+        """Add the block that was just decoded to `text_headers_by_block`, if it may be cached."""
         if block in self._decoded_blocks:
-            self.texts[block] = headers
+            self.text_headers_by_block[block] = headers
 
     def decode(self, data: bytes, raw: bool = False) -> HeaderList:  # type: ignore[override]
         """Return the headers of one block, like the base class: as bytes if `raw` is set, and otherwise as strings."""
         if not raw:
             return list(super().decode(data, raw))
-        if self.replay is not None:
-            headers, self.replay = self.replay, None
+        if self.predecoded_headers is not None:
+            headers, self.predecoded_headers = self.predecoded_headers, None
             return headers
         cached = self._decoded_blocks.get(data)
         if cached is not None:
@@ -111,7 +111,7 @@ class HeaderDecoder(hpack.Decoder):
         # If this block has changed the dynamic table, the cached blocks may now decode differently.
         if sets_table_size or len(entries) != entry_count or (entries and entries[0] is not newest_entry):
             self._decoded_blocks.clear()
-            self.texts.clear()
+            self.text_headers_by_block.clear()
         elif len(self._decoded_blocks) < CACHE_ENTRIES_MAX and len(data) <= CACHE_ENTRY_BYTES_MAX:
             self._decoded_blocks[bytes(data)] = headers.copy()
         return headers

@@ -17,7 +17,7 @@ MESSAGE_BYTES_MAX: Final = 4096
 error."""
 _UNESCAPED_CHARACTERS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 _ENTRY_BYTES: Final = 32  # the overhead that each header adds to the total size (RFC 9113, 6.5.2)
-_STATUS_OF_HTTP: Final = {
+_CODE_BY_HTTP_STATUS: Final = {
     "400": grpc.StatusCode.INTERNAL,
     "401": grpc.StatusCode.UNAUTHENTICATED,
     "403": grpc.StatusCode.PERMISSION_DENIED,
@@ -27,7 +27,7 @@ _STATUS_OF_HTTP: Final = {
     "503": grpc.StatusCode.UNAVAILABLE,
     "504": grpc.StatusCode.UNAVAILABLE,
 }
-_STATUS_OF_RESET: Final = {
+_CODE_BY_RESET_ERROR: Final = {
     ErrorCodes.REFUSED_STREAM: grpc.StatusCode.UNAVAILABLE,
     ErrorCodes.NO_ERROR: grpc.StatusCode.CANCELLED,
     ErrorCodes.CANCEL: grpc.StatusCode.CANCELLED,
@@ -40,7 +40,7 @@ class HeadersTooLong(Exception):
     """The headers of a call are longer than `HEADERS_BYTES_MAX`."""
 
 
-def headers_of(pairs: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
+def headers_as_text(pairs: Iterable[tuple[bytes, bytes]]) -> Mapping[str, str]:
     """Decode headers to strings. Invalid UTF-8 is replaced with backslash escapes.
 
     Raises:
@@ -71,11 +71,11 @@ def replace_unprintable(text: str) -> str:
     return text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)
 
 
-def status_of_http(status: str) -> grpc.StatusCode:
+def code_for_http_status(status: str) -> grpc.StatusCode:
     """Return the gRPC status for a response that has only an HTTP status, such as an error from a proxy."""
-    return _STATUS_OF_HTTP.get(status, grpc.StatusCode.UNKNOWN)
+    return _CODE_BY_HTTP_STATUS.get(status, grpc.StatusCode.UNKNOWN)
 
 
-def status_of_reset(code: int) -> grpc.StatusCode:
+def code_for_reset(code: int) -> grpc.StatusCode:
     """Return the gRPC status for a call that the server has reset with this HTTP/2 error code."""
-    return _STATUS_OF_RESET.get(code, grpc.StatusCode.INTERNAL)  # type: ignore[call-overload, no-any-return]
+    return _CODE_BY_RESET_ERROR.get(code, grpc.StatusCode.INTERNAL)  # type: ignore[call-overload, no-any-return]

@@ -1,7 +1,7 @@
 """Limits how many new gRPC calls a server starts per event-loop iteration, by holding back their HTTP/2 frames.
 
 Most of a call's cost lies in starting it. A server that started ten thousand calls at once would stall long
-enough to cause an election. Holding back a frame costs almost nothing. Pings are not held, and neither are the
+enough to cause a Raft election. Holding back a frame costs almost nothing. Pings are not held, and neither are the
 messages of running calls, such as lease keepalives. Connections are served round-robin.
 
 Header blocks must reach the h2 library in their original order, because each block may change the HPACK table. So calls
@@ -9,6 +9,8 @@ start in order. Some header blocks, such as request trailers, cannot be held. Th
 before it processes such a block.
 
 A `Budget` counts the work that may still start in this iteration. If it is overdrawn, later iterations repay the debt.
+
+Some methods have an *overload check*. It rejects a call on arrival if the node has too many requests in flight.
 """
 
 from __future__ import annotations
@@ -23,11 +25,12 @@ from raftkv.rpc.budget import Budget
 from raftkv.rpc.trailers import LIMIT_TRAILER
 
 UNITS_PER_ITERATION: Final = 960
-"""The budget of one iteration. Each new call costs one unit, which also covers a rejection on arrival."""
+"""The budget of one iteration. Each new call costs one unit. A call that the overload check rejects costs nothing
+extra, unless `REJECTION_PENALTY` applies."""
 CHECKED_CALL_UNITS: Final = 2
-"""The extra cost of a call that has passed the server's overload check. The cost is low because the handler of such a
-call waits for another budget before it does much work. It must be low, so that a burst of calls fills the node's
-in-flight limit quickly and the excess is rejected instead of held."""
+"""The extra cost of a call that has passed the overload check. A low cost lets a burst of calls reach the in-flight
+limit quickly, so that the excess calls are rejected instead of held. A low cost is safe, because the handlers of these
+calls have their own per-iteration budget."""
 UNCHECKED_CALL_UNITS: Final = 5
 """The extra cost of a call whose method has no overload check, such as Status or Watch."""
 RESERVE_PER_ITERATION: Final = 16
@@ -52,15 +55,16 @@ class CallBudgets:
         self.shared = Budget(UNITS_PER_ITERATION)
         self.reserve = Budget(RESERVE_PER_ITERATION)
         """Only for connections without held calls, so that a quiet client does not queue behind busy clients."""
-        self._rejections_paid_at = 0.0  # the monotonic time at which the bucket is full again
+        self._bucket_full_at = 0.0  # the monotonic time at which the token bucket is full again
 
     def count_rejection(self, trailers: Iterable[tuple[str, str]]) -> None:
-        """Count a call that was rejected because of overload (an in-flight limit)."""
+        """Count a failed call, if its `trailers` show that an in-flight limit rejected it."""
         if not dict(trailers).get(LIMIT_TRAILER, "").startswith("inflight"):
             return
         now = time.monotonic()
-        if self._rejections_paid_at - now < REJECTIONS_BURST / REJECTIONS_PER_S:
-            self._rejections_paid_at = max(self._rejections_paid_at, now) + 1 / REJECTIONS_PER_S
+        has_token = self._bucket_full_at - now < REJECTIONS_BURST / REJECTIONS_PER_S
+        if has_token:
+            self._bucket_full_at = max(self._bucket_full_at, now) + 1 / REJECTIONS_PER_S
         else:
             self.shared.overdraw(REJECTION_PENALTY)
 
@@ -82,7 +86,7 @@ class HeldCalls:
 
     def must_wait(self) -> bool:
         """Return whether a new call must be held. If the call may start now, charge it to a budget."""
-        return bool(self.frames) or not (self._budgets.shared.take(1) or self._budgets.reserve.take(1))
+        return bool(self.frames) or not (self._budgets.shared.try_charge(1) or self._budgets.reserve.try_charge(1))
 
     def hold(self, stream_id: int, frame: bytes) -> bytes:
         """Hold a frame, then release the oldest calls until at most `BYTES_MAX` bytes are held.

@@ -36,14 +36,14 @@ from hyperframe.frame import (
 from raftkv.rpc.call import PREFIX_BYTES, Metadata
 from raftkv.rpc.frames import END_HEADERS, END_STREAM, data_header, frame_header
 from raftkv.rpc.header_codec import HeaderDecoder, HeaderEncoder, encode_block
-from raftkv.rpc.headers import HEADERS_BYTES_MAX, RESPONSE_HEADERS, HeadersTooLong, headers_of, is_grpc
+from raftkv.rpc.headers import HEADERS_BYTES_MAX, RESPONSE_HEADERS, HeadersTooLong, headers_as_text, is_grpc
 from raftkv.rpc.light_stream import LightStream
 from raftkv.rpc.limits import Limits
 
 HEADERS_BYTES_DECODED_MAX: Final = 1 << 20
 """Headers above this size close the whole connection. Headers that exceed only `HEADERS_BYTES_MAX` fail their own call.
 They are still decoded, because later calls may need their HPACK table entries."""
-CLOSED_STREAMS_MIN: Final = 100
+CLEANUP_THRESHOLD_MIN: Final = 100
 """Closed streams are removed only when the stream count exceeds this number."""
 _RESPONSE_BLOCK: Final = encode_block(RESPONSE_HEADERS)
 _SUCCESS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
@@ -77,8 +77,9 @@ class Http2(H2Connection):
         self.encoder: HeaderEncoder = HeaderEncoder()  # type: ignore[assignment]
         self.decoder: HeaderDecoder = HeaderDecoder()
         self.decoder.max_header_list_size = HEADERS_BYTES_DECODED_MAX
-        self._cleanup_threshold = CLOSED_STREAMS_MIN  # with more streams than this, remove the closed streams
-        self._any_streams = cast("dict[int, H2Stream | LightStream]", self.streams)  # the same dict, with its true type
+        self._cleanup_threshold = CLEANUP_THRESHOLD_MIN  # with more streams than this, remove the closed streams
+        # This is h2's `streams` dict, with a type that also allows light streams.
+        self._streams_of_both_types = cast("dict[int, H2Stream | LightStream]", self.streams)
 
     def open_light_stream(self, stream_id: int, block: bytes) -> Mapping[str, str] | None:
         """Open a `LightStream` for a request's HEADERS frame, and return the decoded headers. Server only.
@@ -91,36 +92,36 @@ class Http2(H2Connection):
         """
         if not (stream_id % 2 and self.highest_inbound_stream_id < stream_id <= _STREAM_ID_MAX):
             return None
-        headers = self.decoder.texts.get(block) or self._decode_request(block)  # `texts` caches decoded blocks
+        headers = self.decoder.text_headers_by_block.get(block) or self._decode_request(block)
         if headers is not None:
             if self.state_machine.state is not ConnectionState.SERVER_OPEN:
                 self.state_machine.process_input(ConnectionInputs.RECV_HEADERS)
-            self._open_streams(1)  # despite its name, this h2 method removes closed streams
+            self._open_streams(remainder=1)  # despite its name, this h2 method removes closed streams
             self.highest_inbound_stream_id = stream_id
-            self._any_streams[stream_id] = LightStream(self.remote_settings.initial_window_size)
+            self._streams_of_both_types[stream_id] = LightStream(self.remote_settings.initial_window_size)
         return headers
 
     def _decode_request(self, block: bytes) -> Mapping[str, str] | None:
         """Decode a request's header block. Return None if h2 must handle the request."""
         try:
             pairs = list(_decode_headers(self.decoder, block))
-        except ProtocolError as fault:
-            fault.error_code = ErrorCodes.COMPRESSION_ERROR
+        except ProtocolError as error:
+            error.error_code = ErrorCodes.COMPRESSION_ERROR
             raise
         try:
-            headers = headers_of(pairs)
+            headers = headers_as_text(pairs)
         except HeadersTooLong:
             headers = {}
         if not is_grpc(headers.get("content-type", "")) or "content-length" in headers or ":status" in headers:
             # Decoding the block again would corrupt the HPACK table, so make the decoder return `pairs` when h2 asks.
-            self.decoder.replay = pairs
+            self.decoder.predecoded_headers = pairs
             return None
-        self.decoder.cache_text(block, headers)
+        self.decoder.cache_text_headers(block, headers)
         return headers
 
     def end_light_request(self, stream_id: int) -> bool:
         """Record END_STREAM on a `LightStream`. Returns False if the frame must go to `receive_data` instead."""
-        stream = self._any_streams.get(stream_id)
+        stream = self._streams_of_both_types.get(stream_id)
         if not isinstance(stream, LightStream) or stream.is_request_complete:
             return False
         stream.is_request_complete = True
@@ -132,14 +133,14 @@ class Http2(H2Connection):
         Return empty bytes and change nothing if the response must go through h2. That happens in these cases:
 
         - The stream is not a `LightStream`, or the request is incomplete.
-        - The response is the connection's first, so it must include an HPACK table size update (`encoder.prefix`).
+        - The response is the connection's first, so it must include an HPACK table size update.
         - The response exceeds the frame size or a flow-control window.
         """
-        stream, size = self._any_streams.get(stream_id), PREFIX_BYTES + len(response)
+        stream, size = self._streams_of_both_types.get(stream_id), PREFIX_BYTES + len(response)
         if (
             not isinstance(stream, LightStream)
             or not stream.is_request_complete
-            or self.encoder.prefix
+            or self.encoder.pending_table_size_update
             or size > self.max_outbound_frame_size
             or size > self.outbound_flow_control_window
             or size > stream.outbound_flow_control_window
@@ -162,23 +163,24 @@ class Http2(H2Connection):
         )
 
     def fail_light_stream(self, stream_id: int, block: bytes) -> bytes:
-        """Close a `LightStream`, and return the frames to send. The whole response is the short header block `block`.
+        """Close a `LightStream` with an error, and return the frames to send.
 
+        `block` is a header block that contains the status and fits in one frame. It is the whole response.
         If the stream is not a `LightStream` or its request is incomplete, return empty bytes and change nothing.
         """
-        stream = self._any_streams.get(stream_id)
+        stream = self._streams_of_both_types.get(stream_id)
         if not isinstance(stream, LightStream) or not stream.is_request_complete:
             return b""
         del self.streams[stream_id]
         self._closed_streams[stream_id] = StreamClosedBy.SEND_END_STREAM
-        block, self.encoder.prefix = self.encoder.prefix + block, b""
+        block, self.encoder.pending_table_size_update = self.encoder.pending_table_size_update + block, b""
         # Frames that h2 queued earlier must go first.
         earlier_frames = self.data_to_send() if self._data_to_send else b""
         return earlier_frames + frame_header(len(block), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id) + block
 
     def _h2_stream(self, stream_id: int) -> H2Stream | None:
         """Return the stream with this id, if any. A `LightStream` is first replaced with a real stream."""
-        stream = self._any_streams.get(stream_id)
+        stream = self._streams_of_both_types.get(stream_id)
         if isinstance(stream, LightStream):
             stream = self.streams[stream_id] = stream.to_h2_stream(self, stream_id)
         return stream
@@ -194,7 +196,7 @@ class Http2(H2Connection):
         """
         if len(self.streams) > self._cleanup_threshold:
             super()._open_streams(remainder)  # scans all streams and removes the closed streams
-            self._cleanup_threshold = 2 * len(self.streams) + CLOSED_STREAMS_MIN
+            self._cleanup_threshold = 2 * len(self.streams) + CLEANUP_THRESHOLD_MIN
         return 0
 
     def send_headers(self, stream_id: int, headers: Metadata, *, end_stream: bool = False) -> None:  # type: ignore[override]
@@ -207,10 +209,10 @@ class Http2(H2Connection):
         if end_stream:
             stream.state_machine.process_input(StreamInputs.SEND_END_STREAM)
         block = self.encoder.encode(headers)
-        flags, kind, part_bytes = END_STREAM * end_stream, HeadersFrame.type, self.max_outbound_frame_size
-        while len(block) > part_bytes:
-            self._data_to_send += frame_header(part_bytes, kind, flags, stream_id) + block[:part_bytes]
-            flags, kind, block = 0, ContinuationFrame.type, block[part_bytes:]
+        flags, kind, frame_bytes_max = END_STREAM * end_stream, HeadersFrame.type, self.max_outbound_frame_size
+        while len(block) > frame_bytes_max:
+            self._data_to_send += frame_header(frame_bytes_max, kind, flags, stream_id) + block[:frame_bytes_max]
+            flags, kind, block = 0, ContinuationFrame.type, block[frame_bytes_max:]
         self._data_to_send += frame_header(len(block), kind, flags | END_HEADERS, stream_id) + block
 
     def _terminate_connection(self, error_code: ErrorCodes) -> None:
@@ -232,15 +234,15 @@ class Http2(H2Connection):
             raise ProtocolError(f"stream {stream_id} was reset before it was opened")
         try:
             return super()._receive_frame(frame)
-        except ProtocolError as fault:
-            if isinstance(fault.__cause__, HPACKError):
-                fault.error_code = ErrorCodes.COMPRESSION_ERROR
+        except ProtocolError as error:
+            if isinstance(error.__cause__, HPACKError):
+                error.error_code = ErrorCodes.COMPRESSION_ERROR
                 raise
             stream = self.streams.get(stream_id)
             if (
                 stream is None
                 or not isinstance(frame, HeadersFrame | DataFrame | PriorityFrame)
-                or isinstance(fault, FlowControlError | DenialOfServiceError)
+                or isinstance(error, FlowControlError | DenialOfServiceError)
             ):
                 raise
             if stream.closed:
@@ -248,7 +250,7 @@ class Http2(H2Connection):
                     return []  # the peer sent the frame before it knew of the reset
                 raise
             # Only the content of this frame is invalid, and the HPACK state is intact. Resetting the stream is enough.
-            self.reset_stream(stream_id, fault.error_code)
+            self.reset_stream(stream_id, error.error_code)
             if isinstance(frame, DataFrame):
                 self.acknowledge_received_data(frame.flow_controlled_length, stream_id)
-            return [StreamReset(stream_id=stream_id, error_code=fault.error_code, remote_reset=False)]
+            return [StreamReset(stream_id=stream_id, error_code=error.error_code, remote_reset=False)]

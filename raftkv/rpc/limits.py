@@ -22,7 +22,7 @@ class Limits:
     """The maximum number of concurrent calls. A node needs two per peer: for Raft traffic and for a snapshot."""
     keepalive_s: float = 1.0
     """Ping the peer after it has been silent for this long."""
-    answer_s: float = 1.0
+    ping_timeout_s: float = 1.0
     """If nothing arrives within this time after the ping, the connection is dropped."""
     ping_interval_min_s: float = 0.0
     """The minimum interval between the peer's pings while we send no data. A peer that keeps pinging faster is
@@ -33,5 +33,5 @@ class Limits:
     """Whether to stop reading new requests while the peer leaves many responses unread."""
 
 
-BETWEEN_NODES: Final = Limits()
+NODE_TO_NODE_LIMITS: Final = Limits()
 """The limits for connections between the nodes of a cluster."""

@@ -45,9 +45,9 @@ class Context:
         return self._call.headers.get(name)
 
     @property
-    def peer_name(self) -> str:
+    def peer_address(self) -> str:
         """The `host:port` of the client, which identifies its connection."""
-        return self._call.peer_name
+        return self._call.peer_address
 
     @property
     def peer_host(self) -> str:
@@ -74,8 +74,8 @@ class Context:
         except CallStatus as status:
             raise ClientGone from status
 
-    async def feed(self, take: Callable[[bytes], bool]) -> bytes | None:
-        """Pass each request to the callback `take` as it arrives, until the callback returns False.
+    async def read_until_declined(self, try_handle: Callable[[bytes], bool]) -> bytes | None:
+        """Pass each request to the callback `try_handle` as it arrives, until the callback returns False.
 
         Return the request that the callback declined, or None at the end of the stream.
 
@@ -83,7 +83,7 @@ class Context:
             ClientGone: the client has cancelled the call or disconnected.
         """
         try:
-            return await self._call.feed(take)
+            return await self._call.read_until_declined(try_handle)
         except CallStatus as status:
             raise ClientGone from status
 
@@ -99,7 +99,7 @@ class Context:
 
     def send(self, *responses: bytes) -> None:
         """Send responses immediately, in one write. They are discarded if the call has ended."""
-        self._call.accept()
+        self._call.send_response_headers()
         self._call.send(*responses)
         self._call.flush()
 
@@ -110,14 +110,14 @@ class Context:
             ClientGone: the client has cancelled the call or disconnected.
         """
         call = self._call
-        call.accept()
+        call.send_response_headers()
         call.send(*responses)
         try:
             if call.blocked:
                 await call.drain()
         except CallStatus as status:
             raise ClientGone from status
-        if call.ended is not None:
+        if call.final_status is not None:
             raise ClientGone
 
     async def abort(self, code: grpc.StatusCode, details: str = "", trailing_metadata: Metadata = ()) -> NoReturn:
@@ -164,7 +164,7 @@ def _adapt_handler(handler: Any) -> Handler:
         serve = _adapt_bidi_stream(handler.stream_stream, parse, serialize)
 
     async def run(call: Call) -> None:
-        if call.ended is not None:
+        if call.final_status is not None:
             return
         task = asyncio.current_task()
         assert task is not None, "a handler must run inside a task"
@@ -181,7 +181,8 @@ def _adapt_handler(handler: Any) -> Handler:
         finally:
             if timer is not None:
                 timer.cancel()
-            # A cancelled task stores its traceback, which includes this frame and the call. Break both cycles.
+            # A cancelled task stores its traceback, which refers to this frame. The frame refers back to the task,
+            # both directly and through `call.on_end`. Break both reference cycles.
             call.on_end = None
             del task
 
@@ -215,7 +216,7 @@ def _adapt_bidi_stream(method: Any, parse: Callable[[bytes], Any], serialize: Ca
             await _send_all(responses, context, serialize)
         else:
             await responses  # the method is a coroutine, which reads and writes through the context
-        call.accept()
+        call.send_response_headers()
 
     return serve
 
@@ -250,7 +251,7 @@ def _parse_timeout(text: str) -> float:
     Raises:
         CallStatus: the header is malformed.
     """
-    digits, unit = text[:-1], _SECONDS_PER_UNIT.get(text[-1:])
-    if unit is None or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
+    digits, seconds_per_unit = text[:-1], _SECONDS_PER_UNIT.get(text[-1:])
+    if seconds_per_unit is None or not digits.isascii() or not digits.isdigit() or len(digits) > _DIGITS_MAX:
         raise CallStatus(grpc.StatusCode.INTERNAL, f"malformed grpc-timeout {text!r}")
-    return int(digits) * unit
+    return int(digits) * seconds_per_unit

@@ -10,14 +10,14 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftkv.rpc.tls import HANDSHAKE_BYTE, common_name_of, failure_text
+from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, common_name_of, tls_error_text
 
 SETUP_TIMEOUT_S: Final = 30.0
 """The timeout for a client to complete the TLS handshake and send its first bytes."""
 READS_AFTER_ALERT_MAX: Final = 4
 """The limit on reads after a failed handshake. The client may keep sending until it sees our TLS alert."""
 _HTTP2_PREFIX: Final = b"PRI "  # how the preface of HTTP/2 begins
-_USE_HTTPS: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
+_USE_HTTPS_RESPONSE: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +43,8 @@ class _AlertingSSLObject(ssl.SSLObject):
     """An SSL object that makes sure the client receives the TLS alert for a failed handshake.
 
     When a handshake fails, asyncio and uvloop drop the connection without sending the alert that OpenSSL has prepared.
-    This class hides the failure by raising `SSLWantReadError`. The event loop then continues the handshake, and thereby
-    sends the alert. The client reads the alert and disconnects.
+    This class hides the failure by raising `SSLWantReadError`. The event loop then assumes that the handshake is still
+    in progress, and sends OpenSSL's pending output, which is the alert. The client reads the alert and disconnects.
     """
 
     _errors: list[ssl.SSLError] | None = None  # one entry per failed `do_handshake` call
@@ -60,8 +60,8 @@ class _AlertingSSLObject(ssl.SSLObject):
             super().do_handshake()
         except ssl.SSLWantReadError:
             raise
-        except ssl.SSLError as fault:
-            self._errors.append(fault)
+        except ssl.SSLError as error:
+            self._errors.append(error)
             raise ssl.SSLWantReadError from None
 
 
@@ -87,16 +87,16 @@ async def open_accepted(
             await asyncio.get_running_loop().connect_accepted_socket(lambda: detector, accepted, **tls_arguments)
             await detector.decided.wait()
     except TimeoutError:
-        detector.refusal = f"it sent no request within {SETUP_TIMEOUT_S:g} s"
+        detector.refusal_reason = f"it sent no request within {SETUP_TIMEOUT_S:g} s"
     except OSError:
-        detector.refusal = ""  # the client has disconnected, or the handshake has failed
+        detector.refusal_reason = ""  # the client has disconnected, or the handshake has failed
     finally:
         if detector.transport is None:
             accepted.close()
         elif not detector.is_handed_over:
             detector.transport.abort()
     if not detector.is_handed_over:
-        raise OpeningFailed(failure_text(failures[0]) if failures else detector.refusal)
+        raise OpeningFailed(tls_error_text(failures[0]) if failures else detector.refusal_reason)
 
 
 async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
@@ -110,11 +110,11 @@ async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
     byte = accepted.recv(1, socket.MSG_PEEK)
     if not byte:
         raise OpeningFailed
-    if byte != HANDSHAKE_BYTE and not tls.allows_plaintext:
+    if byte != TLS_HANDSHAKE_BYTE and not tls.allows_plaintext:
         if not accepted.recv(1 << 16).startswith(_HTTP2_PREFIX):
-            accepted.send(_USE_HTTPS)
+            accepted.send(_USE_HTTPS_RESPONSE)
         raise OpeningFailed("it does not speak TLS, but this port requires TLS")
-    return byte == HANDSHAKE_BYTE
+    return byte == TLS_HANDSHAKE_BYTE
 
 
 class _ProtocolDetector(asyncio.Protocol):
@@ -127,7 +127,7 @@ class _ProtocolDetector(asyncio.Protocol):
         self.is_handed_over = False
         self.transport: asyncio.Transport | None = None
         self.decided = asyncio.Event()  # set when the connection is handed over, refused or lost
-        self.refusal = ""  # why the connection was refused, for the log
+        self.refusal_reason = ""  # why the connection was refused, for the log
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
@@ -140,7 +140,7 @@ class _ProtocolDetector(asyncio.Protocol):
         if self.decided.is_set():
             return
         data = self._data = self._data + data
-        if data.startswith(HANDSHAKE_BYTE):
+        if data.startswith(TLS_HANDSHAKE_BYTE):
             self._refuse("it speaks TLS, but this port does not")
         elif len(data) >= len(_HTTP2_PREFIX) or not _HTTP2_PREFIX.startswith(data):
             self.decided.set()
@@ -154,5 +154,5 @@ class _ProtocolDetector(asyncio.Protocol):
         self.decided.set()
 
     def _refuse(self, reason: str) -> None:
-        self.refusal = reason
+        self.refusal_reason = reason
         self.decided.set()

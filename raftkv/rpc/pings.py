@@ -23,11 +23,12 @@ class Pings:
     def __init__(self, limits: Limits, ping: Callable[[], None], on_silent: Callable[[str], None]) -> None:
         """
         Args:
-            limits: `keepalive_s` is the interval between checks for silence. `answer_s` is the ping timeout.
+            limits: `keepalive_s` is the interval between checks for silence. `ping_timeout_s` limits the wait for
+                the answer to a ping.
             ping: sends a ping.
             on_silent: called with the reason when the peer does not answer in time.
         """
-        self.heard = False
+        self.peer_was_active = False
         """Whether the peer has been active since the last `check`. The connection sets this flag."""
         self._limits = limits
         self._send_ping = ping
@@ -37,7 +38,7 @@ class Pings:
         self._awaits_answer = False
         self._is_overdue = False  # True during the extra wait of `GRACE_S`
         self._peer_pinged_at = -math.inf
-        self._sent_at_last_ping = 0  # the `sent` argument of the previous `is_flood` call
+        self._frames_sent_at_last_ping = 0  # `data_frames_sent` at the peer's previous ping
         self._strikes = 0  # how many pings have come too early
 
     def start(self) -> None:
@@ -52,10 +53,10 @@ class Pings:
     def check(self) -> None:
         """Ping the peer if it has been silent since the last check. Call `on_silent` if a ping stays unanswered."""
         limits = self._limits
-        was_active, self.heard = self.heard, False
+        was_active, self.peer_was_active = self.peer_was_active, False
         if self._awaits_answer and not was_active:
             if self._is_overdue:
-                self._on_silent(f"no answer to a ping for {limits.answer_s:g} s")
+                self._on_silent(f"no answer to a ping for {limits.ping_timeout_s:g} s")
                 return
             self._is_overdue = True
             self._timer = self._loop.call_later(GRACE_S, self.check)
@@ -64,19 +65,21 @@ class Pings:
         self._awaits_answer = not was_active
         if self._awaits_answer:
             self._send_ping()
-        self._timer = self._loop.call_later(limits.answer_s if self._awaits_answer else limits.keepalive_s, self.check)
+        self._timer = self._loop.call_later(
+            limits.ping_timeout_s if self._awaits_answer else limits.keepalive_s, self.check
+        )
 
-    def is_flood(self, sent: int) -> bool:
+    def is_flood(self, data_frames_sent: int) -> bool:
         """Record a ping from the peer, and return whether the peer is pinging too often.
 
         Args:
-            sent: the number of DATA frames sent to the peer so far. Frequent pings are allowed while this number grows,
+            data_frames_sent: the total sent to the peer so far. Frequent pings are allowed while this number grows,
                 because a peer that is receiving data may use pings to estimate the bandwidth.
         """
         now = self._loop.time()
-        if sent != self._sent_at_last_ping:
+        if data_frames_sent != self._frames_sent_at_last_ping:
             self._strikes = 0
         elif now - self._peer_pinged_at < self._limits.ping_interval_min_s:
             self._strikes += 1
-        self._peer_pinged_at, self._sent_at_last_ping = now, sent
+        self._peer_pinged_at, self._frames_sent_at_last_ping = now, data_frames_sent
         return self._strikes > STRIKES_MAX

@@ -18,7 +18,7 @@ _Lookups = dict[tuple[asyncio.AbstractEventLoop, str], "asyncio.Future[list[str]
 _lookups_in_flight: _Lookups = {}  # by (event loop, host)
 
 
-async def addresses_of(host: str) -> list[str]:
+async def resolve_host(host: str) -> list[str]:
     """Return the IP addresses of `host` in order of preference. Cancelling a caller does not cancel the lookup.
 
     Raises:
@@ -35,10 +35,10 @@ async def addresses_of(host: str) -> list[str]:
         lookup.add_done_callback(_mark_exception_retrieved)
         try:
             threading.Thread(target=_look_up, args=(loop, host, lookup), name="raftkv-dns", daemon=True).start()
-        except RuntimeError as fault:  # the process has reached its thread limit
+        except RuntimeError as error:  # the process has reached its thread limit
             lookup.cancel()
             del _lookups_in_flight[loop, host]
-            raise OSError(f"cannot resolve {host}: {fault}") from fault
+            raise OSError(f"cannot resolve {host}: {error}") from error
     return list(await asyncio.shield(lookup))  # each caller gets its own copy to modify
 
 
@@ -50,21 +50,20 @@ def _mark_exception_retrieved(lookup: asyncio.Future[list[str]]) -> None:
 
 def _look_up(loop: asyncio.AbstractEventLoop, host: str, lookup: asyncio.Future[list[str]]) -> None:
     addresses: list[str] = []
-    fault: OSError | None = None
+    lookup_error: OSError | None = None
     try:
-        addresses = list(
-            dict.fromkeys(str(entry[4][0]) for entry in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM))
-        )
+        address_infos = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        addresses = list(dict.fromkeys(str(ip) for *_, (ip, *_) in address_infos))
     except OSError as error:
-        fault = error
+        lookup_error = error
     except UnicodeError as error:  # a DNS label is empty or too long
-        fault = OSError(f"{host!r} is not a valid host name: {error}")
+        lookup_error = OSError(f"{host!r} is not a valid host name: {error}")
     # Remove the entry here rather than in `resolve_future`, which never runs if the loop closes first.
     _lookups_in_flight.pop((loop, host), None)
 
     def resolve_future() -> None:
-        if fault is not None:
-            lookup.set_exception(fault)
+        if lookup_error is not None:
+            lookup.set_exception(lookup_error)
         else:
             lookup.set_result(addresses)
 

@@ -38,8 +38,7 @@ class Sender:
         """
         self.is_paused = True
         """Whether the write buffer of the socket is full, or the connection is not open."""
-        self.parts_sent = 0
-        """The number of DATA frames sent so far."""
+        self.data_frames_sent = 0
         self._h2 = h2
         self._flush = flush
         self._on_sent = on_sent
@@ -52,7 +51,7 @@ class Sender:
         """Queue a frame that bypasses h2."""
         self._frames += frame
 
-    def take(self) -> bytes:
+    def take_frames(self) -> bytes:
         """Remove and return all queued frames, including h2's."""
         data = self._h2.data_to_send()
         if self._frames:
@@ -76,11 +75,11 @@ class Sender:
         """Try to queue a small unary response with its headers and trailers. Return False if nothing was queued."""
         if self._queued_calls or self.is_paused or len(response) > PART_BYTES:
             return False
-        # A *light stream* bypasses h2. `frames` is empty if the response must go through h2.
+        # A *light stream* is a cheap stand-in for h2's stream object. `frames` is empty if h2 must send the response.
         frames = self._h2.close_light_stream(stream_id, response)
         if not frames:
             return False
-        self.parts_sent += 1
+        self.data_frames_sent += 1
         self._frames += frames
         if len(self._frames) > PART_BYTES:
             self._flush()
@@ -143,7 +142,7 @@ class Sender:
             PART_BYTES,
         )
         if size > 0:
-            self.parts_sent += 1
+            self.data_frames_sent += 1
             h2.outbound_flow_control_window -= size
             stream.outbound_flow_control_window -= size
             frames = self._frames

@@ -1,7 +1,7 @@
 """A gRPC server, which manages the listening sockets and connections and runs a task for each call.
 
 The number of connections is limited, because each uses a file descriptor. A connection beyond `connections_max` is an
-*excess* connection. It may only call the methods in `served_when_full`, and is closed after at most `EXCESS_S` seconds.
+*excess* connection. It may only call the methods in `served_when_full`, and is closed within `EXCESS_LIFETIME_S`.
 Once there are `EXCESS_MAX` excess connections, further connections are closed immediately.
 """
 
@@ -22,9 +22,9 @@ from hyperframe.frame import DataFrame
 from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.call import OK, Call, CallStatus, internal_error
 from raftkv.rpc.connection import LOG, Connection, Traffic, address_text
-from raftkv.rpc.dropped import DroppedLog
+from raftkv.rpc.dropped import DroppedConnectionLog
 from raftkv.rpc.held_calls import CHECKED_CALL_UNITS, UNCHECKED_CALL_UNITS, CallBudgets
-from raftkv.rpc.limits import BETWEEN_NODES, Limits
+from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
 
@@ -38,7 +38,7 @@ BACKLOG: Final = 1024
 """The listen backlog. It is large because all clients of a failed node reconnect to the other nodes at once."""
 EXCESS_MAX: Final = 16
 """How many connections beyond `connections_max` may exist at a time."""
-EXCESS_S: Final = 2.0
+EXCESS_LIFETIME_S: Final = 2.0
 """How long a connection beyond `connections_max` may stay open."""
 LOG_REFUSED_EVERY_S: Final = 60.0
 KERNEL_UNSENT_BYTES_MAX: Final = 1 << 17
@@ -60,9 +60,9 @@ DataFrame._body_repr = lambda self: f"data={self.body_len} bytes"  # type: ignor
 class ServedConnection(Protocol):
     """The interface that the server needs from an HTTP/2 or HTTP/1.1 connection."""
 
-    peer_name: str
+    peer_address: str
     before_read: Callable[[], None] | None
-    fault: str  # why the connection failed; empty after a clean shutdown
+    failure_reason: str  # empty after a clean shutdown
 
     def go_away(self) -> None: ...
     def abort(self, reason: str) -> None: ...
@@ -72,8 +72,8 @@ class _PendingConnection:
     """A placeholder for a connection that is still being set up. It counts toward the limit and can be aborted."""
 
     def __init__(self, accepted: socket.socket) -> None:
-        self.peer_name = ""
-        self.fault = ""
+        self.peer_address = ""
+        self.failure_reason = ""
         self.before_read: Callable[[], None] | None = None
         self.accepted: socket.socket | None = accepted  # None once `task` has taken ownership of the socket
         self.task: asyncio.Task[None]
@@ -94,26 +94,26 @@ class _PendingConnection:
 class Server:
     """Listens at one address and serves calls by their path."""
 
-    def __init__(self, handlers: Mapping[str, Handler], limits: Limits = BETWEEN_NODES) -> None:
+    def __init__(self, handlers: Mapping[str, Handler], limits: Limits = NODE_TO_NODE_LIMITS) -> None:
         self._handlers = dict(handlers)
         self._limits = limits
         self._call_budgets = CallBudgets()  # limits how many calls start per event-loop iteration
         self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection being set up
-        self._unstarted: Counter[str] = Counter()  # by path: the calls whose task has not run yet
+        self._unstarted_counts: Counter[str] = Counter()  # by path: the calls whose task has not run yet
         self._connections: set[ServedConnection] = set()
         self._all_closed = asyncio.Event()  # set when the last connection is closed
         self._sockets: list[socket.socket] = []  # bound to this server's addresses
         self._acceptors: list[SocketAcceptor] = []
         self._is_closed = False
         self.tls: ServerTls | None = None
-        self.http1: Callable[[Callable[[ServedConnection], None], str], ServedConnection] | None = None
-        """`http1(on_lost, rejection)` creates the asyncio protocol for an HTTP/1.1 client. `on_lost` is called when the
-        connection closes. `rejection` is an error message for an excess connection, or "" for a normal connection.
+        self.http1_factory: Callable[[Callable[[ServedConnection], None], str], ServedConnection] | None = None
+        """`http1_factory(on_lost, rejection)` creates the asyncio protocol for an HTTP/1.1 client. `on_lost` is called
+        when the connection closes. `rejection` is an error message for an excess connection, and otherwise empty.
         """
         self.before_read: Callable[[], None] | None = None
-        """Runs before a connection handles received data. Urgent work can use this to go ahead of clients."""
+        """Runs before a connection handles received data. Urgent work can run here, ahead of client requests."""
         self.overload_checks: dict[str, OverloadCheck] = {}
-        """By path. The server runs the check before it creates a task for a call."""
+        """The overload checks, by path. The server runs a path's check before it creates a task for a call."""
         self.traffic = Traffic()
         """The byte counters for all HTTP/2 connections combined."""
         self.unknown_path_hint = ""
@@ -122,10 +122,10 @@ class Server:
         """How many connections may stay open. Any further connection is an excess connection."""
         self.served_when_full: frozenset[str] = frozenset()
         """Paths that are served even on a connection beyond the limit, such as the health check."""
-        self.refused = 0
+        self.refused_connection_count = 0
         """The total number of connections that arrived while the server was at its limit."""
         self._refusals_logged_at = -LOG_REFUSED_EVERY_S
-        self._dropped_log = DroppedLog(time.monotonic)  # a rate-limited log of failed connections
+        self._dropped_log = DroppedConnectionLog(time.monotonic)
 
     def add(self, path: str, handler: Handler) -> None:
         """Serve calls of `path` with `handler`."""
@@ -146,15 +146,15 @@ class Server:
         address_infos = await loop.getaddrinfo(
             host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
-        # Collect (family, socket address) pairs. Remove duplicates, because /etc/hosts may list an address twice.
-        addresses = list(dict.fromkeys((info[0], info[4]) for info in address_infos))
+        # Remove duplicates, because /etc/hosts may list an address twice.
+        addresses = list(dict.fromkeys((family, socket_address) for family, *_, socket_address in address_infos))
         attempts_left = 1 if int(port) else FREE_PORT_ATTEMPTS
         while True:
             attempts_left -= 1
             try:
                 sockets = _bind_all(addresses)
-            except OSError as fault:
-                if fault.errno != errno.EADDRINUSE or not attempts_left:
+            except OSError as error:
+                if error.errno != errno.EADDRINUSE or not attempts_left:
                     raise
             else:
                 self._sockets += sockets
@@ -212,17 +212,17 @@ class Server:
         pending.task = self._spawn(self._open(accepted, pending, is_excess))
         pending.task.add_done_callback(lambda _: self._on_connection_lost(pending))
         if is_excess:
-            asyncio.get_running_loop().call_later(EXCESS_S, pending.abort, self._excess_reason)
+            asyncio.get_running_loop().call_later(EXCESS_LIFETIME_S, pending.abort, self._excess_reason)
 
     async def _open(self, accepted: socket.socket, pending: _PendingConnection, is_excess: bool) -> None:
         """Set up the connection for an accepted socket. The new connection replaces the placeholder `pending`."""
 
         def protocol_for(is_http2: bool = True) -> Any:
             connection: ServedConnection
-            if is_http2 or self.http1 is None:
+            if is_http2 or self.http1_factory is None:
                 connection = self._create_http2_connection(is_excess)
             else:
-                connection = self.http1(self._on_connection_lost, self._excess_reason if is_excess else "")
+                connection = self.http1_factory(self._on_connection_lost, self._excess_reason if is_excess else "")
             connection.before_read = self.before_read
             pending.successor = connection
             self._connections.discard(pending)
@@ -231,16 +231,16 @@ class Server:
 
         pending.accepted = None
         try:
-            pending.peer_name = address_text(accepted.getpeername())
+            pending.peer_address = address_text(accepted.getpeername())
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with contextlib.suppress(OSError, AttributeError):  # not every system has this option
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES_MAX)
-            if self.tls is None and self.http1 is None:
+            if self.tls is None and self.http1_factory is None:
                 await asyncio.get_running_loop().connect_accepted_socket(protocol_for, accepted)
             else:
                 await open_accepted(accepted, self.tls, protocol_for)  # detects the client's protocol first
         except OpeningFailed as error:
-            pending.fault = str(error)
+            pending.failure_reason = str(error)
         except OSError:  # the client has closed the connection already
             accepted.close()
             if pending.successor is not None:
@@ -250,17 +250,19 @@ class Server:
                 pending.abort("this node is shutting down")
 
     def _create_http2_connection(self, is_excess: bool) -> Connection:
+        # A new call waits here until the connection has handled the whole chunk of received data. A small request is
+        # usually complete by then, which `_serve_unless_overloaded` requires for an early rejection.
         new_calls: list[Call] = []
 
         def on_call(call: Call) -> None:
             if call.headers.get(":path") not in self.overload_checks:
-                self._call_budgets.shared.overdraw(UNCHECKED_CALL_UNITS)
+                self._call_budgets.shared.overdraw(UNCHECKED_CALL_UNITS)  # leaves less budget for further calls
             if is_excess:
                 self._serve_excess(connection, call)
             elif call.headers.get("grpc-encoding", "identity") != "identity":
                 self.serve(call)  # at once, so that the call can be rejected before a compressed message arrives
             else:
-                new_calls.append(call)  # a small request usually follows in the same chunk of data
+                new_calls.append(call)
 
         def serve_new_calls() -> None:
             for call in new_calls:
@@ -283,7 +285,7 @@ class Server:
         return f"raftkv: {self.connections_max} clients are connected, the most this node's open-file limit allows"
 
     def _count_refused(self, accepted: socket.socket) -> None:
-        self.refused += 1
+        self.refused_connection_count += 1
         now = asyncio.get_running_loop().time()
         if now - self._refusals_logged_at >= LOG_REFUSED_EVERY_S:
             self._refusals_logged_at = now
@@ -292,7 +294,7 @@ class Server:
                 address = address_text(accepted.getpeername())
             LOG.warning(
                 "raftkv: refusing connections (%d so far, most recently from %s): the limit of %d has been reached",
-                self.refused,
+                self.refused_connection_count,
                 address,
                 self.connections_max,
             )
@@ -306,11 +308,15 @@ class Server:
             connection.go_away()
 
     def _serve_unless_overloaded(self, connection: Connection, call: Call) -> None:
-        """Serve a call, or reject it at once. This rejection is much cheaper than one by the handler's task."""
+        """Serve a call unless its overload check rejects it. Rejecting here is much cheaper than in the handler."""
         path = call.headers.get(":path", "")
         if check := self.overload_checks.get(path):
             # Reject only complete requests here. A grpcio client that is still sending would lose the status.
-            if call.remote_closed and call.ended is None and (status := check(call, self._unstarted[path])):
+            if (
+                call.remote_closed
+                and call.final_status is None
+                and (status := check(call, self._unstarted_counts[path]))
+            ):
                 connection.send_rejection(call, status)
                 self._call_budgets.count_rejection(status.trailers)
                 return
@@ -319,8 +325,8 @@ class Server:
 
     def _on_connection_lost(self, connection: ServedConnection) -> None:
         self._connections.discard(connection)
-        if connection.fault:
-            self._dropped_log.add(connection.peer_name, connection.fault)
+        if connection.failure_reason:
+            self._dropped_log.add(connection.peer_address, connection.failure_reason)
         if not self._connections:
             self._all_closed.set()
 
@@ -331,7 +337,7 @@ class Server:
         if handler is None:
             call.close(CallStatus(grpc.StatusCode.UNIMPLEMENTED, f"there is no {path} here{self.unknown_path_hint}"))
             return
-        self._unstarted[path] += 1
+        self._unstarted_counts[path] += 1
         self._spawn(self._run(handler, call, path))
 
     def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
@@ -341,22 +347,22 @@ class Server:
         return task
 
     async def _run(self, handler: Handler, call: Call, path: str) -> None:
-        self._unstarted[path] -= 1
+        self._unstarted_counts[path] -= 1
         try:
             await handler(call)
             call.close(OK)
         except CallStatus as status:
-            # The call stores its status, and the status's traceback refers to the call. Break this cycle, because
-            # collecting thousands of failed calls would pause the event loop long enough to cause an election.
+            # The call stores its status, and the status's traceback refers to the call. Break this cycle. Otherwise the
+            # garbage collector must free thousands of failed calls, and its pause could cause a Raft election.
             status.__traceback__ = status.__context__ = status.__cause__ = None
             call.close(status)
             if status.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 # Send the status now. Under overload, the next event-loop iteration may be tens of milliseconds away.
                 call.flush()
                 self._call_budgets.count_rejection(status.trailers)  # frequent rejections slow down new calls
-        except Exception as fault:  # noqa: BLE001 - ends one call, not the process
+        except Exception as error:  # noqa: BLE001 - ends one call, not the process
             LOG.exception("raftkv: %s failed", path)
-            call.close(internal_error(fault))
+            call.close(internal_error(error))
         finally:
             call.cancel()  # does nothing if the call has already ended
 
@@ -380,12 +386,12 @@ def _bind_all(addresses: Sequence[tuple[int, tuple[Any, ...]]]) -> list[socket.s
             port = port or sockets[0].getsockname()[1]
         try:
             sockets.append(_bind(family, (ip, port, *ipv6_fields)))
-        except OSError as fault:
-            if fault.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
+        except OSError as error:
+            if error.errno not in _ADDRESS_UNAVAILABLE_ERRNOS:
                 for sock in sockets:
                     sock.close()
                 raise
-            unavailable_error = fault
+            unavailable_error = error
     if not sockets:
         raise unavailable_error or OSError(errno.EADDRNOTAVAIL, "no such address")
     return sockets

@@ -14,18 +14,18 @@ from raftkv.user_text import as_utf8
 
 CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
 PRIVATE_KEY: Final = b"PRIVATE KEY-----"
-HANDSHAKE_BYTE: Final = b"\x16"
+TLS_HANDSHAKE_BYTE: Final = b"\x16"
 """The first byte of a TLS handshake."""
 NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 """The error reasons that OpenSSL reports when the peer responds in plaintext."""
 _FD_DIRECTORY: Final = Path("/proc/self/fd")
 
 
-def read_pem(source: str | os.PathLike[str] | bytes, wanted: bytes) -> bytes:
+def read_pem(source: str | os.PathLike[str] | bytes, marker: bytes) -> bytes:
     """Return validated PEM data. `source` is either a file path or the data itself.
 
     Args:
-        wanted: the marker that the data must contain, either `CERTIFICATE` or `PRIVATE_KEY`.
+        marker: the marker that the data must contain, either `CERTIFICATE` or `PRIVATE_KEY`.
     Raises:
         ValueError: the file cannot be read, or has the wrong content. The message names the file.
     """
@@ -44,10 +44,10 @@ def read_pem(source: str | os.PathLike[str] | bytes, wanted: bytes) -> bytes:
         # PowerShell may have saved the file as UTF-16. The marker check below rejects binary files.
         with contextlib.suppress(ValueError):
             pem = as_utf8(pem)
-    if wanted not in pem:
-        kind = "private key" if wanted is PRIVATE_KEY else "certificate"
+    if marker not in pem:
+        kind = "private key" if marker is PRIVATE_KEY else "certificate"
         raise ValueError(f"{source_name}: no {kind} in PEM format was found")
-    if wanted is PRIVATE_KEY and b"ENCRYPTED" in pem:
+    if marker is PRIVATE_KEY and b"ENCRYPTED" in pem:
         raise ValueError(f"{source_name}: the key is encrypted; gRPC requires an unencrypted key")
     return pem
 
@@ -77,11 +77,11 @@ def common_name_of(transport: asyncio.BaseTransport) -> str:
     return str(dict(pair for part in subject for pair in part).get("commonName", ""))
 
 
-def failure_text(fault: ssl.SSLError) -> str:
+def tls_error_text(error: ssl.SSLError) -> str:
     """Describe a TLS error, without OpenSSL's codes and line numbers. In the result, "it" means the peer."""
-    if isinstance(fault, ssl.SSLCertVerificationError):
-        return f"its certificate was rejected: {fault.verify_message}"
-    reason = getattr(fault, "reason", None) or str(fault)
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"its certificate was rejected: {error.verify_message}"
+    reason = getattr(error, "reason", None) or str(error)
     if reason in NOT_TLS:
         return "it does not speak TLS"
     reason = reason.replace("_", " ").lower()

@@ -4,7 +4,7 @@ Events are always kept, so a dashboard that is opened after a failover can still
 only while a client is subscribed. The `on_*` hooks run once per batch of messages or entries, never per request.
 Times come from `time.perf_counter`, which all processes of a machine share.
 
-Besides the kinds of `raft.ready.EVENT_KINDS`, there are these events:
+The Raft core emits most events (see `raft.ready.EVENT_KINDS`). This module adds the following kinds:
 
     leader_gone       the process of the leader `peer` is known to have exited
     pre_vote_won      `peer` would vote for this node
@@ -37,7 +37,7 @@ class Subscription:
 
     def __init__(self, events: deque[ActivityEvent]) -> None:
         self.events = events.copy()  # the copy keeps `maxlen`, so a stalled client uses bounded memory
-        self.received: Counter[tuple[NodeId, type]] = Counter()  # by sender and class of the message
+        self.message_counts: Counter[tuple[NodeId, type]] = Counter()  # by sender and class of the message
         self.report_due = asyncio.Event()  # set when the next report should be sent
 
 
@@ -48,11 +48,11 @@ class Activity:
         self.raft = raft
         self.incarnation = incarnation  # identifies this start of the node
         self.leader_since = time.perf_counter()  # when the known leader last changed
-        self.written_at = 0.0  # when the latest write was applied
+        self.last_write_at = 0.0
         self._revision = revision
         self._leader: NodeId = 0
         self._leader_term = 0  # the term of the last leader that this node knew
-        self._written_term = 0  # the term of the last `first_write`
+        self._first_write_term = 0  # the term of the latest `first_write` event
         self._last_vote = (0, 0.0)  # (term, arrival time) of the last vote received while no leader was known
         self._events: deque[ActivityEvent] = deque(maxlen=EVENTS_MAX)
         self._subscriptions: list[Subscription] = []
@@ -71,14 +71,14 @@ class Activity:
         """Record messages that Raft is about to handle."""
         for subscription in self._subscriptions:
             for message in messages:
-                subscription.received[sender, type(message)] += 1
+                subscription.message_counts[sender, type(message)] += 1
         if self.raft.leader:
             return
         for message in messages:
             if isinstance(message, PreVoteReply | VoteReply) and not message.granted:
-                self._add("vote_refused", self.raft.term, peer=sender)
+                self._add_event("vote_refused", self.raft.term, peer=sender)
             elif isinstance(message, PreVoteReply) and message.term > self.raft.term:
-                self._add("pre_vote_won", self.raft.term, peer=sender)
+                self._add_event("pre_vote_won", self.raft.term, peer=sender)
             elif isinstance(message, VoteReply):
                 self._last_vote = (message.term, time.perf_counter())
 
@@ -86,32 +86,33 @@ class Activity:
         """Record applied entries, given the state's new revision and the term of the last entry."""
         if revision == self._revision:
             return
-        if self._written_term < term == self._leader_term:
-            self._written_term = term
-            self._add("first_write", term, revision=self._revision + 1)
-        self._revision, self.written_at = revision, time.perf_counter()
+        if self._first_write_term < term == self._leader_term:
+            self._first_write_term = term
+            self._add_event("first_write", term, revision=self._revision + 1)
+        self._revision, self.last_write_at = revision, time.perf_counter()
 
-    def on_gone(self, peer: NodeId) -> None:
+    def on_leader_gone(self, peer: NodeId) -> None:
         """Record that the process of the leader is known to have exited."""
-        self._add("leader_gone", self.raft.term, peer=peer)
+        self._add_event("leader_gone", self.raft.term, peer=peer)
 
     def on_event(self, event: RaftEvent) -> None:
         """Record an event of Raft. For `leader_changed`, the recorded `peer` is the previous leader."""
         peer = event.peer  # the other node that is involved, if any
         if event.kind == "leader_changed":
-            if self._leader and self.written_at:
-                self._add("last_write", self._leader_term, at=self.written_at, revision=self._revision)
+            if self._leader and self.last_write_at:
+                self._add_event("last_write", self._leader_term, at=self.last_write_at, revision=self._revision)
             peer, self._leader, self.leader_since = self._leader, event.leader, time.perf_counter()
             if event.leader:
                 self._leader_term = event.term
-        # Backdate an election victory to the deciding vote. The event arrives only after the node's I/O, when other
-        # nodes may already follow the new leader.
+        # Backdate an election victory to the deciding vote. Raft's event arrives only after this node has done its
+        # I/O. By then other nodes may already follow this node, so the timeline would be out of order.
         has_won = event.kind in ("leader_changed", "became_leader") and event.leader == self.raft.node_id
         term, voted_at = self._last_vote
         at = voted_at if has_won and term == event.term else 0.0
-        self._add(event.kind, event.term, at, leader=event.leader, peer=peer, detail=event.detail)
+        self._add_event(event.kind, event.term, at, leader=event.leader, peer=peer, detail=event.detail)
 
-    def _add(self, kind: str, term: int, at: float = 0.0, **fields: Any) -> None:
+    def _add_event(self, kind: str, term: int, at: float = 0.0, **fields: Any) -> None:
+        """Record an event that happened at the time `at`, or now if `at` is 0."""
         number = self._events[-1].number + 1 if self._events else 1
         event = ActivityEvent(number=number, at=at or time.perf_counter(), kind=kind, term=term, **fields)
         self._events.append(event)

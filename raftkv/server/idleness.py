@@ -47,7 +47,7 @@ class Idleness:
             return min(SLEEP_TICKS_MAX, config.heartbeat_ticks - raft.heartbeat_elapsed)
         # `learned_timeout` is the election timeout, adapted to the observed gaps between heartbeats.
         timeout_ticks = raft.learned_timeout.ticks or config.election_ticks
-        # Wake up at least one tick before the timeout. A large incoming message can delay heartbeats, but must not
-        # cause an election. To detect such a message, the node compares its received bytes at two consecutive ticks.
+        # A large incoming message can delay heartbeats, but must not cause an election. The node detects such a message
+        # by checking whether data arrived between two consecutive ticks. So it must wake up a tick before the timeout.
         overdue_ticks = min(config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS, timeout_ticks - 1)
         return min(SLEEP_TICKS_MAX, overdue_ticks - raft.election_elapsed)

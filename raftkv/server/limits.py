@@ -21,10 +21,12 @@ RETRY_AFTER_S = 0.1
 RETRY_GROUP = 50
 """This many consecutive rejections get the same delay, so that a rejected batch of requests is retried as a batch."""
 
-# Rejected callers should retry at this rate. Each caller gets at most SPREAD_S_MAX of extra delay.
+# Retry delays are spread out so that the rejected callers together retry at this rate. The spreading adds at most
+# SPREAD_S_MAX to a caller's delay.
 RETRIES_PER_S = 1_000
 SPREAD_S_MAX = 4.0
-# Unary gRPC calls must retry more slowly, because each rejection needs its own HTTP/2 stream.
+# Unary gRPC calls must retry more slowly than the requests on a shared stream. Each attempt opens its own HTTP/2
+# stream, which makes a rejection more expensive.
 UNARY_RETRIES_PER_S = 250
 UNARY_SPREAD_S_MAX = 30.0
 
@@ -93,12 +95,15 @@ class Inflight:
         self.requests += 1
         self.bytes += size
 
-    def reject_if_full(self, arriving_count: int) -> tuple[str, float] | None:
-        """Decide on a unary call that has `arriving_count` requests ahead of it, which have not entered yet.
+    def rejection_if_full(self, unstarted_count: int) -> tuple[str, float] | None:
+        """Return (limit name, retry delay) if a new unary call would exceed `requests_max`, and otherwise None.
 
-        If the call exceeds the limit on requests, return the limit's name and the retry delay. Otherwise return None.
+        The call is not counted. If it is rejected, it takes a place in the retry schedule.
+
+        Args:
+            unstarted_count: the number of earlier calls that have arrived but have not called `enter` yet.
         """
-        if self.requests + arriving_count < self.requests_max:
+        if self.requests + unstarted_count < self.requests_max:
             return None
         return self._requests_limit_name, self._unary_retries.next_delay_s()
 
@@ -107,7 +112,7 @@ class Inflight:
         return TooManyRequests(limit_name, schedule.next_delay_s())
 
     @contextlib.contextmanager
-    def during(self, size: int) -> Iterator[None]:
+    def count_request(self, size: int) -> Iterator[None]:
         """Count a request for the duration of a `with` block."""
         self.enter(size)
         try:
@@ -136,17 +141,17 @@ class InflightShare(Inflight):
             raise self._rejection(self._requests_limit_name, is_unary)
         self.requests += 1
 
-    def reject_if_full(self, arriving_count: int) -> tuple[str, float] | None:
-        return self._parent.reject_if_full(arriving_count) or super().reject_if_full(arriving_count)
+    def rejection_if_full(self, unstarted_count: int) -> tuple[str, float] | None:
+        return self._parent.rejection_if_full(unstarted_count) or super().rejection_if_full(unstarted_count)
 
     def leave(self, size: int) -> None:
         self.requests -= 1
         self._parent.leave(size)
 
 
-def unlimited() -> Inflight:
+def unlimited_inflight() -> Inflight:
     """Return an `Inflight` that never rejects a request."""
-    return Inflight(1 << 62, 1 << 62)
+    return Inflight(requests_max=1 << 62, bytes_max=1 << 62)
 
 
 def request_limits(config: NodeConfig) -> RequestLimits:

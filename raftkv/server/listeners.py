@@ -62,7 +62,7 @@ def client_limits(config: NodeConfig) -> Limits:
         window_bytes=16 << 20,  # the flow-control window of the whole connection
         calls_max=CONCURRENT_STREAMS_MAX,
         keepalive_s=KEEPALIVE_S,
-        answer_s=PING_TIMEOUT_S,
+        ping_timeout_s=PING_TIMEOUT_S,
         ping_interval_min_s=PING_EVERY_S_MIN,
         batches_writes=True,  # one socket write per event-loop iteration
         stops_reading_when_blocked=True,  # read no requests while the client leaves many responses unread

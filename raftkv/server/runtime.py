@@ -635,7 +635,7 @@ class Runtime:
     def on_gone(self, peer: NodeId) -> None:
         """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
         self._deliver_skipped_ticks()
-        self.activity.on_gone(peer)
+        self.activity.on_leader_gone(peer)
         self.replica.peer_died(peer)
         self._turn()
 

@@ -35,7 +35,7 @@ CONNECT_ROUND_TRIPS: Final = 2
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # accept responses of any size
     keepalive_s=KEEPALIVE_S,
-    answer_s=KEEPALIVE_TIMEOUT_S,  # the timeout for a ping's acknowledgement
+    ping_timeout_s=KEEPALIVE_TIMEOUT_S,
 )
 
 ResponseHandler = Callable[[session_pb2.SessionResponses], None]  # called in the event loop; must not block
@@ -150,10 +150,10 @@ class DirectStream:
         self._call.half_close()
 
     async def is_alive(self, timeout_s: float) -> bool:
-        if self._call.ended is not None:
+        if self._call.final_status is not None:
             return False
         # The stream's connection may be dead while other connections work, so probe this connection.
-        arrivals_before = self._connection.arrivals  # counts the socket reads
+        read_count_before = self._connection.socket_read_count
         call = self._connection.open(health.CHECK_PATH, ())
         call.send(health.encode_request(health.LIVENESS))
         call.half_close()
@@ -162,7 +162,7 @@ class DirectStream:
                 return await call.read() is not None
         except TimeoutError:
             # The response may be stuck behind a large message, so any incoming data proves that the node is alive.
-            return self._connection.arrivals > arrivals_before
+            return self._connection.socket_read_count > read_count_before
         except CallStatus as status:
             return status.code is not grpc.StatusCode.UNAVAILABLE  # any other status came from the node
         finally:

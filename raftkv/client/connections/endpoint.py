@@ -38,7 +38,7 @@ KEEPALIVE_TIMEOUT_S: Final = 5.0  # the connection is closed if a ping is not ac
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # responses of any size
     keepalive_s=KEEPALIVE_S,
-    answer_s=KEEPALIVE_TIMEOUT_S,
+    ping_timeout_s=KEEPALIVE_TIMEOUT_S,
     batches_writes=True,  # one socket write per event-loop iteration
 )
 """Connection limits for channels of `raftkv.rpc`, the project's own gRPC implementation."""
@@ -257,12 +257,12 @@ class Endpoint:
         This works only with `raftkv.rpc`, because grpc.aio does not report partly received messages.
         """
         connection = cast("Channel", self.channel).connection if self.uses_builtin_rpc else None
-        arrivals_before = connection.arrivals if connection else 0  # counts the socket reads
+        read_count_before = connection.socket_read_count if connection else 0
         try:
             await self.health_check(health.LIVENESS, timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                return connection is not None and connection.arrivals > arrivals_before
+                return connection is not None and connection.socket_read_count > read_count_before
             return error.code() is not grpc.StatusCode.UNAVAILABLE
         return True
 

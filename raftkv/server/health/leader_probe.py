@@ -14,7 +14,7 @@ import structlog
 
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
-from raftkv.rpc.resolving import addresses_of
+from raftkv.rpc.resolving import resolve_host
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import Peers
 from raftkv.server.tasks import Spawn
@@ -124,7 +124,7 @@ async def _is_refused(host: str, port: int) -> bool:
     """
     is_refused = False
     try:
-        for ip in await addresses_of(host):
+        for ip in await resolve_host(host):
             try:
                 await _connect_and_wait_for_close(ip, port)
             except ConnectionRefusedError:

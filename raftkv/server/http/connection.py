@@ -74,9 +74,9 @@ class HttpConnection(asyncio.Protocol):
     """The server's end of a connection. Use it only on the event loop."""
 
     def __init__(self, handler: Handler, on_lost: Callable[[HttpConnection], None]) -> None:
-        self.peer_name = ""  # the client's address
+        self.peer_address = ""
         self.common_name = ""  # from the client's TLS certificate, if any
-        self.fault = ""  # why the connection failed, if it did
+        self.failure_reason = ""
         self.before_read: Callable[[], None] | None = None  # runs before each chunk of received data is handled
         self.is_writing_paused = False
         """True while the transport's write buffer is full."""
@@ -109,7 +109,7 @@ class HttpConnection(asyncio.Protocol):
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
         transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
-        self.peer_name = address_text(transport.get_extra_info("peername"))
+        self.peer_address = address_text(transport.get_extra_info("peername"))
         self.common_name = common_name_of(transport)
         with contextlib.suppress(OSError, AttributeError):  # not every system has these options
             sock = transport.get_extra_info("socket")
@@ -276,7 +276,7 @@ class HttpConnection(asyncio.Protocol):
         except h11.RemoteProtocolError as error:
             self._refuse_malformed(error)
         except Exception:  # noqa: BLE001 - a failing handler must only affect its own connection
-            LOG.exception("raftkv: an HTTP request from %s failed", self.peer_name)
+            LOG.exception("raftkv: an HTTP request from %s failed", self.peer_address)
             self._refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "an internal error")
         # A finished response has reset `_handler_task`. If it is still this task, `listener` will finish the response.
         if self._handler_task is asyncio.current_task():
@@ -338,7 +338,7 @@ class HttpConnection(asyncio.Protocol):
         self._refuse(error.error_status_hint, f"the request {reason}")
 
     def _refuse(self, status: int, reason: str) -> None:
-        self.fault, self._close_after_response = reason, True
+        self.failure_reason, self._close_after_response = reason, True
         if self.listener is not None:
             self.listener.on_gone()
         if self._h11.our_state in (h11.IDLE, h11.SEND_RESPONSE):
@@ -378,8 +378,8 @@ class HttpConnection(asyncio.Protocol):
         )
 
     def _on_write_timeout(self) -> None:
-        self.fault = "the client has stopped reading"
-        self.abort(self.fault)
+        self.failure_reason = "the client has stopped reading"
+        self.abort(self.failure_reason)
 
     def _set_timer(self, seconds: float, callback: Callable[..., None], *arguments: object) -> None:
         self._stop_timer()

@@ -3,7 +3,7 @@
 Both protocols therefore share the same checks, limits, errors and metrics. In a stream, each message is one JSON value.
 Each response message is sent as a separate HTTP chunk, because some clients parse chunk by chunk.
 
-A `Call` holds the state of one gRPC call. Its final status, `call.ended`, is a `CallStatus` exception.
+A `Call` holds the state of one gRPC call. Its `final_status` is a `CallStatus` exception.
 """
 
 from __future__ import annotations
@@ -225,20 +225,20 @@ class _HttpCallTransport:
         "_response_finished",
         "_route",
         "_stream_started",
-        "arrivals",
         "call",
         "common_name",
         "message_bytes_max",
-        "peer_name",
+        "peer_address",
+        "socket_read_count",
     )
 
     def __init__(
         self, gateway: Gateway, connection: HttpConnection, route: GatewayRoute, metadata: Mapping[str, str]
     ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
-        self.arrivals = 0  # a counter that `CallTransport` requires; unused for HTTP/1.1
-        self.peer_name, self.common_name = connection.peer_name, connection.common_name
-        self.call = Call(self, 0, metadata, 0)  # HTTP/1.1 has no stream id and no flow-control window
+        self.socket_read_count = 0  # a counter that `CallTransport` requires; unused for HTTP/1.1
+        self.peer_address, self.common_name = connection.peer_address, connection.common_name
+        self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)  # HTTP/1.1 has no streams or windows
         self._gateway = gateway
         self._connection = connection
         self._route = route
@@ -251,8 +251,8 @@ class _HttpCallTransport:
 
     def deliver_request(self, message: bytes) -> None:
         """Deliver a serialized request to the call. Raise CallStatus if it is too large."""
-        # Add gRPC's length prefix. The second argument is the size for flow control.
-        self.call.received(len(message).to_bytes(PREFIX_BYTES) + message, PREFIX_BYTES + len(message))
+        # Add gRPC's length prefix.
+        self.call.on_data(len(message).to_bytes(PREFIX_BYTES) + message, window_bytes=PREFIX_BYTES + len(message))
 
     async def wait_until_consumed(self) -> None:
         """Wait until the handler has read all requests."""
@@ -284,8 +284,8 @@ class _HttpCallTransport:
     def flush(self) -> None:
         """Do nothing, because writes are not batched."""
 
-    def send_status(self, call: Call, ended: CallStatus) -> None:
-        self.end_with_status(ended)
+    def send_status(self, call: Call, status: CallStatus) -> None:
+        self.end_with_status(status)
 
     def send_pending(self, call: Call) -> None:
         """Send as many buffered responses as possible, followed by the final status if the call has finished."""
@@ -296,8 +296,8 @@ class _HttpCallTransport:
                 return
             del call.unsent[:message_end]
             self._write(text)
-        if call.ended is not None and not call.unsent and not self._response_finished:
-            self._write_end(call.ended)
+        if call.final_status is not None and not call.unsent and not self._response_finished:
+            self._write_end(call.final_status)
 
     def on_writable(self) -> None:
         self.send_pending(self.call)
@@ -352,8 +352,8 @@ class _HttpCallTransport:
 
     def _end_call(self, call_status: CallStatus) -> None:
         call = self.call
-        if call.ended is None:
-            call.ended = call_status.with_traceback(None)  # the traceback would keep the request body in memory
+        if call.final_status is None:
+            call.final_status = call_status.with_traceback(None)  # the traceback would keep the request body in memory
             call.wake()
             if call.on_end is not None:
                 call.on_end()

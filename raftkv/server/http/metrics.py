@@ -175,7 +175,9 @@ class Metrics:
         yield _counter("etcd_network_client_grpc_received_bytes", "Bytes from gRPC clients.", server.traffic.received)
         yield _gauge("raftkv_client_connections", "Open client connections.", server.connection_count)
         yield _counter(
-            "raftkv_client_connections_refused", "Connections rejected because of the connection limit.", server.refused
+            "raftkv_client_connections_refused",
+            "Connections rejected because of the connection limit.",
+            server.refused_connection_count,
         )
 
     def _call_metrics(self) -> Iterator[Metric]:

@@ -45,11 +45,11 @@ class HttpPorts:
         }
         client_pages = version_page if config.listen_metrics else pages
         # A gRPC server calls its `http1` factory for each connection that speaks HTTP/1.1.
-        client_server.http1 = HttpRouter(client_pages, self._gateway, origins).create_connection
+        client_server.http1_factory = HttpRouter(client_pages, self._gateway, origins).create_connection
         self._metrics_server = Server({}, limits)  # a gRPC server without methods
         self._metrics_server.unknown_path_hint = f": this port is for metrics; clients use {config.advertise_client}"
         self._metrics_server.connections_max = METRICS_CONNECTIONS_MAX
-        self._metrics_server.http1 = HttpRouter(pages, gateway=None, origins=origins).create_connection
+        self._metrics_server.http1_factory = HttpRouter(pages, gateway=None, origins=origins).create_connection
 
     async def start(self) -> None:
         """Start listening on the metrics port, if one is configured. Raise `BindError` on failure."""

@@ -190,7 +190,7 @@ class MemberListService:
             ]
         )
         response.header.cluster_id = node.cluster_id
-        call.accept()  # sends the response headers
+        call.send_response_headers()
         call.send(response.SerializeToString())
 
 

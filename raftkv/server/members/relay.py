@@ -101,5 +101,5 @@ class MemberChangeService:
         except Exception as error:  # noqa: BLE001 - every error is relayed to the original client
             status = status_for_error(error, method=call.headers[_METHOD_HEADER], mutates=True)
             raise CallStatus(status.code, status.text, status.trailers) from None
-        call.accept()  # sends the response headers
+        call.send_response_headers()
         call.send(response)

@@ -67,7 +67,7 @@ class IncomingStreams:
         if stream is None:
             return False
         last_peer, last_message_count, last_socket_reads = self._last_check
-        message_count, socket_reads = self._message_counts.get(peer, 0), stream.arrivals
+        message_count, socket_reads = self._message_counts.get(peer, 0), stream.socket_read_count
         self._last_check = (peer, message_count, socket_reads)
         return peer == last_peer and message_count == last_message_count and socket_reads > last_socket_reads
 
@@ -127,7 +127,7 @@ class PeerService:
         if refusal_reason:
             self._refusal_log.add(peer=f"{sender:x}", reason=refusal_reason)
             raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, refusal_reason)
-        call.accept()  # sends the response headers
+        call.send_response_headers()
         self._streams.opened(sender, call)
         try:
             call.set_message_handler(on_message)

@@ -20,7 +20,7 @@ import structlog
 
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import CallStatus
-from raftkv.rpc.tls import failure_text
+from raftkv.rpc.tls import tls_error_text
 from raftkv.server.logs.repeated import RateLimitedLog
 
 UNREACHABLE_GRACE_S: Final = 1.0
@@ -34,7 +34,7 @@ CLOSED_HINT: Final = "is this a node's peer port, and is TLS disabled on it?"
 def describe_connection_error(error: OSError) -> str:
     """Return a short description of a connection error."""
     if isinstance(error, ssl.SSLError):
-        return failure_text(error)
+        return tls_error_text(error)
     if isinstance(error, socket.gaierror):
         return f"name not found: {(error.strerror or str(error)).lower()}"
     if isinstance(error, TimeoutError) and not error.errno:

@@ -187,12 +187,12 @@ class Link:
         connection.on_round_trip = self.measures.round_trips.observe
         try:
             call = connection.open(STREAM_PATH, self._metadata())
-            await call.wait_accepted()
-            if call.ended is not None:  # `ended` is the call's final status
-                if call.ended.code in CONNECTION_LOST_CODES:
-                    self._log.unreachable(address, call.ended)
+            await call.wait_for_response_headers()
+            if call.final_status is not None:
+                if call.final_status.code in CONNECTION_LOST_CODES:
+                    self._log.unreachable(address, call.final_status)
                 self._deprioritize(address)  # the address may belong to a different program or node
-                return call.ended
+                return call.final_status
             self.prefer([address])  # the list may have been reordered while we were connecting
             self._call = call
             call.on_unblocked = lambda: self.flush(encoded_batches={})

@@ -43,8 +43,8 @@ class KeySampler(Sampler):
         self._unlogged_key = LIVE_KEY_PREFIX + request.unlogged_key  # changes of this key are omitted from the log
         self._window_start = self._window_end = max(self._prefix_start, LIVE_KEY_PREFIX + request.start)
         self._window: dict[bytes, bytes] = {}  # the metadata of every live key between these bounds, by store key
-        self._window_size = 2 * request.limit + 1  # the spare keys can replace deleted ones without a new scan
-        self._versions = VersionEncoder(machine)  # the encoder skips key versions that the client already has
+        self._window_size = 2 * request.limit + 1  # spare keys refill the page after deletions, without a new scan
+        self._version_encoder = VersionEncoder(machine)  # skips key versions that the client already has
         self._next_sample = Sample()  # collects the logged changes
         self._logged_bytes = 0  # the total length of the keys in `_next_sample`
         self._change_tokens = CHANGES_MAX
@@ -65,11 +65,11 @@ class KeySampler(Sampler):
         for store_key in store_keys:
             if metadata := writes[store_key]:
                 window[store_key] = metadata
-                self._versions.cache_record(metadata[:CHANGE_ID_BYTES], writes)
+                self._version_encoder.cache_record(metadata[:CHANGE_ID_BYTES], writes)
             else:
                 window.pop(store_key, None)  # the key was deleted
             self._has_changed = True
-        # Without tokens, the search for changes serves only to set `_has_skipped_changes`.
+        # With no tokens left, a change can only set `_has_skipped_changes`. If that flag is set too, skip the search.
         if self._change_tokens or not self._has_skipped_changes:
             window_has_all_keys = start == self._prefix_start and end == self._prefix_end
             if self._has_key_to_log(store_keys if window_has_all_keys else writes):
@@ -90,8 +90,8 @@ class KeySampler(Sampler):
         if len(store_keys) > self._limit:
             sample.next_key = store_keys[self._limit].removeprefix(LIVE_KEY_PREFIX)
         sample.has_skipped_changes = self._has_skipped_changes
-        self._versions.encode(sample, change_ids)
-        self._has_changed = self._versions.has_backlog  # versions that did not fit go into the next sample
+        self._version_encoder.encode(sample, change_ids)
+        self._has_changed = self._version_encoder.has_backlog  # versions that did not fit go into the next sample
         return sample
 
     def _has_key_to_log(self, store_keys: Iterable[bytes]) -> bool:
@@ -101,19 +101,20 @@ class KeySampler(Sampler):
     def _log_changes(self, writes: StoreWrites) -> None:
         prefix = self._prefix_start.removeprefix(LIVE_KEY_PREFIX)
         for store_key, record in writes.items():
-            # Records sort after all other entries. The `startswith` test can run past the key into the value: the key
-            # "a" with the value "b" matches the prefix "ab". The length test below rejects such a key.
+            # Records sort after all other entries, so a store key below `RECORD_PREFIX` is not a record.
+            # The `startswith` test can run past the key into the value: the key "a" with the value "b" matches the
+            # prefix "ab". The length test below rejects such a key.
             if store_key < RECORD_PREFIX or record is None or not record.startswith(prefix, RECORD_HEAD_BYTES):
                 continue
-            *_, key_bytes, _ = RECORD_HEAD.unpack_from(record)  # `key_bytes` is the key's length
-            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_bytes]
-            if key_bytes < len(prefix) or LIVE_KEY_PREFIX + key == self._unlogged_key:
+            *_, key_length, _ = RECORD_HEAD.unpack_from(record)
+            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
+            if key_length < len(prefix) or LIVE_KEY_PREFIX + key == self._unlogged_key:
                 continue
             if not self._change_tokens or self._logged_bytes > READ_BYTES_MAX:
                 self._has_skipped_changes = True
                 return
             self._change_tokens -= 1
-            self._logged_bytes += key_bytes
+            self._logged_bytes += key_length
             add_version(self._next_sample.changes, store_key.removeprefix(RECORD_PREFIX), record)
 
     def _window_covers_page(self) -> bool:

@@ -57,7 +57,7 @@ class LeaseSampler(Sampler):
         self._machine = machine
         self._request = request
         self._readable_keys = readable_keys
-        self._leases = LeaseEncoder(machine, expiry_times)  # adds only new or changed leases to a sample
+        self._lease_encoder = LeaseEncoder(machine, expiry_times)  # adds only new or changed leases to a sample
         self._lease_ids: list[int] = []  # on the page
         self._scans: dict[int, _KeyScan] = {}  # unfinished scans by lease id, the oldest first
         self._previews: dict[int, list[bytes]] = {}  # the result of the last finished scan, by lease id
@@ -77,10 +77,10 @@ class LeaseSampler(Sampler):
             self._queue_scans()
             self._advance_scans()
             self._has_changed = bool(self._scans) or not self._unchanged_ids.issuperset(self._lease_ids)
-        elif self._leases.is_current(self._lease_ids):  # the client is up to date
+        elif self._lease_encoder.is_current(self._lease_ids):  # the client is up to date
             return None
         sample = Sample(count=len(machine.leases))
-        self._leases.encode(sample, [lease_id for lease_id in self._lease_ids if lease_id in self._previews])
+        self._lease_encoder.encode(sample, [lease_id for lease_id in self._lease_ids if lease_id in self._previews])
         for lease in sample.changed_leases:
             previews = self._previews[lease.id]
             lease.keys.extend(previews[:KEYS_LISTED])
@@ -107,13 +107,12 @@ class LeaseSampler(Sampler):
             entries = self._machine.store.iterate(scan.next_store_key, scan.end_store_key)
             for store_key, _ in islice(entries, scan.remaining_count):
                 scan.remaining_count -= 1
-                key = split_attachment(store_key)[1]  # the user's key, without the lease id
-                # `around` returns None if the user may not read the key.
-                if self._readable_keys.range_containing(key):
-                    scan.previews.append(key[:PREVIEW_BYTES])
-                read_bytes += len(key)
+                _, user_key = split_attachment(store_key)
+                if self._readable_keys.range_containing(user_key):
+                    scan.previews.append(user_key[:PREVIEW_BYTES])
+                read_bytes += len(user_key)
                 if read_bytes >= READ_BYTES_MAX:
                     scan.next_store_key = store_key + b"\0"
                     return
             self._previews[lease] = self._scans.pop(lease).previews
-            self._leases.invalidate(lease)  # send the lease again, with its new keys
+            self._lease_encoder.invalidate(lease)  # send the lease again, with its new keys

@@ -75,8 +75,8 @@ class LockSampler(Sampler):
         self._sorted_names: list[bytes] = []
         self._names_by_store_key: dict[bytes, bytes] = {}  # the lock name of each contender
         # The encoders skip the key versions and leases that the client already has.
-        self._versions = VersionEncoder(machine)
-        self._leases = LeaseEncoder(machine, expiry_times)
+        self._version_encoder = VersionEncoder(machine)
+        self._lease_encoder = LeaseEncoder(machine, expiry_times)
         self._lease_ids: list[int] = []  # the leases of the contenders in the last sample
         self._has_changed = True
         self._scan_position = KEYS_BY_LEASE_PREFIX  # KEYS_BY_LEASE_END when the scan of all attachments is complete
@@ -93,9 +93,9 @@ class LockSampler(Sampler):
             )
             self._new_attachments.update(attachments)
         for attachment in _pop_batch(self._new_attachments):
-            self._register(attachment)
+            self._track_if_contender(attachment)
         for store_key in _pop_batch(self._stale_store_keys):
-            self._update(store_key, machine.store.get(store_key))
+            self._update_contender(store_key, machine.store.get(store_key))
         return self._scan_position == KEYS_BY_LEASE_END and not self._new_attachments and not self._stale_store_keys
 
     def observe(self, writes: StoreWrites) -> None:
@@ -111,23 +111,23 @@ class LockSampler(Sampler):
         self._stale_store_keys |= self._names_by_store_key.keys() & writes.keys()
 
     def sample(self) -> Sample | None:
-        if not self._has_changed and self._leases.is_current(self._lease_ids):  # the client's leases are up to date
+        if not self._has_changed and self._lease_encoder.is_current(self._lease_ids):
             return None
         sample = Sample(count=len(self._queues))
         contenders: list[_Contender] = []
         for name in self._sorted_names[self._page]:
             queue = self._queues[name]
             queue_head = heapq.nsmallest(CONTENDERS_LISTED, queue.values())
-            sample.locks.add(version_ids=[each.change_id for each in queue_head], contender_count=len(queue))
+            sample.locks.add(version_ids=[contender.change_id for contender in queue_head], contender_count=len(queue))
             contenders += queue_head
-        self._lease_ids = list({each.lease for each in contenders})
-        self._leases.encode(sample, self._lease_ids)
-        self._versions.encode(sample, [each.change_id for each in contenders])
-        self._has_changed = self._versions.has_backlog  # some versions did not fit, and go into the next sample
+        self._lease_ids = list({contender.lease for contender in contenders})
+        self._lease_encoder.encode(sample, self._lease_ids)
+        self._version_encoder.encode(sample, [contender.change_id for contender in contenders])
+        self._has_changed = self._version_encoder.has_backlog  # versions that did not fit go into the next sample
         return sample
 
-    def _register(self, attachment: bytes) -> None:
-        """Start tracking the attached key if it is a contender. `_update` fills in its metadata later."""
+    def _track_if_contender(self, attachment: bytes) -> None:
+        """Start tracking the attached key if it is a contender. `_update_contender` fills in its metadata later."""
         lease, key = split_attachment(attachment)
         name = key.removesuffix(b"/%x" % lease)
         # Skip a lock unless the client may read its whole queue, because a partial queue could show the wrong holder.
@@ -139,10 +139,10 @@ class LockSampler(Sampler):
             bisect.insort(self._sorted_names, name)
         store_key = LIVE_KEY_PREFIX + key
         self._names_by_store_key[store_key] = name
-        self._queues[name][store_key] = _Contender(0, b"", lease)
+        self._queues[name][store_key] = _Contender(create_revision=0, change_id=b"", lease=lease)
         self._stale_store_keys.add(store_key)
 
-    def _update(self, store_key: bytes, metadata: bytes | None) -> None:
+    def _update_contender(self, store_key: bytes, metadata: bytes | None) -> None:
         """Record the new state of a contender. Remove it if its key was deleted or attached to another lease."""
         self._has_changed = True
         name = self._names_by_store_key[store_key]

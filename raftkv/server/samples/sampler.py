@@ -43,7 +43,7 @@ ExpiryTimes = Callable[[Iterable[int]], dict[int, float]]
 
 
 class Sampler(abc.ABC):
-    """Tracks one page for one client. Writes must not accumulate in memory, even if `sample` is never called."""
+    """Tracks one page for one client. Its memory use must stay bounded, even if `sample` is never called."""
 
     def load_step(self) -> bool:
         """Do a small part of the work that must precede each sample. Return True once all of it is done."""
@@ -74,9 +74,8 @@ def scan_step(machine: StateMachine, start: bytes, end: bytes, count_max: int) -
 
 def split_attachment(store_key: bytes) -> tuple[int, bytes]:
     """Split an attachment's store key into the lease id and the user's key."""
-    return LEASE_ID.unpack_from(store_key, len(KEYS_BY_LEASE_PREFIX))[0], store_key[
-        len(KEYS_BY_LEASE_PREFIX) + LEASE_ID.size :
-    ]
+    (lease,) = LEASE_ID.unpack_from(store_key, len(KEYS_BY_LEASE_PREFIX))
+    return lease, store_key[len(KEYS_BY_LEASE_PREFIX) + LEASE_ID.size :]
 
 
 def add_version(versions: RepeatedCompositeFieldContainer[KeyVersion], change_id: bytes, record: bytes) -> None:
@@ -134,7 +133,7 @@ class LeaseEncoder:
         self._machine = machine
         self._expiry_times = expiry_times
         self._sent_ids: set[int] = set()
-        self._sent_times: dict[int, float] = {}  # the result of `expiry_times` for the last sample
+        self._sent_expiry_times: dict[int, float] = {}  # the result of `expiry_times` for the last sample
 
     def invalidate(self, lease: int) -> None:
         """Make the next sample resend the lease, if the lease is on the page."""
@@ -142,7 +141,7 @@ class LeaseEncoder:
 
     def is_current(self, lease_ids: Sequence[int]) -> bool:
         """Return whether the client has exactly these leases, in their current state."""
-        return self._sent_ids == set(lease_ids) and self._sent_times == self._expiry_times(lease_ids)
+        return self._sent_ids == set(lease_ids) and self._sent_expiry_times == self._expiry_times(lease_ids)
 
     def encode(self, sample: Sample, lease_ids: Sequence[int]) -> None:
         """Fill `sample.lease_ids` and `sample.changed_leases`. The caller adds each lease's keys."""
@@ -150,7 +149,7 @@ class LeaseEncoder:
         times, now = self._expiry_times(lease_ids), time.monotonic()
         for lease in lease_ids:
             expires_at = times.get(lease)
-            if lease not in self._sent_ids or expires_at != self._sent_times.get(lease):
+            if lease not in self._sent_ids or expires_at != self._sent_expiry_times.get(lease):
                 remaining_s = None if expires_at is None else expires_at - now
                 sample.changed_leases.add(id=lease, ttl_ms=self._machine.leases[lease].ttl_ms, remaining_s=remaining_s)
-        self._sent_ids, self._sent_times = set(lease_ids), times
+        self._sent_ids, self._sent_expiry_times = set(lease_ids), times

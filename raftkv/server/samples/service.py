@@ -18,7 +18,7 @@ from raftkv.server.samples.keys import KeySampler
 from raftkv.server.samples.leases import LeaseSampler
 from raftkv.server.samples.locks import LockSampler
 from raftkv.server.samples.sampler import ExpiryTimes, Sampler
-from raftkv.server.services.activity import seconds_to_next_tick
+from raftkv.server.services.activity import seconds_to_next_multiple
 from raftkv.server.services.methods import Context, RequiredLogin, Service, ServiceMethod
 from raftkv.state.keys import prefix_end
 
@@ -43,7 +43,9 @@ class SampleService:
     def service(self) -> Service:
         """Return the service, ready to be registered."""
         # The stream never finishes by itself and is exempt from the in-flight limits.
-        follow = ServiceMethod("Follow", stream=self.follow, endless=True, limited=False, needs=RequiredLogin.ANY_USER)
+        follow = ServiceMethod(
+            "Follow", stream=self.follow, endless=True, inflight_limited=False, login=RequiredLogin.ANY_USER
+        )
         return Service(("raftkv.v1.Samples",), (follow,))
 
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
@@ -61,7 +63,8 @@ class SampleService:
                         continue
                     if has_restarted and request.subject == SampleRequest.KEYS:
                         step.has_skipped_changes = True  # changes during the restart were missed
-                    # If the client stops reading, the `yield` blocks, so a timer must release the sampler.
+                    # If the client stops reading, the `yield` blocks. The timer then closes `steps`, which releases
+                    # the sampler and its slot.
                     stall_timer = loop.call_later(STALL_TIMEOUT_S, steps.close)
                     try:
                         yield encode_response(node, step)
@@ -82,15 +85,15 @@ class SampleService:
         self._stream_count += 1
         try:
             while self._node.machine is machine and machine.auth.revision == auth_revision:
-                # `differs` means that this replica has diverged. `corrupt` means a cluster-wide CORRUPT alarm.
+                # `corrupt` means that a cluster-wide CORRUPT alarm is active.
                 if machine.is_diverged or (machine.alarms and machine.corrupt):
                     raise Corrupt
                 if not sampler.load_step():  # the sample needs more loading
-                    yield 0.0
+                    yield 0.0  # let other tasks run
                     continue
                 if (sample := sampler.sample()) is not None:
                     yield sample
-                yield seconds_to_next_tick(INTERVAL_S)
+                yield seconds_to_next_multiple(INTERVAL_S)
         finally:
             self._stream_count -= 1
             machine.write_observers.remove(sampler.observe)

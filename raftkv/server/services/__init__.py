@@ -41,11 +41,11 @@ class Services:
         admission = Admission(node.config)
         self.inflight = admission.inflight
         """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
-        self._reads = BackgroundReads(node)
+        self._background_reads = BackgroundReads(node)
         self.watches = WatchHub(
             lambda: node.machine,
             asyncio.get_running_loop(),
-            self._reads.start_in_thread,
+            self._background_reads.start_in_thread,
             node.exit_fatal,
             on_watched=node.local_readers.set_watched,  # a node with watches must learn of each commit at once
         )
@@ -57,9 +57,9 @@ class Services:
         self.counts: dict[str, MethodCounts] = registry.counts
         """Call statistics for each method, keyed by "raftkv.v1.Service/Method"."""
         quota = StorageQuota(node, self.inflight)
-        kv = KVService(node, access, self._reads, quota)
-        lease = LeaseService(node, access, quota, self._reads)
-        self._lock_queue = LockQueue(node, access, self._reads, quota, self.watches)
+        kv = KVService(node, access, self._background_reads, quota)
+        lease = LeaseService(node, access, quota, self._background_reads)
+        self._lock_queue = LockQueue(node, access, self._background_reads, quota, self.watches)
         self.waiters = self._lock_queue.waiters
         """Counts waiting Lock and Campaign calls, separately from `inflight`."""
         election = ElectionService(node, access, self._lock_queue)
@@ -69,9 +69,9 @@ class Services:
         all_services: tuple[Service, ...] = (
             kv.service(),
             lease.service(),
-            SessionService(node, access, kv, lease, self._reads, quota, admission, self.counts).service(),
+            SessionService(node, access, kv, lease, self._background_reads, quota, admission, self.counts).service(),
             cluster.service(),
-            MaintenanceService(node, access, self._reads).service(),
+            MaintenanceService(node, access, self._background_reads).service(),
             WatchService(node, access, self.watches, admission).service(),
             LockService(node, access, self._lock_queue).service(),
             election.service(),
@@ -84,15 +84,16 @@ class Services:
         registry.add(server, cluster.raftkv_only_service())  # MemberReplace, which etcd does not have
         self.names = tuple(name for service in all_services for name in service.names)
         """The full names of all services, raftkv's and etcd's."""
-        # Reflection shows only raftkv's names, because this process deliberately has no descriptors of etcd's messages.
+        # Reflection lists only each service's first name, which is raftkv's. It cannot describe the etcd names,
+        # because this process deliberately loads no descriptors of etcd's messages.
         reflected_names = (*(service.names[0] for service in all_services), HEALTH_NAME, reflection.SERVICE_NAME)
         servicer = reflection.aio.ReflectionServicer(reflected_names)
         add_reflection = reflection_pb2_grpc.add_ServerReflectionServicer_to_server
         add_reflection(servicer, cast("grpc.aio.Server", server))  # type: ignore[no-untyped-call]  # it is generated
 
     def _on_applied(self) -> None:
-        self._access.on_applied()  # run this first, so that a watch gets no changes after losing its permission
-        self.watches.deliver_changes()  # deliver the new changes
+        self._access.on_applied()  # must run first, so that a watch that has lost its permission gets no changes
+        self.watches.deliver_changes()
 
     def end_streams(self) -> None:
         """Close all long-lived streams with a gRPC status and reject new ones, so that the server stops promptly."""
@@ -101,10 +102,10 @@ class Services:
         self.watches.close()
 
     def close(self) -> None:
-        """Wait until no thread reads the state. Call it after the server has stopped, before the storage is closed."""
+        """Wait until no thread reads the state. Call this after stopping the server, before closing the storage."""
         self._lock_queue.close()
         self._passwords.close()
-        self._reads.close()
+        self._background_reads.close()
 
 
 def register(server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> Services:

@@ -19,13 +19,13 @@ from raftkv.server.services.methods import Context, Service, ServiceMethod
 
 INTERVAL_S = 0.1  # the interval between reports
 SLOW_INTERVAL_S = 0.5  # the interval if the client asks for fewer reports
-AFTER_EVENT_S = 0.02
-"""A report follows an event after this delay, so that reports batch related events and do not slow an election."""
-LOG_TERMS = 16
-"""A report has the terms of this many entries at the end of the log."""
+DELAY_AFTER_EVENT_S = 0.02
+"""After an event, the next report waits this long. It then includes related events, and does not slow an election."""
+LOG_TERMS_REPORTED = 16
+"""A report lists the Raft terms of this many entries at the end of the log."""
 
 
-def seconds_to_next_tick(interval_s: float) -> float:
+def seconds_to_next_multiple(interval_s: float) -> float:
     """Return the time until the wall clock reaches the next multiple of `interval_s`.
 
     All nodes therefore report at the same moments, which makes their log indexes comparable.
@@ -34,7 +34,7 @@ def seconds_to_next_tick(interval_s: float) -> float:
     return interval_s + margin_s - (time.time() + margin_s) % interval_s
 
 
-class _NewRequests:
+class _HistogramDelta:
     """Tracks the requests that a latency histogram records between two reports."""
 
     def __init__(self, histogram: Histogram) -> None:
@@ -66,26 +66,29 @@ class ActivityService:
         """Return the service, ready to be registered."""
         # The stream never ends by itself, and is exempt from the limits on in-flight requests.
         return Service(
-            ("raftkv.v1.Activity",), (ServiceMethod("Follow", stream=self.follow, endless=True, limited=False),)
+            ("raftkv.v1.Activity",),
+            (ServiceMethod("Follow", stream=self.follow, endless=True, inflight_limited=False),),
         )
 
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
         """Send reports until the client disconnects or the node stops."""
         interval_s = SLOW_INTERVAL_S if FollowRequest.FromString(raw).slow else INTERVAL_S
         loop, measures = asyncio.get_running_loop(), self._measures
-        writes, reads, failed = _NewRequests(measures.writes), _NewRequests(measures.reads), measures.writes_failed
+        writes, reads = _HistogramDelta(measures.writes), _HistogramDelta(measures.reads)
+        reported_failures = measures.writes_failed
         with self._activity.subscribe() as subscription:
             while True:
                 report = self._report(subscription)
                 report.writes.extend(writes.take())
                 report.reads.extend(reads.take())
-                report.failed, failed = measures.writes_failed - failed, measures.writes_failed
+                report.failed = measures.writes_failed - reported_failures
+                reported_failures = measures.writes_failed
                 yield report.SerializeToString()
-                timer = loop.call_later(seconds_to_next_tick(interval_s), subscription.report_due.set)
+                timer = loop.call_later(seconds_to_next_multiple(interval_s), subscription.report_due.set)
                 await subscription.report_due.wait()
                 timer.cancel()
                 if subscription.events:
-                    await asyncio.sleep(AFTER_EVENT_S)
+                    await asyncio.sleep(DELAY_AFTER_EVENT_S)
 
     def _report(self, subscription: Subscription) -> ActivityReport:
         """Return a report of the node's current state and recent activity. Clear `subscription`."""
@@ -100,17 +103,19 @@ class ActivityService:
             last_index=log.last,
             commit=raft.commit,
             applied=node.machine.applied_index,
-            log_terms=[log.term(index) or 0 for index in range(max(log.first, log.last - LOG_TERMS + 1), log.last + 1)],
-            written_at=activity.written_at,  # when this node applied its current revision
+            log_terms=[
+                log.term(index) or 0 for index in range(max(log.first, log.last - LOG_TERMS_REPORTED + 1), log.last + 1)
+            ],
+            written_at=activity.last_write_at,
             events=subscription.events,
             not_serving=sorted(node.not_serving_reasons),
             connected=filter(self._has_stream, raft.conf.members()),
         )
         report.header.revision = node.machine.revision
         fill_header(node, report.header)
-        for (sender, kind), count in subscription.received.items():  # counts of received messages
-            report.received.add(sender=sender, kind=kind.__name__, count=count)
+        for (sender, message_class), count in subscription.message_counts.items():
+            report.received.add(sender=sender, kind=message_class.__name__, count=count)
         subscription.events.clear()
-        subscription.received.clear()
+        subscription.message_counts.clear()
         subscription.report_due.clear()
         return report

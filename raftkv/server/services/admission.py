@@ -25,14 +25,14 @@ from raftkv.server.services import budgets
 from raftkv.server.token_buckets import TokenBuckets
 
 
-class Rates:
+class RateLimiter:
     """Limits the requests and bytes per second of each user or IP address. The burst is one second's worth."""
 
     def __init__(self, requests_per_s: int, bytes_per_s: int) -> None:
-        self._requests = TokenBuckets(requests_per_s, requests_per_s)
-        self._bytes = TokenBuckets(bytes_per_s, bytes_per_s)
+        self._requests = TokenBuckets(requests_per_s, burst=requests_per_s)
+        self._bytes = TokenBuckets(bytes_per_s, burst=bytes_per_s)
 
-    def admit(self, caller: Caller, size: int) -> None:
+    def charge_request(self, caller: Caller, size: int) -> None:
         """Count a request of `size` bytes.
 
         Raises:
@@ -46,11 +46,11 @@ class Rates:
         self._requests.take(account)
         self._bytes.take(account, size)
 
-    def answered(self, caller: Caller, size: int) -> None:
-        """Count a response of `size` bytes. If it overdraws the bucket, the caller's next request is rejected."""
+    def charge_response(self, caller: Caller, size: int) -> None:
+        """Count a response of `size` bytes. If that exceeds the byte rate, the caller's next request is rejected."""
         self._bytes.take(caller.rate_limit_key, size)
 
-    async def pace(self, caller: Caller, size: int, requests: int = 0) -> None:
+    async def charge_and_throttle(self, caller: Caller, size: int, requests: int = 0) -> None:
         """Count a stream message as `size` bytes and `requests` requests. Sleep while the caller exceeds its rates.
 
         The message is delayed instead of rejected, because a rejection would close the stream.
@@ -68,25 +68,24 @@ class Admission:
 
     def __init__(self, config: NodeConfig) -> None:
         rates = (config.client_requests_per_s, config.client_bytes_per_s)
-        self.rates = Rates(*rates) if any(rates) else None
+        self.rate_limiter = RateLimiter(*rates) if any(rates) else None
         self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max)
         self.inflight_reads = InflightShare(self.inflight, "inflight_reads")  # reads may use only part of the limit
-        self.intake_budget = Budget(
-            budgets.INTAKE_PER_ITERATION
-        )  # the number of SDK requests to check per loop iteration
+        self.intake_budget = Budget(budgets.INTAKE_PER_ITERATION)
+        """Limits how many requests from the SDK's request streams go through steps 1 and 2 in one iteration."""
         self.write_budget = Budget(budgets.WRITES_PER_ITERATION)
         self.read_budget = Budget(budgets.READS_PER_ITERATION)
         self.watch_budget = Budget(budgets.WATCHES_PER_ITERATION)
 
 
-def to_session_error(answer: ErrorStatus) -> SessionError:
+def to_session_error(error_status: ErrorStatus) -> SessionError:
     """Convert a gRPC status and its trailers to a `SessionError`, the form that the SDK's request stream uses."""
-    details = dict(answer.details)
+    details = dict(error_status.details)
     return SessionError(
-        code=answer.code.value[0],
-        message=answer.text,
-        reason=answer.name,
-        executed=answer.executed,  # whether the request took effect: "no" or "unknown"
+        code=error_status.code.value[0],
+        message=error_status.text,
+        reason=error_status.name,
+        executed=error_status.executed,  # whether the request took effect: "no" or "unknown"
         retry_after_ms=int(details.pop(RETRY_AFTER_TRAILER, 0)),
         more=details,
     )
@@ -97,7 +96,7 @@ def build_rejection(limit: str, retry_after_s: float) -> tuple[ErrorStatus, Sess
     """Return the status and the `SessionError` for a request that exceeds the limit named `limit`.
 
     The result is cached, because an overloaded node rejects many consecutive requests with the same retry delay.
-    Do not modify it.
+    Callers must not modify the result.
     """
-    answer = status_for_error(TooManyRequests(limit, retry_after_s), method="", mutates=False)
-    return answer, to_session_error(answer)
+    error_status = status_for_error(TooManyRequests(limit, retry_after_s), method="", mutates=False)
+    return error_status, to_session_error(error_status)

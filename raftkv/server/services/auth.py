@@ -56,17 +56,16 @@ class AuthService:
 
     def service(self) -> Service:
         """Return the service for registration with the gRPC server."""
-        # `limited=False` exempts a method from the limit on in-flight requests.
-        # `needs` says who may call the method while authentication is enabled. By default, only root may.
+        # `login` says who may call the method while authentication is enabled. By default, only root may.
         return Service(
             ("raftkv.v1.Auth", "etcdserverpb.Auth"),
             (
-                ServiceMethod("Authenticate", self.authenticate, limited=False, needs=RequiredLogin.NONE),
-                ServiceMethod("AuthStatus", self.status, limited=False, needs=RequiredLogin.NONE),
-                ServiceMethod("UserGet", self.user_get, limited=False, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("RoleGet", self.role_get, limited=False, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("UserList", self.user_list, limited=False),
-                ServiceMethod("RoleList", self.role_list, limited=False),
+                ServiceMethod("Authenticate", self.authenticate, inflight_limited=False, login=RequiredLogin.NONE),
+                ServiceMethod("AuthStatus", self.status, inflight_limited=False, login=RequiredLogin.NONE),
+                ServiceMethod("UserGet", self.user_get, inflight_limited=False, login=RequiredLogin.ANY_USER),
+                ServiceMethod("RoleGet", self.role_get, inflight_limited=False, login=RequiredLogin.ANY_USER),
+                ServiceMethod("UserList", self.user_list, inflight_limited=False),
+                ServiceMethod("RoleList", self.role_list, inflight_limited=False),
                 *(self._change_method(*change) for change in _CHANGES),
             ),
         )
@@ -77,15 +76,14 @@ class AuthService:
         if self._node.machine.auth.enabled:
             password_hash = _copy_user(self._node.machine.auth, request.name).password_hash
             # Reject or delay password guessing before the costly linearizable read below.
-            # `peer_name` is the client's `host:port`.
-            await self._passwords.throttle(LoginAttempt(context.peer_name, password_hash), request.password)
+            await self._passwords.throttle(LoginAttempt(context.peer_address, password_hash), request.password)
         _, auth = await self._read_auth_state(context)
         if not auth.enabled:
             raise AuthNotEnabled
         # Read the auth revision before checking the password. If the password changes during the check, the token will
         # carry a revision from before that change, and will therefore be invalid.
         user, revision = _copy_user(auth, request.name), auth.revision
-        if not await self._passwords.check(LoginAttempt(context.peer_name, user.password_hash), request.password):
+        if not await self._passwords.check(LoginAttempt(context.peer_address, user.password_hash), request.password):
             raise AuthFailed
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
 
@@ -158,7 +156,7 @@ class AuthService:
             # The response to every change has only a header, so one message type serves for all of them.
             return encode_response(self._node, pb.AuthEnableResponse())
 
-        return ServiceMethod(name, call, mutates=True, limited=False)
+        return ServiceMethod(name, call, mutates=True, inflight_limited=False)
 
     def _validate(self, request: object) -> None:
         if isinstance(request, pb.AuthUserAddRequest) and not request.name:

@@ -44,18 +44,22 @@ class ClusterService:
     def service(self) -> Service:
         """Return the definition of the etcd-compatible methods, registered under raftkv's and etcd's service names."""
         method_names = [name for name in self._changes.handlers_by_method if name != "MemberReplace"]
-        # `limited=False` exempts a method from the in-flight request limit.
         return Service(
             ("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
             (
-                ServiceMethod("MemberList", self.member_list, limited=False, needs=RequiredLogin.NONE),
-                *(ServiceMethod(name, self._make_handler(name), mutates=True, limited=False) for name in method_names),
+                ServiceMethod("MemberList", self.member_list, inflight_limited=False, login=RequiredLogin.NONE),
+                *(
+                    ServiceMethod(name, self._make_handler(name), mutates=True, inflight_limited=False)
+                    for name in method_names
+                ),
             ),
         )
 
     def raftkv_only_service(self) -> Service:
         """Return the definition of `MemberReplace`, which is registered only under raftkv's service name."""
-        replace = ServiceMethod("MemberReplace", self._make_handler("MemberReplace"), mutates=True, limited=False)
+        replace = ServiceMethod(
+            "MemberReplace", self._make_handler("MemberReplace"), mutates=True, inflight_limited=False
+        )
         return Service(("raftkv.v1.Cluster",), (replace,))
 
     async def member_list(self, raw: bytes, context: Context) -> bytes:

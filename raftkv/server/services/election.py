@@ -50,20 +50,24 @@ class ElectionService:
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
-        # `limited=False` exempts a method from the in-flight request limit. `waits` excludes it from latency metrics.
         # The node closes an `endless` stream at shutdown.
         return Service(
             ("raftkv.v1.Election", "v3electionpb.Election"),
             (
                 ServiceMethod(
-                    "Campaign", self.campaign, mutates=True, limited=False, needs=RequiredLogin.ANY_USER, waits=True
+                    "Campaign",
+                    self.campaign,
+                    mutates=True,
+                    inflight_limited=False,
+                    login=RequiredLogin.ANY_USER,
+                    waits_for_others=True,
                 ),
-                ServiceMethod("Proclaim", self.proclaim, mutates=True, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("Leader", self.leader, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Proclaim", self.proclaim, mutates=True, login=RequiredLogin.ANY_USER),
+                ServiceMethod("Leader", self.leader, login=RequiredLogin.ANY_USER),
                 ServiceMethod(
-                    "Observe", stream=self.observe, endless=True, limited=False, needs=RequiredLogin.ANY_USER
+                    "Observe", stream=self.observe, endless=True, inflight_limited=False, login=RequiredLogin.ANY_USER
                 ),
-                ServiceMethod("Resign", self.resign, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Resign", self.resign, mutates=True, login=RequiredLogin.ANY_USER),
             ),
         )
 
@@ -72,7 +76,7 @@ class ElectionService:
         request = CampaignRequest.FromString(raw)
         caller = self._access.caller(context)
         try:
-            with self._queue.waiters.during(len(raw)):  # counts this call toward the limits on waiting calls
+            with self._queue.waiters.count_request(len(raw)):  # enforces the limits on waiting calls
                 held_key = await self._queue.acquire(
                     caller, request.name, request.lease, request.value, deadline_of(context)
                 )
@@ -124,7 +128,7 @@ class ElectionService:
         """Send the leader's key and value now, and again after every proclamation or leader change."""
         request = LeaderRequest.FromString(raw)
         caller = self._access.caller(context)
-        with self.observers.during(len(raw)):
+        with self.observers.count_request(len(raw)):
             async with contextlib.aclosing(self._observe(caller, request.name, deadline_of(context))) as leaders:
                 async for response in leaders:
                     yield response

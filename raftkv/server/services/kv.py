@@ -60,15 +60,15 @@ class KVService:
 
     def service(self) -> Service:
         """Return the service for registration with the gRPC server."""
-        # While authentication is enabled, a method without `needs` is restricted to root.
+        # While authentication is enabled, a method without `login` is restricted to root.
         return Service(
             ("raftkv.v1.KV", "etcdserverpb.KV"),
             (
-                ServiceMethod("Range", self.range, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("RangeStream", stream=self.range_stream, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("Put", self.put, mutates=True, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("DeleteRange", self.delete_range, mutates=True, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("Txn", self.txn, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("Range", self.range, login=RequiredLogin.ANY_USER),
+                ServiceMethod("RangeStream", stream=self.range_stream, login=RequiredLogin.ANY_USER),
+                ServiceMethod("Put", self.put, mutates=True, login=RequiredLogin.ANY_USER),
+                ServiceMethod("DeleteRange", self.delete_range, mutates=True, login=RequiredLogin.ANY_USER),
+                ServiceMethod("Txn", self.txn, mutates=True, login=RequiredLogin.ANY_USER),
                 ServiceMethod("Compact", self.compact, mutates=True),
             ),
         )

@@ -68,11 +68,11 @@ class LeaseService:
         return Service(
             ("raftkv.v1.Lease", "etcdserverpb.Lease"),
             (
-                ServiceMethod("LeaseGrant", self.grant, mutates=True, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("LeaseRevoke", self.revoke, mutates=True, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("LeaseKeepAlive", bidi=self.keep_alive, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("LeaseTimeToLive", self.time_to_live, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("LeaseLeases", self.leases, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseGrant", self.grant, mutates=True, login=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseRevoke", self.revoke, mutates=True, login=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseKeepAlive", bidi=self.keep_alive, login=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseTimeToLive", self.time_to_live, login=RequiredLogin.ANY_USER),
+                ServiceMethod("LeaseLeases", self.leases, login=RequiredLogin.ANY_USER),
             ),
         )
 

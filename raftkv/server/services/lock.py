@@ -26,12 +26,18 @@ class LockService:
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
-        # `limited=False` exempts a method from the in-flight request limit. `waits` excludes it from latency metrics.
         return Service(
             ("raftkv.v1.Lock", "v3lockpb.Lock"),
             (
-                ServiceMethod("Lock", self.lock, mutates=True, limited=False, needs=RequiredLogin.ANY_USER, waits=True),
-                ServiceMethod("Unlock", self.unlock, mutates=True, needs=RequiredLogin.ANY_USER),
+                ServiceMethod(
+                    "Lock",
+                    self.lock,
+                    mutates=True,
+                    inflight_limited=False,
+                    login=RequiredLogin.ANY_USER,
+                    waits_for_others=True,
+                ),
+                ServiceMethod("Unlock", self.unlock, mutates=True, login=RequiredLogin.ANY_USER),
             ),
         )
 
@@ -48,7 +54,7 @@ class LockService:
             raise InvalidField("lease", "must not be 0 when fence is set")
         name, lease, deadline = request.name, request.lease, deadline_of(context)
         try:
-            with self._queue.waiters.during(len(raw)):  # counts this call toward the limits on waiting calls
+            with self._queue.waiters.count_request(len(raw)):  # enforces the limits on waiting calls
                 if request.fence:
                     held_key = await self._queue.wait_for_existing_key(caller, name, lease, request.fence, deadline)
                 else:

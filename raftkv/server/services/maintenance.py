@@ -62,19 +62,18 @@ class MaintenanceService:
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
-        # `limited=False` exempts a method from the in-flight request limit.
-        # `needs` is the login that a method requires while authentication is enabled. The default is root.
+        # `login` says who may call the method while authentication is enabled. By default, only root may.
         return Service(
             ("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
             (
-                ServiceMethod("Alarm", self.alarm, mutates=True, limited=False, needs=RequiredLogin.ANY_USER),
-                ServiceMethod("Status", self.status, limited=False, needs=RequiredLogin.NONE),
-                ServiceMethod("Defragment", self.defragment, limited=False),
-                ServiceMethod("Hash", self.hash, limited=False),
-                ServiceMethod("HashKV", self.hash_kv, limited=False),
-                ServiceMethod("Snapshot", stream=self.snapshot, limited=False),
-                ServiceMethod("MoveLeader", self.move_leader, mutates=True, limited=False),
-                ServiceMethod("Downgrade", self.downgrade, limited=False),
+                ServiceMethod("Alarm", self.alarm, mutates=True, inflight_limited=False, login=RequiredLogin.ANY_USER),
+                ServiceMethod("Status", self.status, inflight_limited=False, login=RequiredLogin.NONE),
+                ServiceMethod("Defragment", self.defragment, inflight_limited=False),
+                ServiceMethod("Hash", self.hash, inflight_limited=False),
+                ServiceMethod("HashKV", self.hash_kv, inflight_limited=False),
+                ServiceMethod("Snapshot", stream=self.snapshot, inflight_limited=False),
+                ServiceMethod("MoveLeader", self.move_leader, mutates=True, inflight_limited=False),
+                ServiceMethod("Downgrade", self.downgrade, inflight_limited=False),
             ),
         )
 

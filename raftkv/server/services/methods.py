@@ -1,6 +1,6 @@
 """The layer between gRPC and the methods of the services.
 
-A method takes the bytes of a request and returns the bytes of the response. Streaming methods use streams instead.
+A unary method maps the bytes of a request to the bytes of the response. `ServiceMethod` describes the other kinds.
 This layer counts each call, limits in-flight requests and request rates (`Admission`), and checks the caller's login
 (`Access`). During a leader outage, it rejects calls that require a leader. It also converts exceptions to a gRPC
 status (see `grpc_errors`).
@@ -26,10 +26,10 @@ from raftkv.rpc.server import OverloadCheck
 from raftkv.server.auth.access import Access, RequiredLogin, token_of
 from raftkv.server.errors import DeadlineExceeded, NoLeader
 from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
-from raftkv.server.limits import Inflight, unlimited
+from raftkv.server.limits import Inflight, unlimited_inflight
 from raftkv.server.measures import Histogram
 from raftkv.server.node_api import NodeApi
-from raftkv.server.services.admission import Admission, Rates, build_rejection
+from raftkv.server.services.admission import Admission, RateLimiter, build_rejection
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.streams import Stream, Streams
 from raftkv.server.tracing import RequestTrace, current_trace
@@ -60,7 +60,8 @@ def requires_leader(context: Context) -> bool:
 def deadline_of(context: Context) -> float | None:
     """Return the `loop.time()` at which to abandon the request, or None if the caller has set no deadline.
 
-    This is a little before the caller's own deadline, so that the caller still learns whether its request was proposed.
+    This is a little before the caller's own deadline. The error then reaches the caller in time, and tells it whether
+    the request was proposed to Raft.
 
     Raises:
         DeadlineExceeded: the deadline has passed, so nothing may be proposed.
@@ -84,9 +85,9 @@ class ServiceMethod:
         bidi: a method that reads requests and writes responses by itself; the stream ends when it returns.
         endless: `stream` never finishes by itself, so the node closes the call when it shuts down.
         mutates: the method may change replicated state, so an error must say whether the call was executed.
-        limited: the limits on in-flight requests apply. A `bidi` method ignores this flag.
-        needs: the login required while authentication is enabled. Rate limits apply only if this is ANY_USER.
-        waits: the method may wait for other clients, for example to acquire a lock. The latency metrics exclude it.
+        inflight_limited: the limits on in-flight requests apply. A `bidi` method ignores this flag.
+        login: the login required while authentication is enabled. Rate limits apply only if this is ANY_USER.
+        waits_for_others: the method may wait for other clients, as Lock does. The latency metrics exclude the method.
     """
 
     name: str
@@ -95,9 +96,9 @@ class ServiceMethod:
     bidi: Callable[[Stream], Awaitable[None]] | None = None
     endless: bool = False
     mutates: bool = False
-    limited: bool = True
-    needs: RequiredLogin = RequiredLogin.ROOT
-    waits: bool = False
+    inflight_limited: bool = True
+    login: RequiredLogin = RequiredLogin.ROOT
+    waits_for_others: bool = False
 
 
 @dataclass(slots=True)
@@ -117,9 +118,9 @@ class MethodCounts:
     durations: Histogram = field(default_factory=Histogram)
     """The latencies of unary calls, in seconds."""
 
-    def add_error(self, answer: ErrorStatus) -> None:
-        self.failed[answer.code] += 1
-        self.reasons[answer.name] += 1
+    def add_error(self, error_status: ErrorStatus) -> None:
+        self.failed[error_status.code] += 1
+        self.reasons[error_status.name] += 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,22 +148,25 @@ class MethodRegistry:
         for name in service.names:
             server.add_registered_method_handlers(name, handlers)
         for method in service.methods:
-            if method.call is not None and method.limited:
+            if method.call is not None and method.inflight_limited:
                 check = self._overload_check(method, self.counts[f"{service.names[0]}/{method.name}"])
                 server.overload_checks.update({f"/{name}/{method.name}": check for name in service.names})
 
     def _overload_check(self, method: ServiceMethod, counts: MethodCounts) -> OverloadCheck:
-        """Return a check that rejects calls beyond the in-flight limit as the handler would, but at less cost."""
-        inflight = self._inflight_of(method)
+        """Return a check that the server runs when a call arrives, before it starts the call's handler.
 
-        def check(call: Call, arriving_count: int) -> CallStatus | None:
-            if "traceparent" in call.headers:  # only the handler records a trace
+        The check rejects calls beyond the in-flight limit. The handler enforces that limit too, but at a higher cost.
+        """
+        inflight = self._inflight_limit_for(method)
+
+        def check(call: Call, unstarted_count: int) -> CallStatus | None:
+            if "traceparent" in call.headers:  # leave a traced call to the handler, which records the trace
                 return None
-            if (rejection := inflight.reject_if_full(arriving_count)) is None:
+            if (rejection := inflight.rejection_if_full(unstarted_count)) is None:
                 return None
-            answer, status = _rejection_status(*rejection)
+            error_status, status = _rejection_status(*rejection)
             counts.started += 1
-            counts.add_error(answer)
+            counts.add_error(error_status)
             counts.durations.observe(0.0)
             return status
 
@@ -171,7 +175,7 @@ class MethodRegistry:
     def _handler(self, service: Service, method: ServiceMethod) -> grpc.RpcMethodHandler[bytes, bytes]:
         kind = "unary" if method.call else "bidi_stream" if method.bidi else "server_stream"
         counts = self.counts[f"{service.names[0]}/{method.name}"] = MethodCounts((kind, service.names[-1], method.name))
-        # No (de)serializers: the request's bytes are proposed unchanged.
+        # The handlers get no (de)serializers, because a request's bytes are proposed to Raft unchanged.
         if method.call is not None:
             return grpc.unary_unary_rpc_method_handler(self._unary(method, method.call, counts))
         if method.bidi is not None:
@@ -182,12 +186,12 @@ class MethodRegistry:
     def _unary(
         self, method: ServiceMethod, call: Callable[[bytes, Context], Awaitable[bytes]], counts: MethodCounts
     ) -> Callable[[bytes, Context], Awaitable[bytes]]:
-        node, inflight, rates = self._node, self._inflight_of(method), self._rates_of(method)
+        node, inflight, rate_limiter = self._node, self._inflight_limit_for(method), self._rate_limiter_for(method)
         # A budget limits how much work may start in one event-loop iteration. Each call takes CALL_COST from it.
         budget = self._admission.write_budget if method.mutates else self._admission.read_budget
-        uses_budget = method.limited or method.waits
+        uses_budget = method.inflight_limited or method.waits_for_others
 
-        def begin(request: bytes, context: Context) -> Awaitable[bytes]:
+        def dispatch(request: bytes, context: Context) -> Awaitable[bytes]:
             traceparent = context.header("traceparent")
             return handle_traced(request, context, traceparent) if traceparent else handle(request, context)
 
@@ -195,7 +199,8 @@ class MethodRegistry:
             trace = RequestTrace(traceparent, method.name, node.config.name)
             try:
                 with trace:
-                    # `finish` returns the encoded trace, which protobuf merges into the response's header.
+                    # `finish` returns the encoded trace. Protobuf merges concatenated messages, so the client finds
+                    # the trace in the response's header.
                     return await handle(request, context) + trace.finish()
             finally:
                 if not trace.is_finished:
@@ -211,29 +216,29 @@ class MethodRegistry:
                     if not node.leader and requires_leader(context):
                         raise NoLeader
                     if node.machine.auth.enabled or token_of(context):
-                        await self._admit(method, context)
-                    if rates:
-                        rates.admit(caller := self._access.caller(context), size)
-                    if uses_budget and not budget.take(CALL_COST):
+                        await self._authorize(method, context)
+                    if rate_limiter:
+                        rate_limiter.charge_request(caller := self._access.caller(context), size)
+                    if uses_budget and not budget.try_charge(CALL_COST):
                         await budget.wait(CALL_COST)
                     response = await call(request, context)
-                    if rates:
-                        rates.answered(caller, len(response))  # counts the response toward the caller's rate limit
+                    if rate_limiter:
+                        rate_limiter.charge_response(caller, len(response))
                 finally:
                     inflight.leave(size)
             except asyncio.CancelledError:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
-            except Exception as fault:  # the client gets a status, never a traceback
-                await self._fail(fault, method, counts, context, size)
-                raise AssertionError("abort does not return") from fault
+            except Exception as error:  # the client gets a status, never a traceback
+                await self._fail(error, method, counts, context, size)
+                raise AssertionError("abort does not return") from error
             finally:
-                if not method.waits:
+                if not method.waits_for_others:
                     counts.durations.observe(time.monotonic() - started_at)
             counts.ok += 1
             return response
 
-        return begin
+        return dispatch
 
     def _stream(
         self,
@@ -241,7 +246,7 @@ class MethodRegistry:
         stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]],
         counts: MethodCounts,
     ) -> Callable[[bytes, Context], AsyncGenerator[bytes, None]]:
-        inflight, rates = self._inflight_of(method), self._rates_of(method)
+        inflight, rate_limiter = self._inflight_limit_for(method), self._rate_limiter_for(method)
 
         async def handle(request: bytes, context: Context) -> AsyncGenerator[bytes, None]:
             counts.started += 1
@@ -249,9 +254,9 @@ class MethodRegistry:
             try:
                 inflight.enter(size)
                 try:
-                    await self._admit(method, context)
-                    if rates:
-                        rates.admit(caller := self._access.caller(context), size)
+                    await self._authorize(method, context)
+                    if rate_limiter:
+                        rate_limiter.charge_request(caller := self._access.caller(context), size)
                     # Shutdown cancels an endless stream. A long leader outage cancels a stream that requires a leader.
                     with self.streams.open(
                         requires_leader=requires_leader(context), endless=method.endless
@@ -262,15 +267,15 @@ class MethodRegistry:
                         ):
                             async for response in responses:
                                 yield response
-                                if rates:
-                                    await rates.pace(caller, len(response))  # sleeps while over the rate limit
+                                if rate_limiter:
+                                    await rate_limiter.charge_and_throttle(caller, len(response))
                 finally:
                     inflight.leave(size)
             except (asyncio.CancelledError, GeneratorExit):
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
-            except Exception as fault:  # noqa: BLE001 - of any kind, as in `_unary`
-                await self._fail(fault, method, counts, context, size)
+            except Exception as error:  # noqa: BLE001 - the client gets a status, never a traceback
+                await self._fail(error, method, counts, context, size)
             counts.ok += 1
 
         return handle
@@ -284,7 +289,7 @@ class MethodRegistry:
                 with self.streams.open(requires_leader=requires_leader(context), endless=True) as interrupt:
                     stream = Stream(context, interrupt)
                     try:
-                        await self._admit(method, context)
+                        await self._authorize(method, context)
                     except Refused:
                         # Wait for the first request. A grpcio client that is still sending would lose the status.
                         await stream.read()
@@ -293,52 +298,55 @@ class MethodRegistry:
             except asyncio.CancelledError:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
-            except Exception as fault:
-                first = _first_exception(fault)
-                if isinstance(first, ClientGone):
+            except Exception as error:
+                first_error = _first_exception(error)
+                if isinstance(first_error, ClientGone):
                     counts.failed[grpc.StatusCode.CANCELLED] += 1
-                    raise asyncio.CancelledError from fault
-                await self._fail(first, method, counts, context)
+                    raise asyncio.CancelledError from error
+                await self._fail(first_error, method, counts, context)
             counts.ok += 1
 
         return handle
 
-    def _inflight_of(self, method: ServiceMethod) -> Inflight:
-        if not method.limited:
-            return unlimited()
+    def _inflight_limit_for(self, method: ServiceMethod) -> Inflight:
+        if not method.inflight_limited:
+            return unlimited_inflight()
         return self._admission.inflight if method.mutates else self._admission.inflight_reads
 
-    def _rates_of(self, method: ServiceMethod) -> Rates | None:
-        return self._admission.rates if method.needs is RequiredLogin.ANY_USER else None
+    def _rate_limiter_for(self, method: ServiceMethod) -> RateLimiter | None:
+        return self._admission.rate_limiter if method.login is RequiredLogin.ANY_USER else None
 
-    async def _admit(self, method: ServiceMethod, context: Context) -> None:
+    async def _authorize(self, method: ServiceMethod, context: Context) -> None:
         """Raise `Refused` unless the caller has the login that `method` needs."""
-        if method.needs is not RequiredLogin.NONE:
-            await self._access.authorize(context, method.needs, deadline_of(context))
+        if method.login is not RequiredLogin.NONE:
+            await self._access.authorize(context, method.login, deadline_of(context))
 
     async def _fail(
-        self, fault: Exception, method: ServiceMethod, counts: MethodCounts, context: Context, size: int | None = None
+        self, error: Exception, method: ServiceMethod, counts: MethodCounts, context: Context, size: int | None = None
     ) -> None:
-        """Fail the call with the status for `fault`. Always raises, as `abort` does."""
-        if isinstance(fault, NodeFatal | StateDamaged):
-            self._node.exit_fatal(fault)  # exits the process, except in tests
-        answer = status_for_error(fault, method=method.name, mutates=method.mutates, request_bytes=size)
-        fault.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `fault`
-        counts.add_error(answer)
+        """Fail the call with the status for `error`. Always raises, as `abort` does."""
+        if isinstance(error, NodeFatal | StateDamaged):
+            self._node.exit_fatal(error)  # exits the process, except in tests
+        error_status = status_for_error(error, method=method.name, mutates=method.mutates, request_bytes=size)
+        error.__traceback__ = None  # avoids a cycle if a frame in the traceback holds the future that raised `error`
+        counts.add_error(error_status)
         if (trace := current_trace.get()) is not None:
-            trace.finish(answer.name)
-        await abort(context, answer)
+            trace.finish(error_status.name)
+        await abort(context, error_status)
 
 
 @functools.lru_cache(maxsize=8)
-def _rejection_status(limit: str, retry_after_s: float) -> tuple[ErrorStatus, CallStatus]:
-    """Return the status of a rejected call in two forms. Consecutive rejections share a delay, and so these objects."""
-    answer, _ = build_rejection(limit, retry_after_s)
-    return answer, CallStatus(answer.code, answer.text, answer.trailers)
+def _rejection_status(limit_name: str, retry_after_s: float) -> tuple[ErrorStatus, CallStatus]:
+    """Return the status of a rejected call: an `ErrorStatus` for the metrics, and a `CallStatus` to send.
+
+    The result is cached, because many consecutive rejections have the same retry delay.
+    """
+    error_status, _ = build_rejection(limit_name, retry_after_s)
+    return error_status, CallStatus(error_status.code, error_status.text, error_status.trailers)
 
 
-def _first_exception(fault: Exception) -> Exception:
-    """Return the first exception in a TaskGroup's exception group, or `fault` itself if it is not a group."""
-    while isinstance(fault, ExceptionGroup):
-        fault = fault.exceptions[0]
-    return fault
+def _first_exception(error: Exception) -> Exception:
+    """Return the first exception in a TaskGroup's exception group, or `error` itself if it is not a group."""
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    return error

@@ -26,13 +26,12 @@ class PrefixQuotaService:
 
     def service(self) -> Service:
         """Return the service for registration with the gRPC server."""
-        # `limited=False` exempts a method from the limits on in-flight requests.
         return Service(
             ("raftkv.v1.Quota",),
             (
-                ServiceMethod("QuotaSet", self.set, mutates=True, limited=False),
-                ServiceMethod("QuotaDelete", self.delete, mutates=True, limited=False),
-                ServiceMethod("QuotaList", self.list, limited=False, needs=RequiredLogin.ANY_USER),
+                ServiceMethod("QuotaSet", self.set, mutates=True, inflight_limited=False),
+                ServiceMethod("QuotaDelete", self.delete, mutates=True, inflight_limited=False),
+                ServiceMethod("QuotaList", self.list, inflight_limited=False, login=RequiredLogin.ANY_USER),
             ),
         )
 

@@ -18,7 +18,7 @@ from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import NoSpace
-from raftkv.server.limits import Inflight, unlimited
+from raftkv.server.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.admission import Admission
 from raftkv.server.services.background_reads import BackgroundReads
@@ -73,13 +73,14 @@ class SessionService:
         The routes are built lazily, after all services have registered their counters.
         """
         # The in-flight limits for writes and for reads. Keepalives are exempt from all limits.
-        writes, reads, rates = self._admission.inflight, self._admission.inflight_reads, self._admission.rates
+        writes, reads = self._admission.inflight, self._admission.inflight_reads
+        rate_limiter = self._admission.rate_limiter
 
         def route(name: str, handler: RequestHandler, inflight: Inflight | None) -> Route:
             counts = self._counts[f"raftkv.v1.{name}"]
             if inflight is None:
-                return Route(handler, counts, inflight=unlimited(), rates=None)
-            return Route(handler, counts, inflight, rates)
+                return Route(handler, counts, inflight=unlimited_inflight(), rate_limiter=None)
+            return Route(handler, counts, inflight, rate_limiter)
 
         return {
             pb.SESSION_METHOD_PUT: route("KV/Put", self._put, writes),
@@ -99,7 +100,7 @@ class SessionService:
         """Return the service for registration with the gRPC server."""
         return Service(
             ("raftkv.v1.Session",),
-            (ServiceMethod("Stream", bidi=self.stream, mutates=True, needs=RequiredLogin.ANY_USER),),
+            (ServiceMethod("Stream", bidi=self.stream, mutates=True, login=RequiredLogin.ANY_USER),),
         )
 
     async def stream(self, stream: Stream) -> None:

@@ -34,9 +34,9 @@ from raftkv.rpc.budget import Budget
 from raftkv.server.auth.access import Caller
 from raftkv.server.errors import DeadlineExceeded, InvalidField, NotSupported, Stopping, TooManyRequests
 from raftkv.server.grpc_errors import status_for_error
-from raftkv.server.limits import Inflight, unlimited
+from raftkv.server.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
-from raftkv.server.services.admission import Admission, Rates, build_rejection, to_session_error
+from raftkv.server.services.admission import Admission, RateLimiter, build_rejection, to_session_error
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.budgets import MESSAGE_COST
 from raftkv.server.services.methods import DEADLINE_MARGIN_S, MethodCounts, Stream
@@ -138,14 +138,16 @@ class Route:
     handler: RequestHandler
     counts: MethodCounts  # how many requests have started, succeeded and failed
     inflight: Inflight  # limits the number and total size of in-flight requests
-    rates: Rates | None  # limits each caller's requests and bytes per second
+    rate_limiter: RateLimiter | None  # limits each caller's requests and bytes per second
 
 
 def _refuse_unknown(request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
     raise NotSupported(f"the session stream has no method {request.method}")
 
 
-_UNKNOWN_ROUTE = Route(_refuse_unknown, MethodCounts(labels=("", "", "")), inflight=unlimited(), rates=None)
+_UNKNOWN_ROUTE = Route(
+    _refuse_unknown, MethodCounts(labels=("", "", "")), inflight=unlimited_inflight(), rate_limiter=None
+)
 _METHOD_NAMES = {number: name for name, number in pb.SessionMethod.items()}
 _METHODS_WITHOUT_HEADER = (pb.SESSION_METHOD_OPEN, pb.SESSION_METHOD_CLOSE)
 """The responses of these methods have no header that could carry trace data."""
@@ -201,9 +203,8 @@ class SessionStreamHandler:
             async with asyncio.TaskGroup() as self._tasks:
                 self._tasks.create_task(self._write_loop())
                 try:
-                    # `feed` passes each arriving message to `_admit_immediately`, and returns the first message
-                    # for which that callback returns False.
-                    while (raw := await self._stream.feed(self._admit_immediately)) is not None:
+                    # The read returns only the messages for which `_admit_immediately` returns False.
+                    while (raw := await self._stream.read_until_declined(self._admit_immediately)) is not None:
                         if self._message_error is not None:
                             raise self._message_error
                         await self._admit_with_pauses(pb.SessionRequests.FromString(raw))
@@ -237,7 +238,7 @@ class SessionStreamHandler:
                 or self._pending_bytes + len(raw) > BYTES_MAX
             ):
                 return False
-            if not self._admission.intake_budget.take(count + MESSAGE_COST):
+            if not self._admission.intake_budget.try_charge(count + MESSAGE_COST):
                 return False
             has_budget = count > 0 and self._take_budget(requests[0], count)
             for message in requests:
@@ -270,7 +271,7 @@ class SessionStreamHandler:
 
         `first` is the first of these requests. They may not start while older requests are still deferred.
         """
-        return not self._deferred and self._budget_of(first).take(count + MESSAGE_COST)
+        return not self._deferred and self._budget_of(first).try_charge(count + MESSAGE_COST)
 
     async def _start_deferred(self) -> None:
         """Start the deferred requests in order, as the budgets allow."""
@@ -313,9 +314,9 @@ class SessionStreamHandler:
             return
         self._pending_bytes += size
         self._in_flight[request.id] = request
-        if route.rates is not None:
+        if route.rate_limiter is not None:
             try:
-                route.rates.admit(self.caller, size)
+                route.rate_limiter.charge_request(self.caller, size)
             except TooManyRequests as error:
                 self.fail(request, error)
                 return
@@ -519,8 +520,8 @@ class SessionStreamHandler:
             if request.trace is not None:
                 payload += request.trace.finish()  # appends the encoded trace data
             size = len(payload)
-            if route.rates is not None:
-                route.rates.answered(self.caller, size)
+            if route.rate_limiter is not None:
+                route.rate_limiter.charge_response(self.caller, size)
         else:
             size = len(error.message)
         self._responses.append((request.id, payload, error))

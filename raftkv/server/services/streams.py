@@ -78,14 +78,14 @@ class Stream:
         async with self._interrupt.interruptible():
             return await self.context.read()
 
-    async def feed(self, try_handle: Callable[[bytes], bool]) -> bytes | None:
+    async def read_until_declined(self, try_handle: Callable[[bytes], bool]) -> bytes | None:
         """Pass each arriving request to the callback `try_handle`. Return the first unhandled request.
 
         `try_handle` returns whether it has handled the request, and must not raise. Errors and the end of the stream
         are reported as in `read`.
         """
         async with self._interrupt.interruptible():
-            return await self.context.feed(try_handle)
+            return await self.context.read_until_declined(try_handle)
 
     async def wait_end(self) -> None:
         """Wait until the call terminates. This always raises one of the errors listed for `read` and `write`."""

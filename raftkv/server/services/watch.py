@@ -22,7 +22,7 @@ from raftkv.server.errors import TooManyRequests
 from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.services.admission import Admission, Rates
+from raftkv.server.services.admission import Admission, RateLimiter
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import Service, ServiceMethod, Stream
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
@@ -70,8 +70,7 @@ class WatchService:
     def service(self) -> Service:
         """Return the service definition to register with the server."""
         # As in etcd, anyone may open the stream. Permissions are checked for each watch.
-        # `limited=False` exempts the stream from the limits on in-flight requests.
-        method = ServiceMethod("Watch", bidi=self.watch, limited=False, needs=RequiredLogin.NONE)
+        method = ServiceMethod("Watch", bidi=self.watch, inflight_limited=False, login=RequiredLogin.NONE)
         return Service(("raftkv.v1.Watch", "etcdserverpb.Watch"), (method,))
 
     async def watch(self, stream: Stream) -> None:
@@ -80,7 +79,7 @@ class WatchService:
         if self.stream_count >= STREAMS_MAX:
             raise TooManyRequests("watch_streams_max")
         self.stream_count += 1
-        rate_limiter = self._admission.rates
+        rate_limiter = self._admission.rate_limiter
         buffer = StreamBuffer(self._hub, self._waker, self._encode_header)
         watches = _Watches(self._hub, buffer, self._limits, self._node.config.watch_progress_notify_interval)
         try:
@@ -90,7 +89,7 @@ class WatchService:
                     tasks.create_task(_write_responses(stream, buffer, caller, rate_limiter))
                     while (raw := await stream.read()) is not None:
                         if rate_limiter:
-                            await rate_limiter.pace(caller, len(raw), requests=1)  # sleeps if the caller is too fast
+                            await rate_limiter.charge_and_throttle(caller, len(raw), requests=1)
                         # The node handles only a limited number of watch requests per event-loop iteration.
                         await self._admission.watch_budget.wait(CALL_COST)
                         await watches.authorize_and_handle(caller, WatchRequest.FromString(raw))
@@ -120,7 +119,9 @@ class WatchService:
         return header_bytes
 
 
-async def _write_responses(stream: Stream, buffer: StreamBuffer, caller: Caller, rate_limiter: Rates | None) -> None:
+async def _write_responses(
+    stream: Stream, buffer: StreamBuffer, caller: Caller, rate_limiter: RateLimiter | None
+) -> None:
     """Write the responses in `buffer` to the stream, until this task is cancelled."""
     bytes_since_yield = 0
     while True:
@@ -132,7 +133,7 @@ async def _write_responses(stream: Stream, buffer: StreamBuffer, caller: Caller,
         if batch:
             await stream.write(*batch)
             if rate_limiter:
-                await rate_limiter.pace(caller, batch_bytes)
+                await rate_limiter.charge_and_throttle(caller, batch_bytes)
             bytes_since_yield += batch_bytes
             if bytes_since_yield >= YIELD_AFTER_BYTES:
                 buffer.yield_to_other_streams()

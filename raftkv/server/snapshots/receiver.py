@@ -54,7 +54,7 @@ class SnapshotReceiver:
     async def snapshot(self, call: Call) -> None:
         """Receive one snapshot. Cancel any earlier transfer that is still receiving data."""
         sender = self._check_caller(call)
-        call.accept()  # sends the response headers
+        call.send_response_headers()
         message = await call.read()
         if message is None:
             return

@@ -24,11 +24,11 @@ async def test_other_data_is_a_sign_of_life(sends_data):
 
     async def check(call):
         if not is_late:
-            call.accept()
+            call.send_response_headers()
             call.send(b"")
             return
         if sends_data:
-            call.accept()  # sends headers, but no response
+            call.send_response_headers()  # sends headers, but no response
         await asyncio.Event().wait()
 
     handlers = {health.CHECK_PATH: check, SESSION_STREAM.path: lambda _: asyncio.Event().wait()}

@@ -56,20 +56,20 @@ class Client:
 
 
 async def echo(call: Call) -> None:
-    call.accept()
+    call.send_response_headers()
     while (message := await call.read()) is not None:
         call.send(message)
         await call.drain()
 
 
 async def refuse(call: Call) -> None:
-    call.accept()
+    call.send_response_headers()
     await asyncio.sleep(0.01)  # so that more data is queued
     raise CallStatus(grpc.StatusCode.PERMISSION_DENIED)
 
 
 async def idle(call: Call) -> None:
-    call.accept()
+    call.send_response_headers()
     await call.wait_end()
 
 

@@ -68,11 +68,11 @@ async def test_beyond_these_a_connection_is_closed_at_once(monkeypatch: pytest.M
             assert await reader.read() == b""
         writer.close()
         await writer.wait_closed()
-        assert (serving.refused, len(serving._connections)) == (1, 0)
+        assert (serving.refused_connection_count, len(serving._connections)) == (1, 0)
 
 
 async def test_who_keeps_a_connection_too_many_without_a_call_loses_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(server, "EXCESS_S", 0.05)
+    monkeypatch.setattr(server, "EXCESS_LIFETIME_S", 0.05)
     async with room_for(0) as (_, address):
         reader, writer = await asyncio.open_connection(*address.split(":"))
         async with asyncio.timeout(30):

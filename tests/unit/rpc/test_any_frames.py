@@ -104,7 +104,7 @@ class Peer:
                 call.close(CallStatus(grpc.StatusCode.OK))
 
         self.calls.append(call)
-        call.accept()
+        call.send_response_headers()
         call.set_message_handler(answer)
 
     def receive(self, data: bytes) -> None:
@@ -121,7 +121,7 @@ class Peer:
             self.receive(b"".join(self.headers(number, head(ECHO, *self.metadata()))))
         else:
             self.calls.append(self.connection.open(ECHO, ()))
-            assert self.calls[-1].ended is None
+            assert self.calls[-1].final_status is None
         return number
 
     def metadata(self) -> list[tuple[str, str]]:
@@ -189,7 +189,7 @@ class Peer:
 
     async def frames(self) -> list[Frame]:
         """What the connection has sent since the last time."""
-        held = self.connection._reader.held
+        held = self.connection._reader.held_calls
         while held is not None and held.frames:  # noqa: ASYNC110 - each round begins some
             await asyncio.sleep(0)
         await asyncio.sleep(0)  # it batches its writes
@@ -205,7 +205,7 @@ class Peer:
 
     async def check_alive(self) -> None:
         """A new call works."""
-        assert not self.wire.closed, self.connection.fault
+        assert not self.wire.closed, self.connection.failure_reason
         self.receive(SettingsFrame(0, settings={4: 70_000}).serialize())
         self.receive(WindowUpdateFrame(0, window_increment=1 << 20).serialize())
         await self.frames()
@@ -219,7 +219,7 @@ class Peer:
             self.receive(b"".join(self.headers(number, RESPONSE)) + self.data(number, message(5)))
             assert await self.calls[-1].read() == bytes(5)
         self.connection.abort("the run has ended")
-        assert all(call.ended is not None for call in self.calls)
+        assert all(call.final_status is not None for call in self.calls)
 
 
 @pytest.fixture(params=["client", "held client", "server"])
@@ -261,8 +261,8 @@ async def test_an_error_in_a_call_ends_only_this_call(peer_of: Callable[[int], P
             peer.receive(_error_in(peer, number))
             resets = [each.stream_id for each in await peer.frames() if isinstance(each, RstStreamFrame)]
             assert resets == [number]
-            assert broken.ended is not None
-            assert whole.ended is None
+            assert broken.final_status is not None
+            assert whole.final_status is None
             await peer.check_alive()
         except BaseException as fault:
             fault.add_note(f"seed {seed}")
@@ -299,9 +299,9 @@ async def test_an_error_of_the_connection_ends_it_with_its_code(
         await peer.frames()
         peer.receive(sent)
         goaways = [each for each in await peer.frames() if isinstance(each, GoAwayFrame)]
-        assert [each.error_code for each in goaways] == [code], peer.connection.fault
+        assert [each.error_code for each in goaways] == [code], peer.connection.failure_reason
         assert peer.wire.closed
-        assert all(call.ended is not None for call in peer.calls)
+        assert all(call.final_status is not None for call in peer.calls)
         peer.connection.connection_lost(None)
 
 
@@ -313,7 +313,7 @@ async def test_no_frame_causes_an_exception(peer_of: Callable[[int], Peer], capl
         try:
             for _ in range(2):
                 peer.begin()
-            while not peer.connection.retired.is_set() and rng.random() < 0.97:
+            while not peer.connection.closed_to_new_calls.is_set() and rng.random() < 0.97:
                 if rng.random() < 0.5:
                     peer.valid()
                     continue
@@ -324,7 +324,7 @@ async def test_no_frame_causes_an_exception(peer_of: Callable[[int], Peer], capl
                 assert not peer.is_client, "closed without a reason"
             peer.connection.abort("the run has ended")
             peer.connection.connection_lost(None)
-            assert all(isinstance(call.ended, CallStatus) for call in peer.calls)
+            assert all(isinstance(call.final_status, CallStatus) for call in peer.calls)
             assert not caplog.messages
         except BaseException as fault:
             fault.add_note(f"seed {seed}")

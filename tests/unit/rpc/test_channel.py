@@ -207,7 +207,7 @@ async def test_calls_that_wait_behind_a_refused_call_begin(open_channel: Any) ->
 
     def accept() -> Connection:
         connection = Connection(Limits(calls_max=1), on_call=lambda call: call.set_message_handler(call.respond))
-        connection._reader.shortcut = None  # so that it asks only once for each call
+        connection._reader.fast_path = None  # so that it asks only once for each call
         connection._refuses_calls = lambda: bool(refusals and refusals.pop())
         return connection
 
@@ -257,10 +257,10 @@ async def test_an_address_that_is_silent_holds_up_no_other(
         each.setblocking(False)
         each.connect_ex(silent.getsockname())
 
-    async def addresses_of(host: str) -> list[str]:
+    async def resolve_host(host: str) -> list[str]:
         return ["127.0.0.2", "127.0.0.1"]
 
-    monkeypatch.setattr(dialing, "addresses_of", addresses_of)
+    monkeypatch.setattr(dialing, "resolve_host", resolve_host)
     monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 30.0)
     channel = open_channel(f"cluster.test:{peer.port}")
     async with asyncio.timeout(15):
@@ -286,7 +286,7 @@ async def test_a_closed_channel_closes_its_earlier_connections_too(peer: Peer, o
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     await until(lambda: peer.running == 1)
     earlier = channel._connection
-    earlier.retired.set()
+    earlier.closed_to_new_calls.set()
     await until(lambda: channel._connection not in (None, earlier))
     await channel.close()
     assert earlier._transport is None

@@ -9,7 +9,7 @@ import pytest
 from hyperframe.frame import GoAwayFrame
 
 from raftkv.rpc.connection import dial
-from raftkv.rpc.dropped import LINES_MAX, PERIOD_S, DroppedLog
+from raftkv.rpc.dropped import LINES_MAX, PERIOD_S, DroppedConnectionLog
 from raftkv.rpc.server import Server
 from tests.unit.rpc.raw_client import IDLE, client_of, idle
 from tests.unit.server.fake_node import until
@@ -17,7 +17,7 @@ from tests.unit.server.fake_node import until
 
 def test_each_reason_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
-    log = DroppedLog(lambda: now)
+    log = DroppedConnectionLog(lambda: now)
     for port in range(100):
         log.add(f"10.0.0.1:{port}", "it speaks TLS")
     assert caplog.messages == ["raftkv: the connection from 10.0.0.1:0 was dropped: it speaks TLS"]
@@ -65,13 +65,13 @@ async def test_a_connection_that_breaks_with_calls_is_logged(caplog: pytest.LogC
     port = await server.bind("127.0.0.1:0")
     await server.start()
     connection = await dial(f"127.0.0.1:{port}", 5.0)
-    await connection.open(IDLE, ()).wait_accepted()
+    await connection.open(IDLE, ()).wait_for_response_headers()
     (theirs,) = server._connections
     theirs._transport._force_close(ConnectionResetError("reset by peer"))
     await until(lambda: not server._connections)
     connection.abort("the test has ended")
     await server.stop(0)
-    assert caplog.messages == [f"raftkv: the connection from {theirs.peer_name} was dropped: reset by peer"]
+    assert caplog.messages == [f"raftkv: the connection from {theirs.peer_address} was dropped: reset by peer"]
 
 
 async def test_an_error_that_the_client_reports_is_logged(caplog: pytest.LogCaptureFixture) -> None:

@@ -35,7 +35,7 @@ def test_what_is_encoded_decodes_to_the_same(seed: int) -> None:
     for _ in range(100):
         sent = headers(chance)
         assert [tuple(each) for each in decoder.decode(encoder.encode(sent))] == sent
-    assert len(header_codec._encoded) <= header_codec.CACHE_ENTRIES_MAX
+    assert len(header_codec._encoded_headers) <= header_codec.CACHE_ENTRIES_MAX
 
 
 @pytest.mark.parametrize("seed", range(5))

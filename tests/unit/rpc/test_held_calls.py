@@ -19,7 +19,7 @@ async def test_endless_overload_rejections_delay_new_calls(limit: str, is_delaye
     for expects_delay in (False, is_delayed):
         for _ in range(held_calls.REJECTIONS_BURST - 1):
             budgets.count_rejection([(LIMIT_TRAILER, limit)])
-        assert budgets.shared.take(1) != expects_delay
+        assert budgets.shared.try_charge(1) != expects_delay
 
 
 @pytest.mark.parametrize("oddity", ["none", "trailers", "long headers", "reset", "no room"])

@@ -28,7 +28,7 @@ from hyperframe.frame import DataFrame, GoAwayFrame, HeadersFrame, RstStreamFram
 
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection, dial
-from raftkv.rpc.limits import BETWEEN_NODES, Limits
+from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import Server
 from raftkv.rpc.trailers import EXECUTED_TRAILER
 from tests.unit.rpc.raw_client import ECHO, IDLE, SMALL, Client, client_of, head, message
@@ -112,10 +112,10 @@ async def test_after_a_goaway_of_the_server_only_calls_that_it_has_not_begun_end
             "the peer is closing the connection: bye",
         )
         assert (EXECUTED_TRAILER, "no") in ended.trailers
-        assert connection.retired.is_set()
+        assert connection.closed_to_new_calls.is_set()
         late = connection.open("/c", ())
-        assert late.ended is ended
-        assert first.ended is None
+        assert late.final_status is ended
+        assert first.final_status is None
         server.answer(1, *OK_HEADERS)
         assert (await first.wait_end()).code is grpc.StatusCode.OK
         while await server.reader.read(1 << 16):  # until the client closes the connection
@@ -137,13 +137,13 @@ async def test_more_calls_than_the_server_accepts_are_not_begun() -> None:
         server.h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 1})
         server.send()
         first = connection.open("/a", ())
-        await until(lambda: not connection.has_room)
+        await until(lambda: not connection.has_free_stream)
         ended = await connection.open("/b", ()).wait_end()
         assert (ended.code, ended.trailers) == (grpc.StatusCode.UNAVAILABLE, ((EXECUTED_TRAILER, "no"),))
         await server.begun(1)
         server.answer(1, *OK_HEADERS)
         assert (await first.wait_end()).code is grpc.StatusCode.OK
-        assert connection.has_room
+        assert connection.has_free_stream
 
 
 @pytest.mark.parametrize(
@@ -288,7 +288,7 @@ async def test_a_small_answer_does_not_wait_for_a_large_one() -> None:
     large = 40 << 20
 
     async def answer(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         while (request := await call.read()) is not None:
             call.send(bytes(large) if request == b"large" else request)
 
@@ -321,11 +321,11 @@ async def test_a_small_answer_does_not_wait_for_a_large_one() -> None:
 
 async def test_a_status_follows_the_messages_before_it() -> None:
     """The handler does not wait until the client has read them."""
-    size = 3 * BETWEEN_NODES.call_window_bytes // 2
+    size = 3 * NODE_TO_NODE_LIMITS.call_window_bytes // 2
     done = asyncio.Event()
 
     async def fail(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         call.send(bytes(size), b"last")
         done.set()
         raise CallStatus(grpc.StatusCode.ABORTED, "enough")

@@ -11,20 +11,20 @@ import pytest
 
 from raftkv.rpc import connection, resolving
 from raftkv.rpc.connection import dial
-from raftkv.rpc.resolving import addresses_of
+from raftkv.rpc.resolving import resolve_host
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1", "[::1]", "fe80::1%lo"])
 async def test_an_address_is_its_own(host: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", None)  # no lookup is necessary
-    assert await addresses_of(host) == [host.strip("[]")]
+    assert await resolve_host(host) == [host.strip("[]")]
 
 
 async def test_a_name_that_does_not_resolve_says_so() -> None:
     with pytest.raises(OSError):
-        await addresses_of("no-such-host.invalid")
+        await resolve_host("no-such-host.invalid")
     with pytest.raises(OSError, match="is not a valid host name"):
-        await addresses_of("a" * 64 + ".invalid")
+        await resolve_host("a" * 64 + ".invalid")
 
 
 async def test_names_that_hang_hold_up_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,9 +39,9 @@ async def test_names_that_hang_hold_up_nobody_else(monkeypatch: pytest.MonkeyPat
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.0.0.7", 0))] * 2
 
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    hanging = [asyncio.create_task(addresses_of(f"silent-{number % 40}")) for number in range(80)]
+    hanging = [asyncio.create_task(resolve_host(f"silent-{number % 40}")) for number in range(80)]
     await asyncio.sleep(0)
-    assert await asyncio.wait_for(addresses_of("known"), 5) == ["10.0.0.7"]
+    assert await asyncio.wait_for(resolve_host("known"), 5) == ["10.0.0.7"]
     assert sorted(asked) == sorted({*asked}), "each name is looked up once, whoever wants it"
     released.set()
     ends = await asyncio.gather(*hanging, return_exceptions=True)
@@ -69,7 +69,7 @@ async def test_an_ip_address_that_is_silent_leaves_time_for_the_next_one(monkeyp
             await asyncio.sleep(60)
         return await create_connection(protocol, host, port)
 
-    monkeypatch.setattr(connection, "addresses_of", look_up)
+    monkeypatch.setattr(connection, "resolve_host", look_up)
     monkeypatch.setattr(loop, "create_connection", connect)
     with socket.create_server(("127.0.0.1", 0)) as server:
         (await dial(f"half:{server.getsockname()[1]}", 2.0)).abort("the test has ended")
@@ -85,9 +85,9 @@ async def test_a_thread_that_cannot_start_leaves_no_lookup_that_never_ends(monke
 
         patched.setattr(threading.Thread, "start", start)
         with pytest.raises(OSError, match="can't start new thread"):
-            await addresses_of("localhost")
+            await resolve_host("localhost")
     async with asyncio.timeout(10):
-        assert await addresses_of("localhost")
+        assert await resolve_host("localhost")
 
 
 def test_a_lookup_whose_loop_has_ended_is_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ def test_a_lookup_whose_loop_has_ended_is_forgotten(monkeypatch: pytest.MonkeyPa
 
     async def give_up() -> None:
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(addresses_of("slow"), 0.01)
+            await asyncio.wait_for(resolve_host("slow"), 0.01)
 
     asyncio.run(give_up())
     (thread,) = [each for each in threading.enumerate() if each.name == "raftkv-dns"]

@@ -14,7 +14,7 @@ import pytest
 
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection, dial
-from raftkv.rpc.limits import BETWEEN_NODES, Limits
+from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import Handler, Server
 from tests.ports import own_port
 
@@ -22,14 +22,14 @@ ECHO = "/test.Echo/Echo"
 
 
 async def echo(call: Call) -> None:
-    call.accept()
+    call.send_response_headers()
     while (message := await call.read()) is not None:
         call.send(message)
         await call.drain()
 
 
 @asynccontextmanager
-async def serving(handlers: Mapping[str, Handler], limits: Limits = BETWEEN_NODES) -> AsyncIterator[str]:
+async def serving(handlers: Mapping[str, Handler], limits: Limits = NODE_TO_NODE_LIMITS) -> AsyncIterator[str]:
     server = Server(handlers, limits)
     address = f"127.0.0.1:{own_port()}"
     await server.bind(address)
@@ -41,7 +41,7 @@ async def serving(handlers: Mapping[str, Handler], limits: Limits = BETWEEN_NODE
 
 
 @asynccontextmanager
-async def connected(address: str, limits: Limits = BETWEEN_NODES) -> AsyncIterator[Connection]:
+async def connected(address: str, limits: Limits = NODE_TO_NODE_LIMITS) -> AsyncIterator[Connection]:
     connection = await dial(address, 5.0, limits)
     try:
         yield connection
@@ -50,7 +50,9 @@ async def connected(address: str, limits: Limits = BETWEEN_NODES) -> AsyncIterat
 
 
 @asynccontextmanager
-async def calling(handler: Handler, metadata: Metadata = (), limits: Limits = BETWEEN_NODES) -> AsyncIterator[Call]:
+async def calling(
+    handler: Handler, metadata: Metadata = (), limits: Limits = NODE_TO_NODE_LIMITS
+) -> AsyncIterator[Call]:
     async with serving({ECHO: handler}) as address, connected(address, limits) as connection:
         yield connection.open(ECHO, metadata)
 
@@ -70,12 +72,12 @@ async def test_messages_come_whole_and_in_order() -> None:
 
 
 async def test_more_than_a_window_waits_until_it_is_read() -> None:
-    parts = 3 * BETWEEN_NODES.call_window_bytes // (1 << 20)
+    parts = 3 * NODE_TO_NODE_LIMITS.call_window_bytes // (1 << 20)
     reading = asyncio.Event()
     seen = []
 
     async def slow(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         await reading.wait()
         while (message := await call.read()) is not None:
             seen.append(len(message))
@@ -83,7 +85,7 @@ async def test_more_than_a_window_waits_until_it_is_read() -> None:
     async with calling(slow) as call:
         for _ in range(parts):
             call.send(b"x" * (1 << 20))
-        await call.wait_accepted()
+        await call.wait_for_response_headers()
         assert call.blocked
         told = asyncio.Event()
         call.on_unblocked = told.set
@@ -99,7 +101,7 @@ async def test_messages_can_be_handed_on_as_they_arrive() -> None:
     seen: list[bytes] = []
 
     async def direct(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         call.set_message_handler(seen.append)
         assert await call.read() is None
 
@@ -124,8 +126,8 @@ async def test_messages_are_fed_as_they_arrive_and_wait_in_order_behind_one_that
         return True
 
     async def feed(call: Call) -> None:
-        call.accept()
-        while (message := await call.feed(take)) is not None:
+        call.send_response_headers()
+        while (message := await call.read_until_declined(take)) is not None:
             left.append(message)
             await go_on.wait()
             taken.append(message)
@@ -133,7 +135,7 @@ async def test_messages_are_fed_as_they_arrive_and_wait_in_order_behind_one_that
     async with calling(feed) as call:
         sent = [b"1", b"2", b"wait 3", b"4", b"wait 5", b"6"]
         if not at_once:
-            await call.wait_accepted()
+            await call.wait_for_response_headers()
         call.send(*sent)
         async with asyncio.timeout(10):
             while not left:  # noqa: ASYNC110 - nobody says so
@@ -152,13 +154,13 @@ async def test_who_leaves_what_he_is_fed_holds_the_sender_up() -> None:
     limits = Limits(call_window_bytes=1 << 16)
 
     async def feed(call: Call) -> None:
-        call.accept()
-        await call.feed(lambda message: False)
+        call.send_response_headers()
+        await call.read_until_declined(lambda message: False)
         await call.wait_end()
 
     async with serving({ECHO: feed}, limits) as address, connected(address) as connection:
         call = connection.open(ECHO, ())
-        await call.wait_accepted()
+        await call.wait_for_response_headers()
         for _ in range(20):
             call.send(bytes(10_000))
         with pytest.raises(TimeoutError):
@@ -175,7 +177,7 @@ async def test_metadata_and_a_status_with_any_text_arrive() -> None:
         ended = await call.wait_end()
         assert (ended.code, ended.reason) == (grpc.StatusCode.FAILED_PRECONDITION, "nicht für n7: 100 %\n")
         assert ("why", "1") in ended.trailers
-        await call.wait_accepted()  # returns at the end of the call too
+        await call.wait_for_response_headers()  # returns at the end of the call too
         with pytest.raises(CallStatus):
             await call.read()
 
@@ -225,7 +227,7 @@ async def test_a_handler_that_fails_ends_its_call_and_nothing_else(direct: bool)
         raise ValueError("no such kind")
 
     async def fail(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         if direct:
             call.set_message_handler(broken)
         message = await call.read()
@@ -235,7 +237,7 @@ async def test_a_handler_that_fails_ends_its_call_and_nothing_else(direct: bool)
     async with serving({ECHO: fail, "/ok": echo}) as address, connected(address) as connection:
         other = connection.open("/ok", ())
         call = connection.open(ECHO, ())
-        await call.wait_accepted()
+        await call.wait_for_response_headers()
         call.send(b"x")
         ended = await call.wait_end()
         assert ended.code is grpc.StatusCode.UNKNOWN
@@ -248,7 +250,7 @@ async def test_either_side_may_break_a_call_off() -> None:
     begun: asyncio.Queue[Call] = asyncio.Queue()
 
     async def wait(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         begun.put_nowait(call)
         await call.read()
 
@@ -266,7 +268,7 @@ async def test_a_lost_connection_ends_its_calls_on_both_sides() -> None:
     begun: asyncio.Queue[Call] = asyncio.Queue()
 
     async def wait(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         begun.put_nowait(call)
         await call.read()
 
@@ -289,7 +291,7 @@ async def test_a_caller_that_cannot_take_an_answer_ends_its_call_and_nothing_els
     left: asyncio.Queue[Call] = asyncio.Queue()
 
     async def answer(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         call.send(b"x")
         left.put_nowait(call)
         await call.read()
@@ -389,8 +391,8 @@ async def test_who_does_not_speak_http2_is_sent_away_and_others_are_served(garba
 
 async def test_a_message_that_is_too_long_is_refused_by_its_length() -> None:
     async with calling(echo) as call:
-        await call.wait_accepted()
-        call.unsent += (BETWEEN_NODES.message_bytes_max + 1).to_bytes(5, "big")
+        await call.wait_for_response_headers()
+        call.unsent += (NODE_TO_NODE_LIMITS.message_bytes_max + 1).to_bytes(5, "big")
         call._connection.send_pending(call)
         assert (await call.wait_end()).code is grpc.StatusCode.RESOURCE_EXHAUSTED
 
@@ -409,7 +411,7 @@ async def test_another_content_type_is_refused() -> None:
 
 
 async def test_who_falls_silent_is_given_up() -> None:
-    impatient = Limits(keepalive_s=0.05, answer_s=0.05)
+    impatient = Limits(keepalive_s=0.05, ping_timeout_s=0.05)
     with socket.create_server(("127.0.0.1", 0)) as frozen:  # the kernel accepts the connection, but no process answers
         async with connected(f"127.0.0.1:{frozen.getsockname()[1]}", impatient) as connection:
             ended = await connection.open(ECHO, ()).wait_end()
@@ -418,8 +420,8 @@ async def test_who_falls_silent_is_given_up() -> None:
 
 
 async def test_a_process_that_was_held_up_looks_into_its_socket_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with calling(echo, limits=Limits(keepalive_s=0.05, answer_s=30)) as call:
-        await call.wait_accepted()
+    async with calling(echo, limits=Limits(keepalive_s=0.05, ping_timeout_s=30)) as call:
+        await call.wait_for_response_headers()
         connection = call._connection
         sent = connection._h2.ping
         pinged = asyncio.Event()
@@ -431,13 +433,13 @@ async def test_a_process_that_was_held_up_looks_into_its_socket_first(monkeypatc
         monkeypatch.setattr(connection._h2, "ping", noting)
         await pinged.wait()
         connection._pings.check()  # as if this process had not read anything for a second
-        assert call.ended is None
+        assert call.final_status is None
         call.send(b"x")
         assert await call.read() == b"x"
 
 
 async def test_who_is_quiet_but_answers_pings_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with calling(echo, limits=Limits(keepalive_s=0.02, answer_s=0.5)) as call:
+    async with calling(echo, limits=Limits(keepalive_s=0.02, ping_timeout_s=0.5)) as call:
         connection = call._connection
         asked: asyncio.Queue[bytes] = asyncio.Queue()
         ping = connection._h2.ping
@@ -449,6 +451,6 @@ async def test_who_is_quiet_but_answers_pings_is_kept(monkeypatch: pytest.Monkey
         monkeypatch.setattr(connection._h2, "ping", noting)
         for _ in range(5):
             await asked.get()
-        assert call.ended is None
+        assert call.final_status is None
         call.send(b"x")
         assert await call.read() == b"x"

@@ -36,7 +36,7 @@ class Conversation:
         self.wire = Wire()
         self.server = Connection(LIMITS, on_call=self._on_call)
         if not uses_shortcuts:
-            self.server._reader.shortcut = None
+            self.server._reader.fast_path = None
             self.server._h2.decoder = hpack.Decoder()
         if holds_calls:
             budgets = CallBudgets()
@@ -57,7 +57,7 @@ class Conversation:
             cut = len(data) // 3
             self.server.data_received(data[:cut])
             self.server.data_received(data[cut:])
-            held = self.server._reader.held
+            held = self.server._reader.held_calls
             while held is not None and held.frames:  # noqa: ASYNC110 - each iteration starts some calls
                 await asyncio.sleep(0)
             output, self.wire.written = bytes(self.wire.written), bytearray()
@@ -116,12 +116,14 @@ class Conversation:
             await self.exchange()
             self.take_random_step()
         await self.exchange()
-        assert not self.wire.closed, self.server.fault
+        assert not self.wire.closed, self.server.failure_reason
         assert {id for id, stream in self.server._h2.streams.items() if stream.open} == set(self.server._calls)
         assert self.server._h2.outbound_flow_control_window == self.client.inbound_flow_control_window
         assert self.server._unacked_bytes == 0
         for call in self.calls:
-            self.observations[call.stream_id].append((str(call.ended), call.answered, call.remote_closed))
+            self.observations[call.stream_id].append(
+                (str(call.final_status), call.has_response_headers, call.remote_closed)
+            )
         self.server.abort("the test has finished")
         return self.observations
 

@@ -40,7 +40,7 @@ class Port:
     def __init__(self):
         self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
         self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128)
-        self.server.http1 = HttpRouter(
+        self.server.http1_factory = HttpRouter(
             {"/version": probes.version}, self.gateway, ["https://app.example"]
         ).create_connection
         self.calls, self.writers = [], []
@@ -169,7 +169,7 @@ async def test_a_stream_that_is_not_read_is_dropped(port, monkeypatch):
     await port.open(post(b"{}", path=b"watch"))
     await until(lambda: port.calls)
     port.calls[0].send(WatchResponse(cancel_reason="x" * 10_000_000).SerializeToString())
-    await until(lambda: port.calls[0].ended)
+    await until(lambda: port.calls[0].final_status)
 
 
 async def test_a_last_answer_is_not_left_to_a_closed_transport(port):

@@ -82,7 +82,7 @@ async def test_a_process_may_listen_at_any_address_of_its_host(monkeypatch: pyte
     async def two(host: str) -> list[str]:
         return ["127.0.0.2", "127.0.0.1"]
 
-    monkeypatch.setattr(leader_probe, "addresses_of", two)
+    monkeypatch.setattr(leader_probe, "resolve_host", two)
     with socket.create_server(("127.0.0.1", own_port())) as server:
         port = server.getsockname()[1]
         assert not await is_gone(port)
@@ -99,7 +99,7 @@ async def test_an_address_without_a_route_proves_nothing(monkeypatch: pytest.Mon
     async def connect(host: str, port: int) -> Any:
         raise OSError(errno.ENETUNREACH, "") if ":" in host else ConnectionRefusedError
 
-    monkeypatch.setattr(leader_probe, "addresses_of", found)
+    monkeypatch.setattr(leader_probe, "resolve_host", found)
     monkeypatch.setattr(leader_probe.asyncio, "open_connection", connect)
     assert not await is_gone(1)
     addresses.append("127.0.0.1")

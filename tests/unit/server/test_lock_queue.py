@@ -25,7 +25,7 @@ both = pytest.mark.parametrize("value", [None, b"v"], ids=["Lock", "Campaign"])
 
 def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     """The lock queue of another node with the same state. If `deaf`, it learns of no changes, as if it were stalled."""
-    reads = served.services._reads
+    reads = served.services._background_reads
     hub = served.services.watches
     if deaf:
         hub = WatchHub(

@@ -31,12 +31,12 @@ def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     streams.opened(2, stream)
     assert not streams.is_receiving_message(2), "nothing is known of what came before"
     assert not streams.is_receiving_message(2)
-    stream.arrivals += 1
+    stream.socket_read_count += 1
     assert streams.is_receiving_message(2)
-    stream.arrivals += 1
+    stream.socket_read_count += 1
     streams.received(2, 10)
     assert not streams.is_receiving_message(2), "that was heard anyway"
-    stream.arrivals += 1
+    stream.socket_read_count += 1
     streams.closed(2, stream)
     assert not streams.is_receiving_message(2)
 
@@ -56,7 +56,7 @@ class FakeCall:
         self.sent: list[bytes] = []
         self.blocked = False
         self.cancelled = False
-        self.arrivals = 0
+        self.socket_read_count = 0
 
     def send(self, message: bytes) -> None:
         self.sent.append(message)
@@ -144,7 +144,7 @@ async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch
     address = f"127.0.0.1:{own_port()}"
 
     async def take(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         await call.read()
 
     with capture_logs() as lines:
@@ -179,7 +179,7 @@ async def drop(call: Call) -> None:
 
 
 async def accept(call: Call) -> None:
-    call.accept()
+    call.send_response_headers()
     await call.read()
 
 
@@ -234,7 +234,7 @@ async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_strea
     async def serve(call: Call) -> None:
         if events != ["node 1 is no member"]:
             raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "node 1 is no member")
-        call.accept()
+        call.send_response_headers()
         await accepted.wait()
         call.cancel()
 
@@ -255,7 +255,7 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
     received, ended = asyncio.Event(), asyncio.Event()
 
     async def take(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         try:
             await call.read()
             received.set()

@@ -218,7 +218,7 @@ async def test_reads_leave_room_for_writes_and_keepalives_need_none(served: Serv
 
 @pytest.mark.parametrize("served", [{"inflight_requests_max": 300}], indirect=True)
 async def test_a_flood_of_unary_calls_reaches_the_limit_instead_of_queueing(served: Served) -> None:
-    connections = [await dial(served.address, 10.0, Limits(keepalive_s=60.0, answer_s=60.0)) for _ in range(20)]
+    connections = [await dial(served.address, 10.0, Limits(keepalive_s=60.0, ping_timeout_s=60.0)) for _ in range(20)]
     calls = [connection.open("/etcdserverpb.KV/Put", ()) for connection in connections for _ in range(50)]
     for call in calls:
         call.send_last(PutRequest(key=b"k").SerializeToString())

@@ -97,7 +97,7 @@ async def test_requests_that_wait_for_a_budget_count_as_in_flight(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     budget, debt = Budget(10), 1 << 60
-    budget.take(debt)
+    budget.try_charge(debt)
     monkeypatch.setattr(session_stream.SessionStreamHandler, "_budget_of", lambda *_: budget)
     served.services.inflight.requests_max = 4
     await talk.send(put(1), put(2), put(3, timeout_ms=1), put(4))
@@ -407,14 +407,14 @@ async def test_answers_that_are_not_read_hold_up_reads(
     big = kv_pb2.PutRequest(key=b"big", value=value).SerializeToString()
     await served.node.propose(CommandKind.PUT, big, None)
     read = 0
-    one = served.services._reads.single_key
+    one = served.services._background_reads.single_key
 
     def counted(request: kv_pb2.RangeRequest) -> bytes:
         nonlocal read
         read += 1
         return one(request)
 
-    monkeypatch.setattr(served.services._reads, "single_key", counted)
+    monkeypatch.setattr(served.services._background_reads, "single_key", counted)
     await talk.send(*(get(each, b"big") for each in range(1, 101)))
     await until(lambda: read)
     await asyncio.sleep(0.3)

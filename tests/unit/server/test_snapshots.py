@@ -143,7 +143,7 @@ async def test_a_node_of_the_first_release_is_sent_all_in_order(tmp_path: Path) 
     taken: list[str] = []
 
     async def snapshot(call: Call) -> None:
-        call.accept()
+        call.send_response_headers()
         message = await call.read()
         head = OldChunk.FromString(message)
         assert head.total_bytes == file.size
