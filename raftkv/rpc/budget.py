@@ -16,11 +16,12 @@ class Budget:
     A refill is scheduled only once the balance is used up, so an idle server schedules no callbacks.
     """
 
-    __slots__ = ("_balance", "_per_iteration", "_waiters")
+    __slots__ = ("_balance", "_is_refill_scheduled", "_per_iteration", "_waiters")
 
     def __init__(self, per_iteration: int) -> None:
         self._per_iteration = per_iteration
         self._balance = per_iteration  # `_refill` is scheduled whenever the balance is zero or negative
+        self._is_refill_scheduled = False
         self._waiters: deque[tuple[int, asyncio.Future[None]]] = deque()  # (cost, future that resumes the waiter)
 
     def try_charge(self, cost: int) -> bool:
@@ -28,7 +29,8 @@ class Budget:
         if self._balance <= 0:
             return False
         self._balance -= cost
-        if self._balance <= 0:
+        if self._balance <= 0 and not self._is_refill_scheduled:
+            self._is_refill_scheduled = True
             asyncio.get_running_loop().call_soon(self._refill)
         return True
 
@@ -36,6 +38,10 @@ class Budget:
         """Charge `cost` even if the budget is spent."""
         if not self.try_charge(cost):
             self._balance -= cost
+
+    def refund(self, amount: int) -> None:
+        """Return a part of an earlier charge, because the work costs less than was assumed."""
+        self._balance += amount
 
     async def wait(self, cost: int) -> None:
         """Wait until work may start, and charge `cost`."""
@@ -45,7 +51,8 @@ class Budget:
             await waiter
 
     def _refill(self) -> None:
-        debt, self._balance = -self._balance, self._per_iteration
+        self._is_refill_scheduled = False
+        debt, self._balance = max(0, -self._balance), self._per_iteration
         self.try_charge(debt)
         while self._waiters and self._balance > 0:
             cost, waiter = self._waiters.popleft()

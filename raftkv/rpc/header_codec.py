@@ -18,6 +18,8 @@ from hpack.exceptions import HPACKDecodingError
 from hpack.hpack import decode_integer, encode_integer
 from hpack.table import HeaderTable
 
+from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
+
 CACHE_ENTRIES_MAX: Final = 512
 """The maximum number of entries in each cache."""
 CACHE_ENTRY_BYTES_MAX: Final = 512
@@ -25,6 +27,8 @@ CACHE_ENTRY_BYTES_MAX: Final = 512
 SHORT_BLOCK_BYTES: Final = 200
 """Blocks up to this size cannot exceed the 1 MiB limit on decoded headers, so they skip that check. In the worst case,
 each byte refers to a table entry of 4 KiB. So 200 bytes decode to at most 800 KiB."""
+_VARYING_HEADERS: Final = ("grpc-timeout", RETRY_AFTER_TRAILER)
+"""These headers have so many different values that they would fill the encoder's cache."""
 
 # The leading bits of a field's first byte give its type (RFC 7541, section 6).
 _INDEXED: Final = 0x80  # a reference to a table entry
@@ -67,7 +71,8 @@ def _encode_header(name: str, value: str) -> bytes:
         if not name_index:
             encoded += _encode_string(raw_name)
         encoded += _encode_string(raw_value)
-    if len(_encoded_headers) < CACHE_ENTRIES_MAX and len(encoded) <= CACHE_ENTRY_BYTES_MAX and name != "grpc-timeout":
+    is_worth_caching = len(encoded) <= CACHE_ENTRY_BYTES_MAX and name not in _VARYING_HEADERS
+    if is_worth_caching and len(_encoded_headers) < CACHE_ENTRIES_MAX:
         _encoded_headers[(name, value)] = bytes(encoded)
     return bytes(encoded)
 

@@ -116,5 +116,9 @@ class HeldCalls:
 
     async def _start_held_calls(self) -> None:
         while call_count := min(len(self.frames), CALLS_PER_BATCH):
-            await self._budgets.shared.wait(call_count)
+            # The calls' methods are not known yet, so wait for the highest cost. Otherwise the budget would wake too
+            # many connections at once. Then return the extra cost, because the server charges it as each call starts.
+            extra_units = call_count * UNCHECKED_CALL_UNITS
+            await self._budgets.shared.wait(call_count + extra_units)
+            self._budgets.shared.refund(extra_units)
             self._start_calls(self.release(call_count))

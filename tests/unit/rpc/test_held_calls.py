@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
+
 import pytest
+from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, StreamEnded
 
 from raftkv.rpc import held_calls
 from raftkv.rpc.limits import Limits
+from raftkv.rpc.server import Server
 from raftkv.rpc.trailers import LIMIT_TRAILER
 from tests.unit.rpc.raw_client import ECHO, client_of, head, message
+from tests.unit.rpc.test_any_frames import Wire
 
 STREAMS = range(3, 203, 2)
 
@@ -52,3 +58,36 @@ async def test_a_flood_of_calls(oddity: str, monkeypatch: pytest.MonkeyPatch) ->
     assert echoes == expected
     if oddity == "none":
         assert list(echoes).index(1) < len(STREAMS) // 2
+
+
+@pytest.mark.parametrize(("connection_count", "calls_each"), [(1, 2000), (10, 200), (200, 24)])
+@pytest.mark.parametrize("has_check", [False, True])
+async def test_an_iteration_starts_few_handlers(connection_count: int, calls_each: int, has_check: bool) -> None:
+    iteration, starts = 0, Counter()
+
+    async def handler(_) -> None:
+        starts[iteration] += 1
+
+    server, client = Server({ECHO: handler}, Limits(calls_max=10_000, keepalive_s=60)), H2Connection()
+    if has_check:
+        server.overload_checks[ECHO] = lambda *_: None
+    client.initiate_connection()
+    for stream in range(1, 2 * calls_each, 2):
+        client.send_headers(stream, head(ECHO))
+        client.send_data(stream, message(0), end_stream=True)
+    data = client.data_to_send()
+    connections = [server._create_http2_connection(is_excess=False) for _ in range(connection_count)]
+    for connection in connections:
+        connection.connection_made(Wire())
+        connection.data_received(data)
+    while starts.total() < connection_count * calls_each:
+        assert iteration < 1000, "some calls never start"
+        await asyncio.sleep(0)
+        iteration += 1
+    for connection in connections:
+        connection.abort("the test is over")
+    units = 1 + (held_calls.CHECKED_CALL_UNITS if has_check else held_calls.UNCHECKED_CALL_UNITS)
+    if has_check:  # a call is checked after its whole chunk, so the first chunk is charged only one unit per call
+        del starts[0]
+    overshoot = held_calls.RESERVE_PER_ITERATION + 2 * held_calls.CALLS_PER_BATCH
+    assert max(starts.values()) <= held_calls.UNITS_PER_ITERATION // units + overshoot
