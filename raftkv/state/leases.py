@@ -186,7 +186,7 @@ class Leases:
         self.records[lease] = record
         key = LEASE_PREFIX + LEASE_ID.pack(lease)
         value = LEASE_RECORD.pack(*record)
-        overlay.pending[key] = value
+        overlay.set_lease_entry(key, value)
         overlay.hash_input.append(key + value)  # replicas compare a hash of all changes to detect divergence
         if self._events is not None:
             self._events.append((change, lease))
@@ -196,7 +196,7 @@ class Leases:
         # These flags are stored with each deletion, so that watch events can show whether the lease expired.
         flags = TOMBSTONE | EXPIRED if change is LeaseChange.EXPIRED else TOMBSTONE
         key = LEASE_PREFIX + LEASE_ID.pack(lease)
-        overlay.pending[key] = None  # None deletes the key
+        overlay.set_lease_entry(key, None)  # None deletes the entry
         overlay.hash_input.append(key + bytes((flags,)))
         for attached_key in self.keys_of(overlay, lease):
             key_meta = overlay.get(LIVE_KEY_PREFIX + attached_key)

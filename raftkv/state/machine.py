@@ -163,8 +163,9 @@ class StateMachine:
         self._sessions = Sessions(store)
         self.auth = AuthState(store)
         self.quotas = PrefixQuotas(store)
-        self.write_observers: list[Callable[[Mapping[bytes, bytes | None]], None]] = []
-        """Called after each `apply_many` with the store keys and values that it wrote. None marks a deletion."""
+        self.write_observers: list[Callable[[Mapping[bytes, bytes | None], Sequence[bytes]], None]] = []
+        """Called after each `apply_many` with the store keys and values that it wrote, where None marks a deletion.
+        The second argument lists those store keys that describe leases or their attached keys."""
         self._format = STATE_FORMAT
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
         # The next change to sweep, as a packed (revision, position in the revision). None if the sweep is done.
@@ -234,7 +235,7 @@ class StateMachine:
         deletes = [] if len(puts) == len(pending) else [key for key, value in pending.items() if value is None]
         self.store.write(puts, deletes)
         for observer in self.write_observers:
-            observer(pending)
+            observer(pending, overlay.lease_store_keys)
         return results
 
     def _apply_group(self, overlay: Overlay, group: Group) -> list[Result]:

@@ -50,6 +50,8 @@ class Overlay:
     def __init__(self, store: KeyValueStore, revision: int, listings: ListingCache, lease_keys: LeaseKeyCache) -> None:
         self.pending: dict[bytes, bytes | None] = {}
         """Keys of the store with their new values; None means deleted. No key is ever removed from this dict."""
+        self.lease_store_keys: list[bytes] = []
+        """The keys in `pending` that describe leases or attachments. Searching `pending` for them would be slow."""
         self.revision = revision
         """The last closed revision."""
         self._open_change_count = 0  # how many changes the open revision has; 0 if none is open
@@ -141,9 +143,7 @@ class Overlay:
             version = 1
             self.added_bytes += len(key) + LIVE_KEY_OVERHEAD  # the size of the new `c` entry
             if lease:
-                pending[KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key] = (
-                    b""  # add the key to the lease's index of keys
-                )
+                self.set_lease_entry(KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key, b"")
                 self._lease_keys.attach(lease, key)
         else:
             replaced_id = old_meta[:CHANGE_ID_BYTES]  # the id of the change that set the old value
@@ -164,12 +164,17 @@ class Overlay:
         self.hash_input.append(change_id)
         self.hash_input.append(record)
 
+    def set_lease_entry(self, store_key: bytes, value: bytes | None) -> None:
+        """Write the store entry of a lease, or of a key's attachment to a lease. None deletes the entry."""
+        self.pending[store_key] = value
+        self.lease_store_keys.append(store_key)
+
     def _change_lease(self, key: bytes, old_lease: int, lease: int) -> None:
         if old_lease:
-            self.pending[KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(old_lease) + key] = None
+            self.set_lease_entry(KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(old_lease) + key, None)
             self._lease_keys.detach(old_lease, key)
         if lease:
-            self.pending[KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key] = b""
+            self.set_lease_entry(KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key, b"")
             self._lease_keys.attach(lease, key)
 
     def delete(self, key: bytes, key_meta: bytes, flags: int = TOMBSTONE) -> None:
@@ -193,7 +198,7 @@ class Overlay:
             len(history_key) + KEY_META_BYTES - len(key) - LIVE_KEY_OVERHEAD + len(record) + RECORD_STORE_KEY_BYTES
         )
         if key_meta[-8:] != NO_LEASE:  # the last eight bytes are the id of the lease
-            self.pending[KEYS_BY_LEASE_PREFIX + key_meta[-8:] + key] = None
+            self.set_lease_entry(KEYS_BY_LEASE_PREFIX + key_meta[-8:] + key, None)
             self._lease_keys.detach(LEASE_ID.unpack(key_meta[-8:])[0], key)
         self.hash_input.append(change_id)
         self.hash_input.append(record)

@@ -12,7 +12,7 @@ In the store, `LIVE_KEY_PREFIX + key` holds a live key's *metadata*, which start
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from raftkv._pb.samples_pb2 import Sample, SampleRequest
 from raftkv.server.samples.sampler import READ_BYTES_MAX, Sampler, StoreWrites, VersionEncoder, add_version, scan_step
@@ -57,7 +57,7 @@ class KeySampler(Sampler):
             self._extend_window()
         return self._window_covers_page()
 
-    def observe(self, writes: StoreWrites) -> None:
+    def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
         """Update the window and the log. `writes` maps store keys to their new values, or to None if deleted."""
         window, start, end = self._window, self._window_start, self._window_end
         # Most store keys sort after `end`, so that bound is tested first.

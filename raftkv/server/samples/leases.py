@@ -10,6 +10,7 @@ A *store key* is a key in the node's database, as opposed to a user's key. Lease
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -25,8 +26,6 @@ from raftkv.server.samples.sampler import (
 )
 from raftkv.state.keys import (
     KEYS_BY_LEASE_PREFIX,
-    LEASE_DATA_END,
-    LEASE_DATA_PREFIX,
     LEASE_ID,
     LEASE_PREFIX,
     prefix_end,
@@ -64,9 +63,9 @@ class LeaseSampler(Sampler):
         self._unchanged_ids: set[int] = set()  # leases that have not changed since their last scan was queued
         self._has_changed = True
 
-    def observe(self, writes: StoreWrites) -> None:
-        # This range covers both kinds of store keys. Both have the lease id at the same offset.
-        for store_key in [store_key for store_key in writes if LEASE_DATA_PREFIX <= store_key < LEASE_DATA_END]:
+    def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
+        for store_key in lease_store_keys:
+            # Both kinds of store keys have the lease id at the same offset.
             self._unchanged_ids.discard(LEASE_ID.unpack_from(store_key, len(LEASE_PREFIX))[0])
             self._has_changed = True
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import bisect
 import heapq
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from raftkv._pb.samples_pb2 import Sample, SampleRequest
@@ -98,9 +98,9 @@ class LockSampler(Sampler):
             self._update_contender(store_key, machine.store.get(store_key))
         return self._scan_position == KEYS_BY_LEASE_END and not self._new_attachments and not self._stale_store_keys
 
-    def observe(self, writes: StoreWrites) -> None:
+    def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
         """Track what a batch of applied commands wrote to the store. A value of None is a deletion."""
-        for attachment in [store_key for store_key in writes if KEYS_BY_LEASE_PREFIX <= store_key < KEYS_BY_LEASE_END]:
+        for attachment in [store_key for store_key in lease_store_keys if store_key.startswith(KEYS_BY_LEASE_PREFIX)]:
             if writes[attachment] is None:
                 self._new_attachments.discard(attachment)
             else:

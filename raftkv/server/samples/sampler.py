@@ -50,8 +50,11 @@ class Sampler(abc.ABC):
         return True
 
     @abc.abstractmethod
-    def observe(self, writes: StoreWrites) -> None:
-        """Record how a batch affects the page. This runs for every applied batch, so it must be cheap."""
+    def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
+        """Record how a batch affects the page. This runs for every applied batch, so it must be cheap.
+
+        `lease_store_keys` are the keys in `writes` that describe leases or attachments.
+        """
 
     @abc.abstractmethod
     def sample(self) -> Sample | None:
