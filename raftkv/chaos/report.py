@@ -15,7 +15,8 @@ from raftkv.local.load import Gap, percentile
 from raftkv.testing.checkers import History, Operation, Verdict
 
 _GAPS_SHOWN = 5
-_START_TOLERANCE_S = 0.1  # a fault may take effect up to this long before its recorded start time
+# A fault's start is usually recorded after its injection, so the fault may take effect up to this long before.
+_START_TOLERANCE_S = 0.1
 _REFUSALS = ("ConditionFailed", "LockLost")  # expected after a failed compare-and-swap or a lost lock
 
 
@@ -25,7 +26,7 @@ class Episode:
 
     start: float
     end: float
-    kind: str  # such as "stop"
+    kind: str  # such as "stop", a graceful shutdown of a node
     target: str  # the affected nodes
     text: str  # the fault's description in the timeline
 
@@ -58,7 +59,7 @@ class ChaosReport:
         return calls
 
     def rates(self, group: str, columns: int) -> list[float]:
-        """Split the run into `columns` equal intervals, and return the group's calls per second in each."""
+        """Split the run into `columns` equal intervals, and return the rate of `calls[group]` in each, per second."""
         width_s = self.scenario.duration_s / columns
         counts = Counter(int(call.end / width_s) for call in self.calls[group])
         return [counts[column] / width_s for column in range(columns)]
@@ -79,7 +80,7 @@ class ChaosReport:
     def gaps(self) -> list[Gap]:
         """The longest intervals without an acknowledged write, longest first.
 
-        `Gap.start` is an interval's start time, and `Gap.end` is its end time.
+        As everywhere in this report, `Gap.start` and `Gap.end` are seconds since the clients started.
         """
         duration_s = self.scenario.duration_s
         ack_times = sorted(call.end for call in self.calls["writes"] if call.end < duration_s)

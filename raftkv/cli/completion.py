@@ -34,6 +34,8 @@ VARIABLE = "_RAFTKV_COMPLETE"  # the environment variable that requests completi
 LIMIT_S = 1.0
 """The timeout for the whole completion, including requests to the cluster."""
 
+# The script reads lines of the form `type,value`. The type "plain" is a literal completion; "dir" and "file" make bash
+# complete a path. The script passes bash's COMP_WORDBREAKS to raftkv as COMP_BREAKS.
 _BASH_SCRIPT = """\
 %(complete_func)s() {
     local line
@@ -144,7 +146,7 @@ def words_of(line: str, breaks: str) -> list[Word]:
             text, kept_prefix, in_word = b"", b"", False
             continue
         elif character in "'\"":
-            quote, kept_prefix = character, text
+            quote, kept_prefix = character, text  # bash replaces only the text after an opening quote
         elif character == "$" and line[position : position + 1] == "'":
             quote, kept_prefix = "$'", text
             position += 1
@@ -166,7 +168,7 @@ def quoted(text: str, quote: str = "") -> str | None:
     """
     if quote == "'":
         return text if text.isprintable() and "'" not in text else None
-    if quote == '"':
+    if quote == '"':  # inside double quotes, "!" starts a history expansion and cannot be escaped cleanly
         return re.sub(r'(["\\$`])', r"\\\1", text) if text.isprintable() and "!" not in text else None
     if quote:
         return "".join(_escaped(character) for character in text)

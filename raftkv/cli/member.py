@@ -2,6 +2,7 @@
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
 The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
+`completers.members` offers the cluster's members for shell completion.
 """
 
 from __future__ import annotations

@@ -19,4 +19,4 @@ def version() -> None:
         try:
             click.echo(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:
-            continue
+            continue  # for example, plyvel and plyvel-next (LevelDB) are for different Python versions

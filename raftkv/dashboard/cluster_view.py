@@ -26,12 +26,13 @@ LINK_ACTIVE_S = 0.7
 """A link is shown as active if a message has arrived over it within this time."""
 RECENT_ELECTION_S = 3.0
 """An election counts as recent for this long. Only the story of a recent election uses the current faults and process
-states, because they may have changed since an older election."""
+states. At the time of an older election, the faults and process states may have been different."""
 STORY_REBUILD_S = 12.0
 """A story keeps being rebuilt for this long, because reports and the outcomes of stalled client calls arrive late."""
 _STOPPED_STATES = ("down", "paused")
 _REPEATED_KINDS = frozenset({"pre_campaign", "pre_vote_won", "vote_refused", "leader_doubted", "stepped_down"})
-"""A node without a majority repeats these events indefinitely. Only the first and the latest of each are kept."""
+"""A node without a majority repeats these events indefinitely. Only the first and the latest of each are kept.
+"leader_doubted" means that another node suspects that the leader has failed."""
 
 
 class ClusterView:
@@ -40,7 +41,7 @@ class ClusterView:
     def __init__(self) -> None:
         self.members: dict[int, Member] = {}
         self.process_states: dict[str, str] = {}  # "up", "down" or "paused" by node name; only for a local cluster
-        self.faults: list[RecordedFault] = []
+        self.faults: list[RecordedFault] = []  # the injected faults that are active
         self.call_statistics = CallStatistics()  # the latencies and errors that clients experienced
         self.stories: dict[int, failover.Story] = {}  # by term
         self.feeds: dict[int, NodeFeed] = {}  # by member id; a feed holds the latest report of one node
@@ -71,8 +72,8 @@ class ClusterView:
         name = self.name_of(member)
         if feed.error:
             self.add_event(NodeEvent(dashboard_time(), name, kind="unreachable"))
-            # A dead leader cannot send its "last_write" event, so build the event from its last report.
-            # `written_at` is the time of the node's latest write.
+            # A "last_write" event names the last write that a node applied under a leader. A dead leader cannot send
+            # this event, so build it from the leader's last report. `written_at` is the time of that write.
             if report.written_at and report.role == "leader":
                 at, header = feed.to_dashboard_time(report.written_at), report.header
                 self.add_event(NodeEvent(at, name, "last_write", header.raft_term, revision=header.revision))
@@ -85,7 +86,7 @@ class ClusterView:
                 self.add_event(NodeEvent(at, name, event.kind, event.term, leader, peer, event.detail, event.revision))
         for received in report.received:
             self._last_message_at[received.sender, member] = feed.reported_at
-            if kind := MESSAGE_KINDS.get(received.kind):
+            if kind := MESSAGE_KINDS.get(received.kind):  # the page's name for this kind of Raft message
                 self._messages[self.name_of(received.sender), name, kind] += received.count
         self._writes.add(feed.reported_at, report.writes)
         self._reads.add(feed.reported_at, report.reads)
@@ -135,7 +136,8 @@ class ClusterView:
             "links": [self._link(sender, receiver) for sender in members for receiver in members if sender != receiver],
             "messages": {"at": at, "counts": [(*route, count) for route, count in messages.items()]},
             "rates": {"writes": writes, "reads": reads},
-            # Incarnation 0 marks a node that cannot stream reports, so its status is polled. Such a node has no rates.
+            # Whether any node measures its rates. A node that cannot stream reports does not: only its status is
+            # polled. Its reports have incarnation 0.
             "measured": any(feed.report.incarnation for feed in self.feeds.values()),
             "history": list(self._history),
             "events": self._shown_events,
@@ -184,7 +186,10 @@ class ClusterView:
         return {"name": self.name_of(report.leader), "term": report.header.raft_term, "since": since}
 
     def _link(self, sender: int, receiver: int) -> tuple[str, str, str]:
-        """Return (sender name, receiver name, link state). Links between followers are normally "idle"."""
+        """Return (sender name, receiver name, link state).
+
+        An active link has the state "heard". Links between followers are normally "idle".
+        """
         feed = self.feeds.get(receiver)
         if feed is None or self._process_state(receiver) != "up" or not feed.report.incarnation:
             state = "unknown"
@@ -197,7 +202,8 @@ class ClusterView:
 
     def _latest_steps(self) -> list[RecordedStep]:
         """Return the latest events as *steps*, the entries of the page's timeline, newest first."""
-        # `describe_event` returns "" for the events that the page does not show.
+        # `describe_event` returns "" for the events that the page does not show. To leave enough events after
+        # filtering, start with ten times as many as needed.
         return [
             timeline_step(event)
             for event in reversed(self._events[-10 * EVENTS_SHOWN :])
@@ -223,7 +229,7 @@ class ClusterView:
                 )
             if story := failover.build_story(term, self._events, process_states, faults):
                 elected_at = story["began"] + story["elected"] / 1000  # `elected` is in milliseconds since `began`
-                # Describe in words what clients experienced during the failover.
+                # Describe in words what clients experienced during the failover and shortly after it.
                 story["callers"] = self.call_statistics.describe_calls(story["began"], elected_at + LINK_ACTIVE_S)
                 self.stories[term] = story
         for term in sorted(self.stories)[:-STORIES_MAX]:

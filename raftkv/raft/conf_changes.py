@@ -1,8 +1,8 @@
 """Pure functions that compute the conf state (the membership) after a change. `ConfHistory` keeps past conf states.
 
 A new cluster is *forming* until its first conf change. This *founding change* decides which initial members vote (see
-`automatic_changes`). A *plain* conf state has one set of voters. A *joint* conf state needs majorities of both the old
-voters (`conf.outgoing`) and the new voters.
+the module `automatic_changes`). A *plain* conf state has one set of voters. A *joint* conf state needs majorities of
+both the old voters (`conf.outgoing`) and the new voters.
 
 A `ConfChange` lists its `changes` as (kind, node) pairs. These are the transitions:
 
@@ -11,7 +11,9 @@ A `ConfChange` lists its `changes` as (kind, node) pairs. These are the transiti
     plain   -> joint    a change of several nodes
     joint   -> plain    an empty change, which the leader proposes automatically (`auto_leave`)
 
-A *store* is a node's data directory. Each voter's *store record* holds the id and last log index of its store.
+A *store* is a node's data directory. Each voter's *store record* holds the id and last log index of its store, so
+that a replaced disk or lost entries can be detected. A change that lists no nodes but has store records only replaces
+the records.
 
 The functions here depend only on the log, so all nodes compute the same conf states (invariant C3). The `membership`
 module proposes and applies the changes.
@@ -45,7 +47,7 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
     Raises:
         InvalidConfChange: `conf` does not allow this change.
     """
-    if conf.founders:  # the members that must agree to form the cluster; empty once it is formed
+    if conf.founders:  # the cluster is forming; `founders` are the members that must agree to form it
         return _conf_after_founding(conf, change)
     if not change.changes:  # an empty change either replaces the store records or ends the joint conf state
         if change.stores:
@@ -67,7 +69,7 @@ def conf_after(conf: ConfState, change: ConfChange) -> ConfState:
         raise InvalidConfChange("the change lists the same node twice")
     joint = len(nodes) > 1
     voters, learners, joining = set(conf.voters), set(conf.learners), set(conf.joining)
-    learners_next: set[NodeId] = set()
+    learners_next: set[NodeId] = set()  # the voters that become learners when the joint conf state ends
     for kind, node in change.changes:
         if not 0 < node <= NODE_ID_MAX:
             raise InvalidConfChange(f"{node} is not a valid node id")
@@ -109,14 +111,14 @@ def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> t
     The change cannot replace the recorded store of a voter. To vote with a different store, the node must become a
     learner first.
     """
-    if not conf.stores:
+    if not conf.stores:  # an older raftkv version formed the cluster, without store records
         return ()
     records = {record.node: record for record in conf.stores}
     for record in change.stores:
         old_record = records.get(record.node)
         if old_record is None:
             records[record.node] = record
-        elif old_record.store == record.store:
+        elif old_record.store == record.store:  # the same store id
             records[record.node] = max(old_record, record)  # keep the higher last index
     unrecorded_voters = sorted(voters - records.keys())
     if unrecorded_voters:

@@ -1,4 +1,4 @@
-"""Builds each `Ready`: a batch of writes, messages and committed entries for the caller to process.
+"""Builds each `Ready`: a batch of writes, messages and committed entries for the Raft core's caller to process.
 
 A message may be sent only when the sender's term and vote are durable (invariant R14). An acknowledgement must also
 wait until the acknowledged entries are durable.
@@ -26,7 +26,7 @@ class ReadyBuilder:
         self._raft = raft
         self.messages: list[tuple[NodeId, Message]] = []
         self.messages_when_durable: list[tuple[NodeId, Message]] = []  # to send once the pending writes are on disk
-        self.send_snapshots: list[tuple[NodeId, Index]] = []  # (peer, minimum snapshot index)
+        self.send_snapshots: list[tuple[NodeId, Index]] = []  # (peer, index that the snapshot must reach)
         self.events: list[RaftEvent] = []  # for the caller to log
         self._number = 0  # the sequence number of the last Ready
         self._submitted_vote: tuple[Term, NodeId] = (raft.term, raft.vote)  # the latest (term, vote) put in a Ready
@@ -36,7 +36,7 @@ class ReadyBuilder:
 
     @property
     def pending(self) -> bool:
-        """Whether `take` would return anything."""
+        """Whether `take` would return anything besides reads. `Raft.has_ready` checks the reads separately."""
         raft, log = self._raft, self._raft.log
         return bool(
             self.messages
@@ -71,7 +71,7 @@ class ReadyBuilder:
                 self._submitted_vote = term_and_vote
         messages, when_durable = self.messages, self.messages_when_durable
         if term_and_vote != self.durable_vote:
-            messages, when_durable = [], messages + when_durable  # R14: send nothing in a term that is not durable
+            messages, when_durable = [], messages + when_durable  # R14: wait until the term and vote are durable
         elif when_durable and not log.writing:
             messages, when_durable = messages + when_durable, []  # no disk write is in flight, so no message waits
         ready = Ready(
@@ -107,7 +107,7 @@ class ReadyBuilder:
 
     def persisted(self, number: int) -> bool:
         """Record that all Readys up to `number` are durable. Return whether the durable log has grown."""
-        self._raft.disk_latencies.write_done()
+        self._raft.disk_latencies.write_done()  # updates the average duration of this node's writes
         writes = self._vote_writes
         while writes and writes[0][0] <= number:
             _, self.durable_vote = writes.popleft()

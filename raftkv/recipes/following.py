@@ -65,7 +65,7 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
                 for revision, events in groupby(batch, lambda event: event.revision):
                     state = _state_after(state.items, tuple(events), revision)
                     yield state
-            return
+            return  # the watch has ended, because the client was closed
         except Compacted:
             pass
         finally:
@@ -102,5 +102,5 @@ async def _read_until_success(client: AsyncClient, key: Text, prefix: bool) -> R
     while True:
         try:
             return await client.range(key, prefix=prefix, serializable=False, timeout=None)
-        except Unavailable:  # the client may run out of retries
+        except Unavailable:  # even without a timeout, the client may run out of retries
             await asyncio.sleep(RETRY_DELAY_S)

@@ -5,7 +5,7 @@ ends when all calls have been good for `healthy` seconds.
 
 A running call counts as slow after `slow` seconds, because a hung call might never return.
 
-An idle period does not prove recovery, so only a successful call can end safe mode. `should_try` therefore allows
+An idle period does not prove recovery, so only a good call can end safe mode. `should_try` therefore allows
 occasional calls (*probes*) during safe mode.
 """
 
@@ -50,7 +50,8 @@ class SafeMode:
         within: if set, the bad calls need not be consecutive, but must all occur within this many seconds.
         healthy: safe mode ends when all calls have been good for this many seconds.
         probe_every: seconds between the calls that `should_try` allows in safe mode.
-        on: the errors that make a call bad.
+        on: the errors that make a call bad: an exception class, a tuple of classes, or a predicate. Other errors do
+            not make a call bad.
     """
 
     def __init__(
@@ -84,7 +85,7 @@ class SafeMode:
         return wrap_in_context(function, self.call)
 
     def call(self) -> DualContextManager:
-        """Return the context manager that measures one call."""
+        """Return the context manager that measures one call. It supports both `with` and `async with`."""
         return _Call(self)
 
     @property
@@ -139,7 +140,7 @@ class SafeMode:
         def decorator(function: FunctionT) -> FunctionT:
             if is_async(instead) and not is_async(function):
                 raise TypeError(f"the fallback {instead!r} is asynchronous, but {function!r} is not")
-            return decorate(function, run, run_async)
+            return decorate(function, run, run_async)  # uses `run_async` if `function` is asynchronous
 
         return decorator
 
@@ -158,11 +159,11 @@ class SafeMode:
             self._count_slow()
             if self._calls_in_flight.pop(call, None) is None:
                 return  # the call was already counted as slow
-            # A cancellation counts as a failure only if a deadline caused it.
+            # `as_failure` returns None for an interruption, such as a cancellation that no deadline caused.
             failure = None if error is None else as_failure(error)
             if failure is not None and self._is_failure(failure):
                 self._count_bad(time.monotonic())
-            elif error is None or failure is not None:  # a cancelled call counts as neither good nor bad
+            elif error is None or failure is not None:  # an interrupted call counts as neither good nor bad
                 self._count_good(time.monotonic())
 
     def _count_slow(self) -> None:

@@ -18,7 +18,7 @@ from raftkv.recipes.cache_entries import CacheEntry, EntryTable, V  # `V` is the
 LOG: Final = logging.getLogger("raftkv")
 CONCURRENT_WRITES_MAX: Final = 16  # maximum number of concurrent writes, each to a different key
 RETRY_DELAY_S: Final = 1.0
-# InvalidRequest normally means that a write can never succeed. These subclasses are the exceptions.
+# InvalidRequest normally means that a write can never succeed. After these subclasses of it, a retry may succeed.
 TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)
 
 
@@ -71,23 +71,23 @@ class WriteBehind(Generic[V]):
 
     async def _write_later(self) -> None:
         error = None
-        while self.pending.by_key and not isinstance(error, Closed):  # stop once the client is closed
+        while self.pending.by_key and not isinstance(error, Closed):  # stop once the cache's client is closed
             await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_DELAY_S))
             error = await self._write_all()
             if error is not None:
                 LOG.warning("raftkv cache: %d writes are still pending: %r", len(self.pending.by_key), error)
 
-    @cancel_on_caller_deadline  # raises TimeIsUp when the caller's deadline passes
+    @cancel_on_caller_deadline  # raises a TimeoutError when the caller's deadline passes
     async def _write_all(self) -> Exception | None:
         """Try to apply the buffered writes once, and return an error if any failed.
 
-        The writes continue if the caller is cancelled, because a write that runs in a thread cannot be stopped.
+        The writes continue if the caller is cancelled, because `write` may run in a thread, where it cannot be stopped.
         """
         return await asyncio.shield(self._tasks.start(self._run_writers()))
 
     async def _run_writers(self) -> Exception | None:
         async with self._flush_mutex:
-            keys = list(reversed(self.pending.by_key))
+            keys = list(reversed(self.pending.by_key))  # reversed, because the writers pop keys from the end
             errors = await asyncio.gather(
                 *(self._write_keys(keys) for _ in range(min(CONCURRENT_WRITES_MAX, len(keys))))
             )
@@ -103,7 +103,7 @@ class WriteBehind(Generic[V]):
             entry = self.pending.by_key[key]
             try:
                 await self._write(key, entry.value)
-            except Exception as error:  # noqa: BLE001 - the source is the user's code; the caller reports it
+            except Exception as error:  # noqa: BLE001 - `write` runs the user's code; the caller reports the error
                 if not isinstance(error, InvalidRequest) or isinstance(error, TRANSIENT_REJECTIONS):
                     self.pending.by_key.move_to_end(key)  # a key that always fails must not block other keys
                     return error

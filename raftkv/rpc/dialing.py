@@ -36,13 +36,14 @@ async def connect(address: str, timeout_s: float, limits: Limits, tls: ClientTls
 
     Args:
         address: `host:port`.
+        limits: what this client accepts from the server, such as the largest message size.
         tls: the TLS settings, or None for a connection without TLS.
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
-    timeout_reason = "the host name was not resolved"
+    timeout_reason = "the host name was not resolved"  # what to report if the current step times out
     connection: Connection | None = None
     try:
         async with asyncio.timeout(timeout_s):
@@ -62,7 +63,7 @@ async def connect(address: str, timeout_s: float, limits: Limits, tls: ClientTls
     except TimeoutError as error:
         if connection is not None:
             connection.abort(timeout_reason)
-        if error.errno:  # raised by the kernel, not by our timeout
+        if error.errno:  # the kernel's timeout has an errno; that of `asyncio.timeout` has none
             raise
         raise TimeoutError(f"{timeout_reason} within {timeout_s:g} s") from None
     except BaseException:

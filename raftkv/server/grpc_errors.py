@@ -134,12 +134,12 @@ REFUSALS: Final[dict[RefusalCode, StatusTemplate]] = {
     ),
 }
 """The status for each refusal by the state machine. Every node refuses the same commands, and a refused command changes
-nothing. With RESULT_NOT_KEPT, the refused command is a retry, and an earlier attempt has already taken effect."""
+nothing. RESULT_NOT_KEPT also changes nothing, but it refuses a retry whose earlier attempt has already taken effect."""
 
 INVALID_REQUEST_NAMES: Final[dict[InvalidCode, str]] = {
     InvalidCode.EMPTY_KEY: "EMPTY_KEY",
-    # Despite its name, this code reports an empty operation in a transaction. It gets a different error name, so that
-    # the SDK does not mistake it for a missing key.
+    # Despite its name, `InvalidCode.KEY_NOT_FOUND` reports an empty operation in a transaction. It gets a different
+    # error name, so that the SDK does not mistake it for a missing key.
     InvalidCode.KEY_NOT_FOUND: "EMPTY_OPERATION",
     InvalidCode.VALUE_PROVIDED: "VALUE_PROVIDED",
     InvalidCode.LEASE_PROVIDED: "LEASE_PROVIDED",
@@ -156,7 +156,7 @@ INVALID_REQUEST_NAMES: Final[dict[InvalidCode, str]] = {
     InvalidCode.SESSION_CALL: "SESSION_CALL",  # a write in a session has an invalid field
 }
 """The error name for each validation failure. The default gRPC code is INVALID_ARGUMENT. The status message starts
-with the text that is the `InvalidCode` member's enum value."""
+with the value of the `InvalidCode` member."""
 
 OUT_OF_RANGE_CODES: Final = frozenset({InvalidCode.LEASE_TTL_TOO_LARGE})
 """The validation failures that use OUT_OF_RANGE instead of INVALID_ARGUMENT, as in etcd."""
@@ -217,16 +217,19 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
         "NO_MAJORITY",
         "re-configuration failed due to not enough started members",
     ),
-    # etcd sends UNAVAILABLE here, which makes clients retry immediately and pointlessly. Changing the code is safe,
-    # because clients recognize the error by its message.
+    # Unhealthy: a membership change would leave no majority, because voters are down. etcd sends UNAVAILABLE here,
+    # which makes clients retry immediately and pointlessly. Changing the code is safe, because clients recognize the
+    # error by its message.
     errors.Unhealthy: _etcd_status(StatusCode.FAILED_PRECONDITION, "UNHEALTHY", "unhealthy cluster"),
+    # NotReplaceable: `raftkv member replace` was refused.
     errors.NotReplaceable: StatusTemplate(StatusCode.FAILED_PRECONDITION, "NOT_REPLACEABLE"),
     # WrongVersion: a member's raftkv version is too old.
     errors.WrongVersion: StatusTemplate(StatusCode.FAILED_PRECONDITION, "WRONG_VERSION"),
     errors.LearnerRefused: _etcd_status(
         StatusCode.FAILED_PRECONDITION, "LEARNER_REFUSED", "rpc not supported for learner"
     ),
-    # etcd sends lock and election errors with the code Unknown, so clients recognize them by their messages.
+    # etcd sends lock and election errors with the code Unknown, so clients recognize them by their messages alone.
+    # raftkv can therefore send more specific codes.
     # WaiterExpired: a client lost its lease or its place in the queue while it was waiting for a lock.
     errors.WaiterExpired: StatusTemplate(StatusCode.FAILED_PRECONDITION, "LEASE_EXPIRED", "mutex: session is expired"),
     errors.NotElected: StatusTemplate(StatusCode.FAILED_PRECONDITION, "NOT_ELECTED", "election: not leader"),
@@ -280,7 +283,10 @@ class ErrorStatus:
 
     @classmethod
     def relayed(cls, code: StatusCode, text: str, trailers: Sequence[tuple[str, str]]) -> ErrorStatus:
-        """Rebuild a status received from another node. `executed` is "unknown" unless the trailers say "no"."""
+        """Rebuild a status received from another node.
+
+        `executed` is "unknown" unless the trailers say "no". A status without an error name is reported as a timeout.
+        """
         trailer_values = dict(trailers)
         executed: Executed = "no" if trailer_values.get(EXECUTED_TRAILER) == "no" else "unknown"
         details = tuple([(key, value) for key, value in trailer_values.items() if key in _RELAYED_TRAILERS])
@@ -345,7 +351,7 @@ def _status_for_known_error(error: Exception, method: str) -> ErrorStatus | None
 
 
 def _detail_trailers(error: Exception) -> tuple[tuple[str, str], ...]:
-    if isinstance(error, errors.Overloaded):
+    if isinstance(error, errors.Overloaded):  # the base class of `TooManyRequests`
         return ((LIMIT_TRAILER, error.limit), (RETRY_AFTER_TRAILER, str(max(1, math.ceil(error.retry_after_s * 1000)))))
     if isinstance(error, raft_errors.Overloaded):
         return ((LIMIT_TRAILER, "uncommitted_bytes_max"), (RETRY_AFTER_TRAILER, "100"))

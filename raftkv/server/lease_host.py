@@ -63,7 +63,7 @@ class NodeLeaseHost:
         )
 
     def read_barrier(self, then: Callable[[], None]) -> None:
-        """Call `then` once everything committed so far has been applied locally."""
+        """Call `then` once everything committed so far has been applied locally, or never if that wait fails."""
         future = self._node.submit_read(deadline=None)
         future.add_done_callback(lambda done: self._run_callback(then) if _succeeded(done) else None)
 
@@ -72,7 +72,7 @@ class NodeLeaseHost:
         self._requests.resolve(waiter, time_left)
 
     def _run_callback(self, callback: Callable[[], None]) -> None:
-        """Run `callback`. An exception stops the node, because the lease deadlines may be inconsistent."""
+        """Run `callback`. If it raises, the lease deadlines may be left inconsistent, so stop the node."""
         try:
             callback()
         except Exception as error:  # noqa: BLE001 - any error here is fatal
@@ -84,6 +84,6 @@ def _succeeded(future: asyncio.Future[Any]) -> bool:
 
 
 def is_waiter_done(waiter: object) -> bool:
-    """Return whether the caller has stopped waiting for this request."""
+    """Return whether the caller has stopped waiting for a lease request. `waiter` is the request's future."""
     assert isinstance(waiter, asyncio.Future), "a lease request's waiter must be an asyncio.Future"
     return waiter.done()

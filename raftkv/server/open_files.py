@@ -19,11 +19,12 @@ RESERVED_FILES: Final = 320
 """Descriptors that are not available for client connections.
 
 The state machine's LevelDB database needs 80 descriptors. While a snapshot arrives, three such databases can be open:
-the current one, the incoming one, and an old one that supplies unchanged data. The Raft log needs 32 descriptors. The
-rest of the reserve is for connections to other nodes.
+the current one, the incoming one, and an old one from which the node copies the snapshot's unchanged data. The Raft log
+needs 32 descriptors. The rest of the reserve is for connections to other nodes.
 """
 PINNED_FILES: Final = 128
-"""Additional descriptors for *pinning*, an optimization that keeps LevelDB's files open (see `disk.file_pins`)."""
+"""Additional descriptors for *pinning*, which keeps LevelDB's files open so that deleting them does not block the
+event loop (see `disk.file_pins`)."""
 PINNING_LIMIT_MIN: Final = 8192
 """Below this descriptor limit, pinning is off, which leaves more descriptors for clients."""
 CONNECTIONS_LOW: Final = 1024
@@ -34,7 +35,7 @@ def raise_limit() -> None:
     """Raise the soft limit on open files as far as the system allows, and log the result."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     ceiling = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
-    for new_limit in (ceiling, MACOS_MAX):
+    for new_limit in (ceiling, MACOS_MAX):  # if the system refuses `ceiling`, try MACOS_MAX
         if soft != resource.RLIM_INFINITY and soft < new_limit <= ceiling:
             with contextlib.suppress(ValueError, OSError):
                 resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))

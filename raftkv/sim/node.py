@@ -69,7 +69,8 @@ class NodeOptions:
     merges_turns: bool
     """Whether events that arrive shortly after one another share a turn."""
     tick_s: float = 0.01
-    """Length of a tick, as seen by lease and session timers. With longer ticks, a lease expires after fewer ticks."""
+    """Length of a tick, as seen by the timers of leases and client sessions. With longer ticks, a lease expires after
+    fewer ticks."""
     unapplied_bytes_max: int = 0
     """How many bytes of committed entries the driver may buffer before applying them. 0 disables buffering."""
     shortcut_chance: float = 0.0
@@ -105,7 +106,7 @@ class NodeHost(Protocol):
         """Check a write that the node is about to start."""
 
     def check_commit(self, node: SimNode) -> None:
-        """Check the node's commit index, before a new value has any effect."""
+        """Check the node's commit index. This is called before a new commit index has any effect."""
 
     def before_apply(self, node: SimNode, apply: Apply) -> None:
         """Check a committed entry that the node is about to apply."""
@@ -156,7 +157,7 @@ class SimNode:
         self.clock = NodeClock(scheduler, self._tick, clock_rate)
         self.initial_conf = conf
         """The membership that an empty disk starts with."""
-        self.store = Store(random.getrandbits(63) | 1)
+        self.store = Store(random.getrandbits(63) | 1)  # `| 1` avoids the id 0, which means "unknown"
         """The identity of the node's disk."""
         self.disk = SimDisk(scheduler, random, conf)
         self._received_states: dict[str, MemoryStore] = {}  # name -> state of a snapshot that is not in use yet
@@ -168,7 +169,7 @@ class SimNode:
         self.start_count = 0
         """Number of starts. Scheduled events compare it with a saved value to detect that the node has restarted."""
         self.steps_to_crash = 0
-        """The number of steps until a simulated power failure; 0 if none is scheduled."""
+        """The number of I/O steps until a simulated power failure; 0 if none is scheduled."""
         self._inbox: list[Callable[[], None]] = []  # events that arrived during a pause
         self._turn_scheduled = False
         self.unanswered_operations: dict[SimOperation, PendingCommand | None] = {}
@@ -180,7 +181,8 @@ class SimNode:
         self._last_state_number = 1  # number in the name of the newest state, as in "state-1"
         self._compacting = False  # whether the sync before a compaction is in progress
         self._ticks = 0
-        # These generators are separate, because more draws from `_random` would change the runs of existing seeds.
+        # Commit notices and shortcuts have their own generators. If they drew from `_random`, they would shift all its
+        # later draws, and a known seed would no longer reproduce its run.
         self._commit_notice_random = Random(node_id)
         self._shortcut_random = Random(node_id)
         self.lease_clock_rate = 1.0
@@ -243,8 +245,8 @@ class SimNode:
             self._state = self._state.crash()
         else:  # a snapshot was durably installed, but the node had not switched to it yet
             self._switch_state(name)
-        calls, self.unanswered_operations = self.unanswered_operations, {}
-        for operation in calls:
+        unanswered, self.unanswered_operations = self.unanswered_operations, {}
+        for operation in unanswered:
             self._host.deliver_outcome(operation, Outcome.UNKNOWN, answer=None)
 
     def copy_disk(self) -> DiskImage:
@@ -306,7 +308,7 @@ class SimNode:
             self.schedule_turn()
 
     def after(self, delay: int, handle_event: Callable[[], None]) -> None:
-        """Post an event after `delay` scheduler time units, even if the node has restarted by then."""
+        """Post an event after `delay` time units (UNITS_PER_TICK per tick), even if the node has restarted by then."""
         self._scheduler.after(delay, lambda: self.post_event(handle_event))
 
     def _lease_clock(self) -> float:
@@ -369,7 +371,7 @@ class SimNode:
         # `persist.snapshot_to_install` describes a received snapshot that this write installs, if any.
         if (
             persist.snapshot_to_install is None
-            and not (self.disk.pending or self.disk.stalled)
+            and not (self.disk.pending or self.disk.stalled)  # no write is in flight, and the disk does not hang
             and self._should_take_shortcut()
         ):
             return False
@@ -451,7 +453,7 @@ class SimNode:
     def must_pause(self) -> bool:
         """Return True, at random, to end the turn early. The driver calls this after each `Effects`.
 
-        This is also the point at which the simulator checks the node's invariants.
+        This is also the point at which the simulator checks the node's invariants. The method is unrelated to `pause`.
         """
         self._host.after_effects(self)
         if not self._should_take_shortcut():
@@ -544,7 +546,7 @@ class SimNode:
     def answer_renewal(self, operation: SimOperation, time_left: LeaseTimeLeft) -> None:
         """Answer a client's lease renewal with the remaining time that the leader reported."""
         if operation in self.unanswered_operations:
-            lease_exists = bool(time_left.granted_ms)
+            lease_exists = bool(time_left.granted_ms)  # the lease's full TTL, or 0 for a missing lease
             remaining_ms = time_left.remaining_ms if lease_exists else 0
             self._complete_operation(operation, Outcome.OK, Answer(revision=0, result=remaining_ms))
 
@@ -563,7 +565,7 @@ class SimNode:
         if self._compacting or applied_index - log.first_index() + 1 < options.compact_entries + options.keep_entries:
             return
         self._compacting = True
-        # Sync the state first. Until then, a crash could roll the state back and require these entries again.
+        # Sync the state first. A crash can roll back an unsynced state, and the node would then need the entries again.
         state, start_count, state_copy = self._state, self.start_count, self._state.begin_sync()
         delay = self._random.randint(1, 3 * UNITS_PER_TICK)
 
@@ -578,7 +580,7 @@ class SimNode:
     def _compact(self, state: SimState, index: Index) -> None:
         self._compacting = False
         log, start_count = self.disk.visible, self.start_count
-        if state is not self._state or index < self.raft.status().first:
+        if state is not self._state or index < self.raft.status().first:  # `first` is the log's first index
             return  # a received snapshot has replaced the state or the beginning of the log
         meta = SnapshotMeta(index, log.term(index), self.raft.conf_at(index))
 

@@ -8,7 +8,7 @@ The hashes are truncated BLAKE2b. They differ from etcd's hashes, which depend o
 - *HashKV* covers the keys as of a given revision, and the records (stored changes) up to that revision. It excludes
   compacted data, even if the *sweep*, which deletes such data in the background, has not reached it yet. Replicas with
   the same revision and compact revision therefore have the same HashKV. During a sweep, HashKV needs an extra lookup
-  for each record older than the compact revision.
+  for each record older than the compact revision, to find out whether the record is still readable.
 - The *dump* is the whole replicated state in a canonical order.
 """
 
@@ -37,7 +37,7 @@ older hashes are not needed.
 
 
 class RecentHashes:
-    """The rolling hashes of one state at its latest indexes."""
+    """The rolling hashes of one state machine at its latest applied indexes."""
 
     __slots__ = ("_hashes", "add")
 
@@ -72,12 +72,12 @@ def hash_kv_steps(reader: Reader, revision: int, step: int = 1000) -> Generator[
     """
     revision = _resolve_revision(reader, revision)
     digest = blake2b(digest_size=4)
-    # `key_meta` is the key's packed revisions, version and lease.
+    # `key_meta` packs the id of the key's latest change, its create revision, its version and its lease.
+    # A change id is a revision and the position of the change within that revision.
     for number, (key, key_meta) in enumerate(reader.walk(start=b"", stop=None, revision=revision), 1):
         digest.update(_LENGTH.pack(len(key)) + key + key_meta)
         if not number % step:
             yield
-    # A change id is a revision and the position of the change within that revision.
     for number, (change_id, record) in enumerate(reader.records(revision), 1):
         digest.update(change_id + record)
         if not number % step:
@@ -102,7 +102,7 @@ def dump(reader: Reader, state_header: bytes, members: Iterable[tuple[int, bytes
     `StateMachine.dump` adds the rest of the replicated state.
 
     Args:
-        state_header: the encoded applied index and term, revisions and rolling hash.
+        state_header: the encoded applied index and term, revision, compact revision, rolling hash and format.
         members: pairs of a member's id and its encoded `MemberAttributes`, in the order of the ids.
     """
     yield b"state " + state_header

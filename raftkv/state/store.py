@@ -6,7 +6,7 @@ run against both.
 
 `write` does not fsync, so a crash may lose the most recent writes, but never part of a write. The applied index in the
 store then shows which entries have to be applied again. To simulate a crash, the simulator reverts to a
-`MemoryStore.copy()` that it took at or after the last simulated sync.
+`MemoryStore.copy()` that it took at or after the last simulated fsync.
 """
 
 from __future__ import annotations

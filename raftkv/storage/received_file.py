@@ -2,7 +2,7 @@
 
 A *state directory* holds the state machine's LevelDB database.
 
-If the disk fills up during the transfer, the node removes the received files and keeps running. If a write fails later,
+If the disk fills up during the transfer, the node removes the received data and keeps running. If a write fails later,
 while the state directory is being built, the node stops, as after every failed LevelDB write.
 """
 
@@ -63,7 +63,7 @@ class ReceivedFile:
         Raises:
             SnapshotFailed: the snapshot is incomplete, or not the one announced. The received data was dropped, so
                 the transfer must start again.
-            NodeFatal: the new state could not be written.
+            NodeFatal: the new state could not be written. `SyncFailed` is one of its subclasses.
         """
         name = next_state_name(self._data_dir)
         build_dir = self._data_dir / f"{name}.tmp"
@@ -89,7 +89,7 @@ class ReceivedFile:
         return name
 
     def discard(self) -> None:
-        """Close the file and remove all received data."""
+        """Close the file and remove it, along with the files that subclasses keep beside it to resume the transfer."""
         self.release()
         for path in self._part_path.parent.glob(f"{self._part_path.stem}.*"):
             path.unlink(missing_ok=True)
@@ -158,13 +158,15 @@ def validated_snapshot_id(snapshot_id: bytes, meta: SnapshotMeta, total: int) ->
         raise SnapshotFailed(
             f"{snapshot_id[:80]!r} is not a valid id for a snapshot at index {meta.index}, term {meta.term}"
         )
-    if total < ALIGNMENT_BYTES or total % ALIGNMENT_BYTES:  # every snapshot is padded
+    if total < ALIGNMENT_BYTES or total % ALIGNMENT_BYTES:  # every snapshot is padded to such a multiple
         raise SnapshotFailed(f"total of {total} bytes is not a positive multiple of {ALIGNMENT_BYTES}")
     return snapshot_id.decode()
 
 
 def check_space(directory: Path, total: int, received_bytes: int) -> None:
     """Check that there is disk space for the rest of a snapshot, plus a state directory of about the snapshot's size.
+
+    This is the worst case, in which `build_state` cannot free the file's space while reading it.
 
     Args:
         directory: where the snapshot is received.

@@ -13,8 +13,8 @@ def update_routing_after_fault(pool: Pool, endpoint: Endpoint, connection_epoch:
     Args:
         pool: the client's endpoints and routing state.
         connection_epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. This counter
-            increases when the endpoint reconnects or recovers. If it has increased since then, the fault is not
-            counted against the endpoint.
+            increases when the endpoint reconnects or recovers. If the counter has increased since the request was
+            sent, the fault is not counted against the endpoint.
     """
     kind = fault.kind
     if kind.blames_endpoint:  # the attempt timed out, or the connection failed
@@ -28,4 +28,4 @@ def update_routing_after_fault(pool: Pool, endpoint: Endpoint, connection_epoch:
     elif kind is FaultKind.STOPPING:
         pool.on_shutting_down(endpoint)
     elif kind in (FaultKind.NO_LEADER, FaultKind.LEADER_CHANGED):
-        pool.find_leader()
+        pool.find_leader()  # starts a search in the background

@@ -30,7 +30,7 @@ from raftkv.rpc.limits import Limits
 
 READY: Final = grpc.ChannelConnectivity.READY
 TRANSIENT_FAILURE: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE
-CONNECT_ERROR_TIMEOUT_S: Final = 1.0
+CONNECT_ERROR_TIMEOUT_S: Final = 1.0  # the timeout of the call that finds out why a channel cannot connect
 
 KEEPALIVE_S: Final = 10.0  # the interval between keepalive pings
 KEEPALIVE_TIMEOUT_S: Final = 5.0  # the connection is closed if a ping is not acknowledged in this time
@@ -130,7 +130,7 @@ class Endpoint:
         rpc_tls: ClientTls | None = None,
     ) -> None:
         self.address: Final = address
-        self.tls_settings: Final = rpc_tls
+        self.tls_settings: Final = rpc_tls  # for further `raftkv.rpc` connections to this node
         self.uses_builtin_rpc: Final = not (options or interceptors or is_proxied(address))
         """Whether the channel uses `raftkv.rpc` instead of grpc.aio."""
         # The cast is safe, because `Channel` implements the parts of `grpc.aio.Channel` that the SDK uses.
@@ -157,6 +157,7 @@ class Endpoint:
         self.open_streams: set[Cancellable] = set()  # including the long calls of `open_call`
         self.member_id = 0  # 0 if not known yet
         self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`
+        # The methods Watch and Check of gRPC's health service. Their request is the name of the service to check.
         self.health_watch: Final[MultiCallable] = self.channel.unary_stream(
             health.WATCH_PATH, request_serializer=health.encode_request, response_deserializer=health.decode_response
         )
@@ -239,7 +240,8 @@ class Endpoint:
     async def fetch_connect_error(self) -> None:
         """Store in `connect_error` why the channel cannot connect.
 
-        grpc.aio reveals the reason only when a call fails. The health check below fails immediately.
+        grpc.aio reveals the reason only when a call fails. This method therefore sends a health check, which fails
+        immediately on a channel that cannot connect.
         """
         if self.uses_builtin_rpc:
             self.connect_error = cast("Channel", self.channel).connect_error
@@ -259,7 +261,7 @@ class Endpoint:
         connection = cast("Channel", self.channel).connection if self.uses_builtin_rpc else None
         read_count_before = connection.socket_read_count if connection else 0
         try:
-            await self.health_check(health.LIVENESS, timeout=timeout_s)
+            await self.health_check(health.LIVENESS, timeout=timeout_s)  # LIVENESS names the server as a whole
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 return connection is not None and connection.socket_read_count > read_count_before
@@ -273,7 +275,7 @@ class Endpoint:
         self.suspect = False
 
     def connection_failed(self, connection_epoch: int) -> None:
-        """Record that the connection of `connection_epoch` broke during a request, or that a probe got no response."""
+        """Record that a request sent in `connection_epoch` lost its connection, or that a probe got no response."""
         if connection_epoch == self.breaker.connection_epoch:
             self.suspect = True
         self.breaker.failed(connection_epoch)

@@ -10,8 +10,8 @@ starts with its own stream. Among equal watches, the first stream to catch up wi
 therefore cost the server no more than a single watch.
 
 A stream with a single watch stops reading while the watch's queue is full, so gRPC flow control pauses the node. A
-shared stream never blocks. Instead, it detaches a watch whose queue is full. That watch drains its queue, resumes on
-its own stream, and rejoins the shared stream once it has caught up.
+stream with several watches never blocks. Instead, it detaches a watch whose queue is full. That watch drains its queue,
+resumes on its own stream, and rejoins the shared stream once it has caught up.
 
     own stream --caught up--> shared stream --queue full--> no stream --queue drained--> own stream
 
@@ -57,10 +57,7 @@ if TYPE_CHECKING:
 QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
 WATCH_CLOSED_MESSAGE: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
 BACKOFF: Final = Retry()  # the default retry policy, which sets the pause before a gRPC stream is reopened
-AUTH_FAULT_KINDS: Final = (
-    FaultKind.TOKEN_REJECTED,
-    FaultKind.PERMISSION_DENIED,
-)  # the auth token was rejected, or a permission is missing
+AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 
 _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
@@ -77,7 +74,8 @@ class WatchGroup:
 def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchCreateRequest) -> WatchGroup:
     """Return the group of the client's watches that request the same events as `request`, creating it if necessary.
 
-    `namespace` holds the prefix that the client adds to all its keys.
+    `pool` holds the client's endpoints and background tasks. `namespace` holds the prefix that the client adds to all
+    its keys.
     """
     groups: weakref.WeakValueDictionary[object, WatchGroup]
     # `shared_objects` holds the objects that a client shares with its clones (see `AsyncClient.with_options`).
@@ -92,7 +90,7 @@ def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchC
 class WatchQueue:
     """The unread batches of one watch.
 
-    The queue holds no reference to its `Watch`, so an abandoned watch can be garbage collected.
+    The queue holds no reference to the application's `Watch` object, so an abandoned watch can be garbage collected.
 
     Attributes:
         stream: the stream that delivers to this queue now; None before `begin`, after `end`, and while detached.
@@ -246,8 +244,8 @@ class WatchStream:
         self._metadata: TokenMetadata = ()  # the auth metadata of the current gRPC stream
         self._retry_after_s = 0.0  # the retry delay that the node requested, if any
         # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
-        # If the stream blocks on a full queue, the cluster may move further ahead. The value then becomes None, and the
-        # stream no longer counts as caught up.
+        # If the stream blocks on a full queue, this value becomes None and the stream no longer counts as caught up,
+        # because the cluster may move further ahead meanwhile.
         self._catch_up_revision: int | None = 0
 
     def copy_starting_at(self, next_revision: int) -> WatchStream:
@@ -304,6 +302,8 @@ class WatchStream:
     def _share(self, *, may_become_shared: bool) -> None:
         """Move this stream's queues to the shared stream, unless the shared stream is ahead of this stream.
 
+        A queue whose reader is not keeping up stays on this stream.
+
         Args:
             may_become_shared: become the shared stream if there is none.
         """
@@ -351,7 +351,7 @@ class WatchStream:
 
     async def _watch_at(self, endpoint: Endpoint) -> bool:
         """Open a gRPC stream to `endpoint`, and read it until it ends. Return False if it ended with an error."""
-        # The epoch identifies the current connection. The node's circuit breaker ignores results from earlier epochs.
+        # The epoch identifies the current connection. The endpoint's circuit breaker ignores results of earlier epochs.
         epoch = endpoint.breaker.connection_epoch
         # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
         call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"), *self._metadata))
@@ -389,7 +389,7 @@ class WatchStream:
         self._retry_after_s = fault.retry_after_s
         # If the auth token was rejected and the client has credentials, it logs in again before the retry.
         will_log_in = fault.kind is FaultKind.TOKEN_REJECTED and self._pool.login.request_relogin(self._metadata)
-        if fault.kind.is_final and not will_log_in:
+        if fault.kind.is_final and not will_log_in:  # final: a retry would fail in the same way
             self.failure = error_from_fault(fault, endpoint=address, attempts=1)
 
     async def _send_request(self, call: _Stream) -> None:

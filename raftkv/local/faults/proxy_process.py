@@ -37,7 +37,7 @@ class ProxyProcess:
         self._socket, child_socket = socket.socketpair()
         with child_socket:
             self._popen = subprocess.Popen(
-                # `parents[3]` is the directory that contains the raftkv package.
+                # The arguments become the child's sys.path. `parents[3]` is the directory that contains raftkv/.
                 [sys.executable, "-c", _SCRIPT, *sys.path, str(Path(__file__).parents[3])],
                 stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
@@ -78,6 +78,7 @@ class ProxyProcess:
                     self._receive_buffer += data
         except OSError as error:
             self.close()
+            # `heal` is the local cluster's operation that removes faults.
             raise LocalClusterError("the proxy process is not responding; `heal` reconnects the nodes") from error
         response: list[int] = json.loads(self._receive_buffer.splitlines()[-1])  # skip older responses
         self._receive_buffer, self._pending_responses = b"", 0
@@ -85,13 +86,14 @@ class ProxyProcess:
 
 
 async def _serve() -> None:
+    # Descriptor 0, the child's stdin, is the socket to the parent.
     reader, writer = await asyncio.open_unix_connection(sock=socket.fromfd(0, socket.AF_UNIX, socket.SOCK_STREAM))
     targets, host = json.loads(await reader.readline())
     async with Proxy.in_front_of(targets, host) as proxies:
         writer.write(json.dumps([proxy.port for proxy in proxies]).encode() + b"\n")
         async for line in reader:
             for proxy, conditions in zip(proxies, json.loads(line), strict=True):
-                proxy.link.set(Conditions(**conditions))
+                proxy.link.set(Conditions(**conditions))  # `link` is the simulated network link to the target
             writer.write(json.dumps([proxy.link.connections for proxy in proxies]).encode() + b"\n")
 
 

@@ -3,8 +3,13 @@
 Most classes wrap the asyncio class of the same name in `raftkv.recipes`. They run its coroutines in the client's
 event-loop thread, the *loop thread*. A parameter named `twin` is the asyncio object to wrap.
 
-A timeout of `DEFAULT` selects the configured timeout, and None waits forever. A `Guard` makes a write conditional on
-still holding a lock or leadership.
+Common parameters:
+
+    name      processes that use the same name share the object
+    ttl       seconds after which an unresponsive process loses what it holds
+    owner     a label that is stored in the cluster, to show who holds something
+    timeout   None waits forever; `DEFAULT` selects the client's timeout or, in `acquire`, the handle's own timeout
+    guards    each `Guard` makes a write conditional on still holding a lock or leadership
 """
 
 from __future__ import annotations
@@ -41,7 +46,7 @@ LOG: Final = logging.getLogger("raftkv")
 
 
 class BlockingHolding(BlockingBaseLock):
-    """A lock-like handle: a semaphore permit, a read or write lock, a queue claim, or a double-barrier party."""
+    """A lock-like handle: a semaphore permit, a read or write lock, a claimed queue item, or a double-barrier place."""
 
     def __init__(self, client: Client, twin: RecipeLock) -> None:
         super().__init__(twin, client.loop_thread)
@@ -98,7 +103,7 @@ class Barrier:
         self._wrapped = barrier.Barrier(client.async_client, name)
 
     def close(self, *, owner: Text = b"", lease: int = 0, timeout: TimeoutArg = DEFAULT) -> bool:
-        """See `raftkv.recipes.Barrier.close`."""
+        """See `raftkv.recipes.Barrier.close`. If `lease` is not 0, the barrier opens when that lease expires."""
         return self._loop_thread.run(self._wrapped.close(owner=owner, lease=lease, timeout=timeout))
 
     def open(self, *, timeout: TimeoutArg = DEFAULT) -> bool:
@@ -285,7 +290,7 @@ class LeaderTask(Generic[T]):
     def _register_candidate(self, candidate: BlockingLeadership) -> None:
         """Record `candidate` just before it campaigns, or raise NotLeading if the task was stopped.
 
-        `stop` cannot miss a new candidate, because both methods access `_candidate` in the loop thread.
+        `stop` cannot miss a new candidate, because `stop` and this method both access `_candidate` in the loop thread.
         """
         if self._stopped.is_set():
             raise NotLeading("this task was stopped", code="LOCK_LOST")
@@ -323,7 +328,13 @@ class LeaderTask(Generic[T]):
 
 
 class ScheduledTask:
-    """See `raftkv.recipes.ScheduledTask`. `work` is synchronous, and is not cancelled if leadership is lost."""
+    """See `raftkv.recipes.ScheduledTask`. `work` is synchronous, and is not cancelled if leadership is lost.
+
+    Args:
+        every: seconds from one scheduled time to the next, counted from 1970-01-01 00:00 UTC.
+        offset: shifts all scheduled times by this many seconds.
+        at_least_once: whether the next leader repeats a run that was interrupted.
+    """
 
     def __init__(
         self,
@@ -422,6 +433,7 @@ class Registration:
         try:
             self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
+            # If this thread was interrupted, for example by Ctrl-C, unregister the instance in the background.
             self._loop_thread.schedule_release(self._wrapped._abandon, failure)
             raise
 

@@ -1,10 +1,12 @@
 """The base class of samplers, and encoders that avoid sending a row twice.
 
-A *page* is the list of keys, locks or leases that a dashboard shows. A *sample* is the state of a page at one moment.
+A *page* is the list of keys, locks or leases that a dashboard shows. Each item of the list is a *row*.
+A *sample* is the state of a page at one moment, and a *sampler* produces the samples of one page.
 
-Samplers read the entries of the store directly; `raftkv.state.keys` describes their layout. In short, each change of a
-key has a *change id* and a *record* with the key and value. Each live key has *metadata*, which starts with the id of
-the key's latest change. Clients see a change id as `KeyVersion.id`.
+Samplers directly read the entries of the *store*, the state machine's database. `raftkv.state.keys` describes their
+layout. In short, each change of a key has a *change id* and a *record* with the key and value. Each live key has
+*metadata*, which starts with the id of the key's latest change. Clients receive a change as a *version* (`KeyVersion`),
+whose `id` is the change id.
 """
 
 from __future__ import annotations
@@ -130,7 +132,7 @@ class VersionEncoder:
 
 
 class LeaseEncoder:
-    """Fills `Sample.changed_leases` with the new, renewed and invalidated leases."""
+    """Fills `Sample.changed_leases` with the leases that are new, renewed, or passed to `invalidate`."""
 
     def __init__(self, machine: StateMachine, expiry_times: ExpiryTimes) -> None:
         self._machine = machine

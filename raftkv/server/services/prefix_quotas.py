@@ -25,7 +25,8 @@ class PrefixQuotaService:
         self._access = access
 
     def service(self) -> Service:
-        """Return the service for registration with the gRPC server."""
+        """Return the service for registration with the gRPC server. Each handler takes the serialized request."""
+        # `inflight_limited=False` exempts a method from the node's limits on in-flight requests.
         return Service(
             ("raftkv.v1.Quota",),
             (
@@ -49,13 +50,14 @@ class PrefixQuotaService:
         # only if all members run a raftkv version that supports restrictions.
         await propose_restriction(node, caller, CommandKind.QUOTA_SET, request.SerializeToString(), deadline)
         try:
-            # Each applied log entry counts a few more of the existing keys. QUOTA_COUNT entries do nothing else, so
-            # propose them until the count is done. `uncounted` is the next key to count, or empty when done.
+            # Whenever the state machine applies a log entry, it also counts a few more of the existing keys. To keep
+            # the count going, propose QUOTA_COUNT entries, which have no other effect. `uncounted` is the next key to
+            # count, or empty when the count is done.
             while (stored := node.machine.quotas.by_prefix.get(request.prefix)) is not None and stored.uncounted:
                 await node.propose(CommandKind.QUOTA_COUNT, b"", deadline)
         except RequestError as error:
             # The error may say `executed="no"`, meaning that the request had no effect. That would be wrong here: the
-            # quota is set, and the count continues with later log entries.
+            # quota is set, and the count continues with later log entries. `executed` has no value "yes".
             error.executed = "unknown"
             raise
         return encode_response(node, pb.QuotaSetResponse(quota=None if stored is None else stored.quota))

@@ -4,7 +4,7 @@
     Listener       queues single changes for code inside the node, such as a call that is waiting for a lock
 
 Both have a size limit, and notify the hub when they have free capacity again. Responses are sent in the order in which
-they were created, so a progress report for revision N never arrives before the changes up to N.
+they were created, so a progress notification for revision N never arrives before the changes up to N.
 
 The hub holds all watches of the node. A `Watcher` is one watch on a key or range.
 """
@@ -30,7 +30,7 @@ LISTENER_BYTES_MAX = 256 * 1024
 RESPONSE_BYTES_MAX = 16 * 1024
 """A response is full at this size. It can grow larger, because the changes of one revision stay together.
 
-Small responses save memory: for a slow client, the gRPC layer holds a response in addition to those in the buffer.
+Small responses save memory, because a slow client also ties up one response outside the buffer, in the gRPC layer.
 """
 RESPONSE_CHANGES_MAX = 1000
 """A response is also considered full once it contains this many changes."""
@@ -47,7 +47,7 @@ _FRAGMENT_FIELD = b"\x38\x01"  # `fragment: true`, as protobuf encodes it
 
 
 class StreamWaker:
-    """Wakes the streams' writer tasks, a few per event-loop iteration.
+    """Wakes the *writers*, the tasks that each send one stream's responses, a few per event-loop iteration.
 
     A change that a thousand clients watch produces a thousand messages. If they were all sent in one iteration, the
     next put would have to wait for all of them.
@@ -55,13 +55,13 @@ class StreamWaker:
 
     def __init__(self, call_soon: Callable[[Callable[[], None]], object]) -> None:
         self._call_soon = call_soon
-        self._pending_events: dict[asyncio.Event, None] = {}  # the events of the writers to wake, in order
+        self._pending_wakeups: dict[asyncio.Event, None] = {}  # the events that the writers wait on, in order
         self._is_scheduled = False  # whether a call to `_wake_next` is scheduled
 
     def wake(self, event: asyncio.Event) -> None:
         """Schedule a wake-up for the writer that waits on `event`."""
         if not event.is_set():
-            self._pending_events[event] = None
+            self._pending_wakeups[event] = None
             self._schedule()
 
     def _schedule(self) -> None:
@@ -71,10 +71,10 @@ class StreamWaker:
 
     def _wake_next(self) -> None:
         self._is_scheduled = False
-        for event in list(itertools.islice(self._pending_events, STREAMS_AT_ONCE)):
-            del self._pending_events[event]
+        for event in list(itertools.islice(self._pending_wakeups, STREAMS_AT_ONCE)):
+            del self._pending_wakeups[event]
             event.set()
-        if self._pending_events:
+        if self._pending_wakeups:
             self._schedule()
 
 
@@ -110,7 +110,8 @@ class StreamBuffer:
         self.ids: dict[Watcher, tuple[int, bool]] = {}
         """Maps each watch on the stream to (watch id, whether the client accepts fragmented responses)."""
         self.recently_sent: set[int] = set()
-        """The ids of the watches that recently got events. The Watch service clears this set."""
+        """The ids of the watches that recently got events, and so need no periodic progress notification. The Watch
+        service clears this set at the start of each period."""
         self.on_cancelled: Callable[[int], None] = lambda watch_id: None
         """Called with the id of each watch that the hub cancels."""
         self.bytes = 0
@@ -232,7 +233,7 @@ class StreamBuffer:
         await self._changed.wait()
 
     def yield_to_other_streams(self) -> None:
-        """Let other streams write first: `wait` will return after the streams already queued have been woken."""
+        """Let other streams write first: `wait` will return after the `StreamWaker` has woken those ahead in line."""
         self._changed.clear()
         self._waker.wake(self._changed)
 
@@ -255,8 +256,8 @@ class StreamBuffer:
     def _add_bytes(self, size: int) -> None:
         self.bytes += size
         self._hub.buffered_bytes += size
-        # While a buffer is full, the hub delivers nothing to it. Once notified, the hub reads the missed changes from
-        # the database. That read is expensive, so notify the hub only when half of the buffer is free.
+        # While a buffer is full, the hub delivers nothing to it. When the hub learns of free capacity, it reads the
+        # missed changes from the database. That read is expensive, so tell the hub only when half the buffer is free.
         if size < 0 and self.bytes <= self._bytes_max // 2:
             if self._drained is not None:
                 self._drained.set()

@@ -65,8 +65,8 @@ class KeyHistory:
     def _assign_unknown_writes(self) -> list[Operation]:
         """Find a writer for each change that no successful write explains.
 
-        The candidates are the writes that have an unknown outcome and the same value as the change. Each match uses up
-        one candidate. Return the unknown-outcome writes that are left over.
+        The candidates are the writes that have an unknown outcome and the same value as the change. With n
+        candidates, at most n changes get a writer. Return the unknown-outcome writes that are left over.
         """
         unknown_writes_by_value: dict[str | None, list[Operation]] = defaultdict(list)
         for write in self.writes:
@@ -85,8 +85,9 @@ class KeyHistory:
                 change.writer, change.is_writer_certain = candidates[0], len(candidates) == 1
                 change.may_expire = change.value in leased_values
                 matched_counts[change.value] += 1
-        # Any candidates could be the leftovers. Choose the earliest ones, because a write may take effect at any time
-        # after its start. This lenient choice cannot cause a false violation.
+        # Only the number of leftover writes is known, not which ones they are. A write may take effect at any time
+        # after its start, so the earliest writes can explain the most. Return those, even if one is also a change's
+        # `writer`. This lenient choice cannot cause a false violation.
         return [
             write
             for value, writes in unknown_writes_by_value.items()
