@@ -10,7 +10,7 @@ from raftkv.client import AsyncClient
 
 POLL_S = 0.1
 _TIMEOUT_S = 0.5
-SERVING_ROLES = ("leader", "follower")
+SERVING_ROLES = ("leader", "follower")  # the roles in which a node can serve clients
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -18,7 +18,7 @@ class ObservedRole:
     """A node's role, and the time at which it was first observed."""
 
     time: float
-    name: str  # "leader", "follower", "no leader", or "silent" if the node did not respond
+    name: str  # "leader", "follower", "no leader" (the node knows of none), or "silent" (the node did not respond)
     term: int  # 0 unless the node is the leader
 
 
@@ -30,7 +30,7 @@ class Observer:
         self.leader = ""
         """The leader of the highest term so far."""
         self._term = 0
-        self._served_at: dict[str, float] = {}  # when each node was last seen as leader or follower
+        self._served_at: dict[str, float] = {}  # by node: the start of the last poll that found a serving role
         self._clock = clock
         self._on_leader = on_leader
 

@@ -68,10 +68,10 @@ def members(ctx: click.Context, incomplete: str) -> Iterable[str]:
 
 @_completer
 def nodes(ctx: click.Context, incomplete: str) -> Iterable[str]:
-    """Return the node names of the local cluster, including stopped nodes."""
+    """Return the node names of the cluster that `raftkv cluster` runs on this machine, including stopped nodes."""
     from raftkv.local import layout as layouts
 
-    directory = ctx.params.get("directory") or layouts.default_directory()
+    directory = ctx.params.get("directory") or layouts.default_directory()  # where that cluster keeps its files
     layout, _ = layouts.read_state_file(directory.expanduser().absolute())
     return [] if layout is None else layout.names
 
@@ -91,12 +91,12 @@ def _settings(ctx: click.Context) -> Settings:
     """
     from raftkv.cli import passwords
     from raftkv.cli.options import Settings, resolve_endpoints_and_tls
-    from raftkv.cli.tls import PARAMETERS
+    from raftkv.cli.tls import PARAMETERS as TLS_PARAMETERS
 
     global_options = ctx.find_root().params  # options before the command's name
     option_values = {
         name: ctx.params.get(name) or global_options.get(name)
-        for name in ("endpoints", *PARAMETERS, *passwords.PARAMETERS)
+        for name in ("endpoints", *TLS_PARAMETERS, *passwords.PARAMETERS)  # click's names for the options
     }
     endpoints, tls_settings = resolve_endpoints_and_tls(option_values)
     return Settings(

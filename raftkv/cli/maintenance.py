@@ -1,7 +1,7 @@
 """The commands `alarm`, `defrag` and `snapshot`.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-A command may return its exit code.
+A command may return its exit code. Slow imports are inside the functions, to keep `--help` fast.
 """
 
 from __future__ import annotations
@@ -46,9 +46,10 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import ALARM
 
-    request = maintenance_pb2.AlarmRequest()
+    request = maintenance_pb2.AlarmRequest()  # the default action lists the alarms
     if disarm:
         request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
+    # `ALARM` is the RPC. The `RoutingPurpose` determines which node gets the request.
     response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
     if settings.output == "json":
         output.print_json(output.as_json(response))
@@ -81,6 +82,7 @@ def defrag(settings: Settings) -> int:
         return call_endpoint(settings, endpoint, DEFRAGMENT, maintenance_pb2.DefragmentRequest())
 
     failed = False
+    # `query_endpoints` calls `defragment` for all endpoints concurrently.
     for endpoint, result in query_endpoints(endpoint_addresses(settings), defragment):
         if isinstance(result, RaftkvError):
             failed = True
@@ -102,7 +104,7 @@ def snapshot() -> None:
     """Save, inspect and restore backups of the cluster's state."""
 
 
-snapshot.add_command(restore.status)
+snapshot.add_command(restore.status)  # `snapshot status`, which inspects a backup file
 snapshot.add_command(restore.restore)
 
 

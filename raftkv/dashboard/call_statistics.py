@@ -1,4 +1,8 @@
-"""Describes what clients experienced during a failover: how long they waited, and which errors they received."""
+"""Describes what clients experienced during a failover: how long they waited, and which errors they received.
+
+There are two sources. The *test load* is traffic that the dashboard generates itself. An *activity report* is a
+message in which a node tells the dashboard about its recent requests. Times are in seconds on the dashboard's clock.
+"""
 
 from __future__ import annotations
 
@@ -51,9 +55,9 @@ class CallStatistics:
             error_text = ", ".join(f"{count} {name}" for name, count in errors.most_common()) or "no errors"
             longest_ms = 1000 * max(call.ended_at - call.started_at for call in calls)
             sentences.append(f"The test load saw {error_text}. Its slowest call took {longest_ms:,.0f} ms.")
-        if stats := [sample for sample in self._request_stats if since <= sample.at <= until]:
-            failure_count = sum(sample.failure_count for sample in stats)
-            low, high = max(sample.slowest_bounds for sample in stats)
+        if stats := [report for report in self._request_stats if since <= report.at <= until]:
+            failure_count = sum(report.failure_count for report in stats)
+            low, high = max(report.slowest_bounds for report in stats)
             # The last bucket has no upper bound, and is reported with `low == high`.
             latency_text = f"at most {1000 * high:,g} ms" if low < high else f"over {1000 * low:,g} ms"
             slowest = f" The slowest response took {latency_text}." if high else ""

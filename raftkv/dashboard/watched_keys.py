@@ -36,13 +36,15 @@ class _KeyListing:
         """Apply changes. Return when changes arrive too fast or deletions leave too few rows."""
         async for event in watch:
             row = key_row(event.item)
-            if row["key"] != load.KEY:  # the dashboard's own test writes would crowd out all other changes
+            # The dashboard's own test load writes to `load.KEY`. Those writes would crowd out all other changes.
+            if row["key"] != load.KEY:
                 self.changes.appendleft({**row, "kind": "expire" if event.expired else event.kind})
             self.unsent_change_count += 1
             if event.kind == "delete":
                 self.count -= 1
                 self.rows.pop(event.key, None)
             else:
+                # If some keys have no row, skip a key that sorts after the last row, because it could leave a gap.
                 if self.count == len(self.rows) or event.key <= max(self.rows):
                     self.rows[event.key] = row
                 self.count += event.item.version == 1  # version 1 is a new key
@@ -52,7 +54,7 @@ class _KeyListing:
                 return
 
     def update(self, *, has_skipped_changes: bool) -> dict[str, Any]:
-        """Return the next update for the browser."""
+        """Return the next update for the browser. Its field "sampled" says that the list of changes may have gaps."""
         self.unsent_change_count = 0
         rows = [row for _, row in sorted(self.rows.items())]
         return {"keys": rows, "count": self.count, "changes": list(self.changes), "sampled": has_skipped_changes}
@@ -71,6 +73,7 @@ async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict
         async with client.watch(prefix, prefix=True, start_revision=result.revision + 1) as watch:
             watch_task = asyncio.create_task(listing.follow(watch))
             try:
+                # Send updates until `watch_task` is done.
                 while not (await asyncio.wait([watch_task], timeout=UPDATE_INTERVAL_S))[0]:
                     if listing.unsent_change_count:
                         yield listing.update(has_skipped_changes=has_skipped_changes)
@@ -78,6 +81,6 @@ async def follow_keys(client: AsyncClient, prefix: bytes) -> AsyncGenerator[dict
                     watch_task.result()
             finally:
                 watch_task.cancel()
-        has_skipped_changes = True
+        has_skipped_changes = True  # the next watch starts after the pause, and misses the changes in between
         yield listing.update(has_skipped_changes=has_skipped_changes)
-        await asyncio.sleep(max(WATCH_PAUSE_S, 20 * read_s))  # back off after a costly range read
+        await asyncio.sleep(max(WATCH_PAUSE_S, 20 * read_s))  # spend at most about 5% of the time on range reads

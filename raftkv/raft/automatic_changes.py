@@ -4,13 +4,14 @@ A *store* is a node's data directory, identified by a random id. The conf state 
 *store record* for each voter, so that a voter whose disk was wiped or replaced can be detected.
 
 *Founding.* The initial conf state of a new cluster lists all members as voters, and marks a minimal majority of them as
-*founders*. Until the first conf change, every election and every commit needs all founders, and proposals are rejected.
-The leader waits up to `config.founding_ticks` for all members to respond, and then appends the *founding change*. This
-turns the responding members into voters and records their stores. Absent members become learners, to be promoted later.
+*founders*. The cluster's first conf change is the *founding change*. Until then, every election and every commit needs
+all founders, and proposals are rejected. The leader waits up to `config.founding_ticks` for all members to respond, and
+then appends the founding change. This change turns the responding members into voters and records their stores. Absent
+members become learners, to be promoted later.
 
 Founders prevent a cluster from being formed twice. A member that has lost its disk looks like a new member, so it may
 try to form the cluster again. To do so, it needs the vote of every founder. But a founder that still has its disk
-refuses to vote for that member. This holds even for a founder that has since been removed from the voters.
+refuses to vote for a member with an empty log. This holds even for a founder that has since left the voters.
 
 A cluster that started as a single node has only one founder and lacks this protection. If that node restarts with an
 empty disk, it forms a new cluster unless it is configured to join the existing one.
@@ -23,7 +24,7 @@ two members are later promoted together. Until then, an entry commits only when 
 *Recording stores.* The leader proposes new store records in three cases:
 
 1. The cluster was formed by an older version and has no records. The leader first waits until every member has reported
-   its store. Older versions report no store, so this proves that all members support store records.
+   its store. Older versions report no store, so a report proves that the member supports store records.
 2. The leader was elected in a *reunion*: a unanimous election after the cluster was copied to new disks.
    See `raftkv.raft.stores`.
 3. The commit index has advanced by `config.store_record_interval_entries` since the records were last updated.
@@ -87,7 +88,8 @@ def _is_active(raft: Raft, peer: NodeId) -> bool:
 def _propose_founding(raft: Raft) -> None:
     """Propose the founding change once all founders are present. Wait up to `founding_ticks` for other members."""
     members = raft.conf.voters
-    # `current_record` returns None if the member's store is unknown or lost.
+    # `current_record` builds a record from what the leader knows about the member's store. It returns None if the
+    # store is unknown or has lost entries.
     present_records = {
         voter: record for voter in members if _is_active(raft, voter) and (record := stores.current_record(raft, voter))
     }
@@ -123,7 +125,7 @@ def _record_stores(raft: Raft) -> bool:
 def _refresh_store_records(raft: Raft) -> None:
     """Propose updating the last log index in each store record, if the records are stale. Store ids do not change."""
     # All records are updated together, so only the age of the leader's own record is checked.
-    leader_record = raft.store_records.get(raft.node_id)
+    leader_record = raft.store_records.get(raft.node_id)  # `store_records` is `conf.stores`, keyed by node
     is_stale = (
         leader_record is not None and raft.log.commit - leader_record.last >= raft.config.store_record_interval_entries
     )

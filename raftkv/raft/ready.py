@@ -59,8 +59,8 @@ EVENT_KINDS = frozenset(
         "snapshot_needed",  # node `peer` needs entries that this node has already compacted
         "snapshot_accepted",  # a received snapshot replaces log and state
         "snapshot_ignored",  # the log already covers a received snapshot
-        # The data directory (store) of node `peer` lost entries that it had acknowledged (see `detail`). The node's
-        # votes no longer count.
+        # The data directory (store) of node `peer` lost entries that it had acknowledged (see `detail`). The votes
+        # of `peer` no longer count.
         "store_lost",
         "message_ignored",  # node `peer` sent an invalid message; `detail` describes the problem
     }
@@ -74,7 +74,7 @@ class Ready:
     number: int
     """A sequence number that increases by one with each Ready."""
     hard_state: HardState | None
-    """None if there is nothing to persist."""
+    """None if this Ready has nothing to persist, that is, if `must_sync` is false."""
     entries: tuple[Entry, ...]
     snapshot_to_install: SnapshotMeta | None
     """A received snapshot that replaces log and state."""

@@ -1,7 +1,7 @@
 """Storage for the snapshots of an `EventLog`, an append-only sequence of numbered events.
 
-A snapshot holds the state after some event. That event's number is the snapshot's *version*. The user chooses the
-snapshot's name. A snapshot is split into parts, because it may exceed the size limit for a value.
+A snapshot holds the state after some event. That event's number is the snapshot's *version*. The user chooses a
+*name* for each series of snapshots. A snapshot is split into parts, because it may exceed the size limit for a value.
 
 A writer picks a random token and writes the parts under `parts/<name>/<version>/<token>/`. It then publishes the
 snapshot by storing the token in `snapshots/<name>/<version>`. A writer that crashes therefore never leaves a partial
@@ -18,9 +18,9 @@ from urllib.parse import quote
 
 from raftkv.client import AsyncClient, Compacted, ConfigError, Delete, Key, Put
 from raftkv.client.keys import to_bytes
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client.txn import Branches  # an etcd transaction: if `when` holds, run `then`, else `otherwise`
 from raftkv.recipes.codec import Codec  # anything with `dumps` and `loads`, such as the `json` module
-from raftkv.recipes.names import id_as_text
+from raftkv.recipes.names import id_as_text  # validates a name; `parameter` is for the error message
 from raftkv.recipes.transactions import commit_with_retries
 
 StateT = TypeVar("StateT")
@@ -66,15 +66,15 @@ class SnapshotStore:
         """Store a snapshot, unless there is one with this name and version."""
         token = secrets.token_hex(8).encode()
         key, parts_prefix = self._key(b"snapshots", name, version), self._parts_prefix(name, version, token)
-        for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):
+        for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):  # empty data still gets one part
             put = Put(parts_prefix + b"%06d" % number, data[start : start + PART_BYTES])
             await commit_with_retries(self._client, Branches(then=(put,)))
         # Publish only if `key` does not exist yet and our first part still exists. (`Key(...).version` is etcd's key
-        # version, which is 0 for a missing key.) Checking the first part is enough. It was written first, so a
-        # concurrent `delete` that removed any part has removed the first part too.
+        # version, which is 0 for a missing key.) Checking the first part is enough: a concurrent `delete` removes all
+        # parts written so far, and those always include the first part.
         #
-        # If the conditions fail, `clean_up` deletes our parts. It keeps them only if `key` holds our token, which means
-        # that an earlier attempt published them but its response was lost.
+        # If the conditions fail, `clean_up` deletes our parts. But if `key` holds our token, `clean_up` keeps them. In
+        # that case an earlier attempt of this transaction published them, and only its response was lost.
         conditions = Key(key).version == 0, Key(parts_prefix + b"%06d" % 0).version > 0
         clean_up = Branches(when=(Key(key).value == token,), then=(), otherwise=(Delete(parts_prefix, prefix=True),))
         await commit_with_retries(
@@ -94,7 +94,7 @@ class SnapshotStore:
             parts = self._client.scan(prefix, page_size=4, revision=latest_snapshot.revision, serializable=False)
             try:
                 return LogState(version, self._codec.loads(b"".join([part.value async for part in parts])))
-            except Compacted:
+            except Compacted:  # the revision at which we were reading is gone, so start over
                 continue
 
     async def delete(self, name: str, before: int) -> None:

@@ -1,4 +1,4 @@
-"""`retry`: applies the SDK's retry policy to any function or block.
+"""`retry`: applies the raftkv client's retry policy to any function or block.
 
     @retry(timeout=10, idempotent=True)
     async def fetch(url): ...
@@ -130,10 +130,11 @@ class Retrying:
         return result
 
     def fault_of(self, error: Exception) -> Fault:
-        """Describe `error` as a `Fault`, the input of the SDK's retry logic (`decide_retry`).
+        """Describe `error` as a `Fault`, the input of the client's retry logic (`decide_retry`).
 
         The fault's kind only tells `decide_retry` whether to retry: TIMEOUT stands for every retryable error, and
-        INVALID for all other errors.
+        INVALID for all other errors. `not_executed` is false only for the two errors that must never be retried unless
+        the operation is idempotent.
         """
         retryable_classes = NOT_EXECUTED_ERRORS + AMBIGUOUS_ERRORS if self.idempotent else NOT_EXECUTED_ERRORS
         is_retryable = isinstance(error, retryable_classes) or self.matches_on(error)
@@ -167,12 +168,12 @@ class RetryAttempt:
         return wait_s
 
     def _context_managers(self) -> Iterator[DualContextManager]:
-        # Enter the deadline first. If it has already expired, it then raises before the breaker can count a failure.
+        # Enter the deadline first. An expired deadline then raises before the breaker can count a failure.
         yield DeadlineBlock(
             min(self._config.attempt_timeout_s, self._deadline - time.monotonic()), interrupt=self._config.interrupt
         )
         if self._config.breaker is not None:
-            yield self._config.breaker.call()
+            yield self._config.breaker.call()  # a context manager that reports the outcome to the breaker
 
     def _plan_retry(self, error: BaseException | None) -> bool:
         """Return whether to retry after `error`. If so, record the backoff for `advance`."""
@@ -220,7 +221,7 @@ class RetryAttempt:
     ) -> bool:
         try:
             await self._exit_async(kind, error, traceback)
-        except TimeIsUp as timeout_error:
+        except TimeIsUp as timeout_error:  # the `DeadlineBlock` has cancelled the attempt, and raises this on exit
             if self._plan_retry(timeout_error):
                 return True
             raise

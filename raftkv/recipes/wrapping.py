@@ -27,7 +27,7 @@ ExceptionFilter: TypeAlias = type[Exception] | tuple[type[Exception], ...] | Cal
 def exception_predicate(on: ExceptionFilter) -> Callable[[Exception], bool]:
     """Return a predicate that tests whether an exception matches `on`."""
     if callable(on) and not isinstance(on, type):
-        check_synchronous("on", on)
+        check_synchronous("on", on)  # raises ConfigError for an `async def`; the string names the parameter
         return on
     classes: tuple[Any, ...] = on if isinstance(on, tuple) else (on,)
     if not all(isinstance(candidate, type) and issubclass(candidate, Exception) for candidate in classes):
@@ -44,8 +44,8 @@ def decorate(
 
     `run` and `run_async` receive `function` with the call's arguments already bound.
 
-    The body of `function` must finish before the wrapper returns. `decorate` therefore raises TypeError for a generator
-    function. Likewise, the wrapper raises TypeError if a synchronous `function` returns a coroutine.
+    The body of `function` must execute inside `run` or `run_async`, not later. `decorate` therefore raises TypeError
+    for a generator function. Likewise, the wrapper raises TypeError if a synchronous `function` returns a coroutine.
     """
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function!r} is a generator: wrap the calls inside it instead")

@@ -145,8 +145,9 @@ class Connection(asyncio.Protocol):
         self._calls: dict[int, Call] = {}  # the calls in flight, by stream id
         self._peer_calls_max = 1 << 31  # the peer's limit on concurrent calls
         self._goaway_status: CallStatus | None = None  # new calls get this status after the peer's GOAWAY
-        self._reader = FrameReader(self._calls, limits.frame_bytes, PREFACE_BYTES if on_call is not None else 0)
-        self._reader.fast_path = self._handle_without_h2
+        preface_bytes = PREFACE_BYTES if on_call is not None else 0  # only a server receives the connection preface
+        self._reader = FrameReader(self._calls, limits.frame_bytes, preface_bytes)
+        self._reader.fast_path = self._handle_without_h2  # the reader offers frames to this method before h2 gets them
         self._window = Window(stream_id=0, size=limits.window_bytes)  # the connection-level receive window
         self._unacked_bytes = 0  # bytes received in all calls and not yet returned to the receive window
         self._blocked_response_count = 0  # finished calls whose messages and trailers are not fully sent yet
@@ -193,6 +194,7 @@ class Connection(asyncio.Protocol):
         Each part is either (call, the payload of a DATA frame) or (None, raw frames for h2).
         """
         # Mark a flush as pending, which disables `_request_flush`. All replies to these frames then share one write.
+        # If a flush was already pending, leave the write to that flush.
         should_flush, self._is_flush_pending = not self._is_flush_pending, True
         try:
             for call, part in parts:
@@ -207,6 +209,7 @@ class Connection(asyncio.Protocol):
         except ProtocolError as error:
             self._is_flush_pending = False
             # An HTTP/2 client's first bytes are the connection preface, which starts with "PRI".
+            # In `reason`, "it" means the peer.
             if self.socket_read_count == 1 and self._on_call is not None and not data.startswith(b"PRI"):
                 is_tls = data.startswith(TLS_HANDSHAKE_BYTE)
                 reason = "it speaks TLS, but this port does not" if is_tls else "it does not speak HTTP/2"
@@ -384,7 +387,7 @@ class Connection(asyncio.Protocol):
             self._sender.write(frames)
             self._end_call(call, status)
             self._request_flush()
-        else:
+        else:  # the call is not on a light stream, or its request is incomplete
             self.send_status(call, status)
 
     def _send_trailers(self, call: Call, trailers: Metadata) -> None:
@@ -399,7 +402,8 @@ class Connection(asyncio.Protocol):
 
     def acknowledge(self, call: Call) -> None:
         """Return the call's unacknowledged bytes to the flow-control windows, so that the peer may send more."""
-        # Bytes that arrived through h2 must also be acknowledged through h2.
+        # Bytes that arrived through h2 must also be acknowledged through h2. For the bytes that bypassed h2, `release`
+        # returns a WINDOW_UPDATE frame, or empty bytes if no update is due.
         bypassed_size, h2_size = call.unacked_bytes - call.h2_unacked_bytes, call.h2_unacked_bytes
         self._unacked_bytes -= call.unacked_bytes
         call.unacked_bytes = call.h2_unacked_bytes = 0
@@ -504,6 +508,7 @@ class Connection(asyncio.Protocol):
         return True
 
     def _count_ping(self) -> None:
+        # Frequent pings are allowed while we send data, because the peer may use them to estimate the bandwidth.
         if self._pings.is_flood(self._sender.data_frames_sent):
             self._close_with_error(ErrorCodes.ENHANCE_YOUR_CALM, "the peer sent too many pings", b"too_many_pings")
 
@@ -515,7 +520,7 @@ class Connection(asyncio.Protocol):
             self._on_data(event)
         elif isinstance(event, events.WindowUpdated):
             if not event.stream_id:
-                self._sender.run()
+                self._sender.run()  # the connection's window has grown, so any call may be able to send
             elif (call := self._calls.get(event.stream_id)) is not None:
                 self._sender.resume(call)
             self._request_flush()
@@ -620,7 +625,8 @@ class Connection(asyncio.Protocol):
             status = CallStatus(grpc.StatusCode.UNKNOWN, f"not a gRPC response: content-type {content_type!r}")
         else:
             call.has_response_headers = True
-            call.bypasses_h2 = "content-length" not in headers  # the bypass applies to DATA frames
+            # With a content-length header, h2 must see the DATA frames to check their total length.
+            call.bypasses_h2 = "content-length" not in headers
             call.wake()
             return
         call.remote_closed = True
@@ -756,7 +762,7 @@ def _trailers_only_block(status: CallStatus) -> bytes:
 
 
 def _unprocessed_status(reason: str) -> CallStatus:
-    """Return the status for a call that the peer never processed. Such a call is safe to retry."""
+    """Return the status for a call that the peer never processed. Its trailer says that a retry is safe."""
     return CallStatus(grpc.StatusCode.UNAVAILABLE, reason, ((EXECUTED_TRAILER, "no"),))
 
 

@@ -12,6 +12,7 @@ from typing import Final
 
 from raftkv.user_text import as_utf8
 
+# The markers by which `read_pem` recognizes the two kinds of PEM data.
 CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
 PRIVATE_KEY: Final = b"PRIVATE KEY-----"
 TLS_HANDSHAKE_BYTE: Final = b"\x16"
@@ -41,7 +42,8 @@ def read_pem(source: str | os.PathLike[str] | bytes, marker: bytes) -> bytes:
             raise ValueError(f"cannot read {source_name}: {error.strerror or error}") from None
         except ValueError as error:
             raise ValueError(f"{source_name} is not a valid path: {error}") from None
-        # PowerShell may have saved the file as UTF-16. The marker check below rejects binary files.
+        # Convert the file to UTF-8, because PowerShell may have saved it as UTF-16. A failed conversion can be ignored,
+        # because the marker check below then rejects the file.
         with contextlib.suppress(ValueError):
             pem = as_utf8(pem)
     if marker not in pem:

@@ -20,6 +20,7 @@ from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.server.pending_requests import Waiter
 
 AGE_UNKNOWN_US: Final = 2**64 - 1
+"""The age bound before the first linearizable read has completed. It acts as infinity."""
 CLOCK_DRIFT_MAX: Final = 0.01
 """The fraction by which this node's clock may run slow."""
 _clock_including_suspend: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))

@@ -26,7 +26,7 @@ _SIGN_METHODS = (*(f"{family}{bits}" for family in ("RS", "PS", "ES", "HS") for 
 class JwtSettings:
     """How a node signs and verifies JSON Web Tokens."""
 
-    method: str
+    method: str  # the signature algorithm, such as "RS256"
     signing_key: Any = field(repr=False)
     verifying_key: Any = field(repr=False)
     ttl_s: float  # 0 means that the `auth_token_ttl` setting applies
@@ -68,7 +68,7 @@ def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
     algorithm = jwt.get_algorithm_by_name(method)
     private_bytes = _read_key_file(options, "priv-key")
     is_symmetric = method.startswith("HS")  # one secret signs and verifies
-    # The secret must be as long as the hash: HS256, for example, needs 256 bits.
+    # The secret must be at least as long as the hash: HS256, for example, needs 256 bits.
     if is_symmetric and len(private_bytes) < (bytes_min := int(method[2:]) // 8):
         raise ConfigError(
             _SETTING_NAME, f"priv-key has {len(private_bytes)} bytes; {method} needs at least {bytes_min}"
@@ -76,6 +76,7 @@ def _load_keys(method: str, options: dict[str, str]) -> tuple[Any, Any]:
     if b"ENCRYPTED" in private_bytes:
         raise ConfigError(_SETTING_NAME, f"priv-key {options['priv-key']} is encrypted; decrypt it with `openssl pkey`")
     public_bytes = _read_key_file(options, "pub-key") if "pub-key" in options and not is_symmetric else None
+    # `error_message` is set before each step, and is reported if that step fails.
     error_message = f"priv-key {options['priv-key']} is not a private key for {method}"
     try:
         signing_key = verifying_key = algorithm.prepare_key(private_bytes if is_symmetric else as_utf8(private_bytes))

@@ -55,9 +55,10 @@ class AppendMark(NamedTuple):
     """The end of the leader's log at some moment, typically when a read arrives.
 
     A mark can make a read linearizable without a round of heartbeats. Suppose that the leader's log ends at index 7
-    when the read arrives. The leader then appends entry 8 in the same term, and entry 8 is committed. Any write
-    that was committed before the read arrived has an index below 8 (Ongaro's thesis, section 3.6.3). So once entry 8
-    has been applied, the state contains every write that the read must see.
+    when the read arrives. The leader then appends entry 8 in the same term, and entry 8 is committed. That commit
+    proves that no later leader had committed anything when the read arrived. Any write that was committed by then
+    therefore has an index below 8 (Ongaro's thesis, section 3.6.3). So once entry 8 has been applied, the state
+    contains every write that the read must see.
     """
 
     term: int  # 0 if this node was not the leader, in which case `NodeApi.has_applied_past` is always false
@@ -89,14 +90,14 @@ class NodeApi(Protocol):
     """
 
     on_applied: Callable[[], None]
-    """Called after entries were applied or a snapshot has replaced `machine`, before any other task runs."""
+    """Called after entries were applied or a snapshot has replaced the state machine, before any other task runs."""
 
     peer_urls_lock: asyncio.Lock
     """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
 
     @property
     def disk_is_full(self) -> bool:
-        """Whether disk space is so low that a write might fail. A failed write terminates the node."""
+        """Whether disk space is so low that a disk write might fail. A failed disk write terminates the node."""
         ...
 
     @property
@@ -144,7 +145,7 @@ class NodeApi(Protocol):
 
     @property
     def local_readers(self) -> LocalReaders:
-        """The tracker to which services report local reads and watches.
+        """The tracker to which services report that clients are reading or watching on this node.
 
         If a follower has such readers, the leader announces each new commit index to that follower without delay.
         """

@@ -1,10 +1,17 @@
 """Times the steps of requests that carry a W3C `traceparent` header.
 
-The response header carries the timings, and the SDK converts them to spans. A node thus needs neither a collector nor
-OpenTelemetry. All times are relative, so clocks need not be synchronized.
+The node returns the timings in the `header` field of the response message, and the raftkv client converts them to
+spans. A node thus needs neither a collector nor OpenTelemetry. Times are relative, so clocks need not be synchronized.
 
 A *command* is a write that goes through the Raft log. Its steps are the intervals between *stages* such as "proposed"
-and "committed".
+and "committed". The steps are:
+
+    serve    the whole request
+    forward  on a follower, from sending the command to the leader until the leader reports its commit
+    propose  from the command's arrival on the leader until the leader starts to write and replicate it
+    disk     from then until the leader's own write is durable
+    quorum   from the same start as "disk" until the commit
+    apply    applying the batch of entries that holds the command
 
 Before a follower forwards a traced command, it sends the leader a `TraceRequest`. The leader returns its timings in a
 `TraceReply`, and then announces the commit on the same stream. The timings thus reach the follower before the commit
@@ -62,7 +69,7 @@ class RequestTrace:
     def __init__(self, traceparent: str, method: str, node: str) -> None:
         match = _TRACEPARENT.match(traceparent)  # the W3C specification requires ignoring a malformed header
         self.trace_id = match[1] if match else ""
-        self.is_sampled = bool(match and int(match[2], 16) & 1)  # the lowest bit of the header's flags
+        self.is_sampled = bool(match and int(match[2], 16) & 1)  # W3C's flag that asks for the trace to be recorded
         self.is_finished = False
         self._method, self._node = method, node
         self._started_at = monotonic()
@@ -114,7 +121,10 @@ class TraceRequest:
 
 @dataclass(frozen=True, slots=True)
 class TraceReply:
-    """The time at which a command reached each stage on the leader, in microseconds since the `TraceRequest`."""
+    """The time at which a command reached each stage on the leader, in microseconds since it arrived there.
+
+    A forwarded command counts as arrived when its `TraceRequest` does.
+    """
 
     checksum: int
     proposed_us: int
@@ -127,7 +137,7 @@ class _Timing:
     """The monotonic time at which a command reached each stage, or 0 for stages that it has not reached."""
 
     trace: RequestTrace | None  # None for a command of another node
-    arrived_at: float
+    arrived_at: float  # when the command was submitted on this node, or its `TraceRequest` arrived
     forwarded_at: float = 0.0
     index: int = 0  # the log index; only set on the leader, between proposal and commit
     proposed_at: float = 0.0
@@ -219,7 +229,10 @@ class CommandTracer:
             _add_leader_steps(timing.trace, timing.arrived_at, stages, leader="")  # "" means this node
 
     def applied(self, applies: Sequence[Apply], took_s: float) -> None:
-        """Record the "apply" step of the commands in the committed entries `applies`, and stop timing them."""
+        """Record the "apply" step of the commands in the committed entries `applies`, and stop timing them.
+
+        `took_s` is how long it took to apply all these entries.
+        """
         now = monotonic()
         for group in (group for apply in applies for group in apply.groups):
             for _, _, payload in group.commands:

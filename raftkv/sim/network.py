@@ -28,7 +28,7 @@ from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.sim.lease_host import NodeMessage
 
 # A `Forward` carries client commands from a follower to the leader.
-_STREAM_ONLY = (Forward, LeaseRequest, LeaseReply)  # the receivers of these types may rely on ordered delivery
+_STREAM_ONLY = (Forward, LeaseRequest, LeaseReply)  # code that handles these messages may rely on ordered delivery
 
 SNAPSHOT_TICKS = 10
 """The default maximum duration of a snapshot transfer."""
@@ -78,8 +78,8 @@ class NetworkConditions:
     outside_stream_delay_ticks: int = 1
     """Longest delay of a message outside the stream."""
     snapshot_ticks: int = SNAPSHOT_TICKS
-    """Maximum duration of a snapshot transfer. If the value is above the default, installing a received snapshot is
-    slow too, and takes up to the same time."""
+    """Maximum duration of a snapshot transfer. A value above `SNAPSHOT_TICKS` also slows down the installation of a
+    received snapshot, which then takes up to `snapshot_ticks` as well."""
 
 
 @dataclass(slots=True, eq=False)
@@ -94,8 +94,8 @@ class _InFlightMessage:
 class _LinkStream:
     link: Link
     open: bool = False
-    generation: int = 0  # changes whenever the stream breaks or its sender starts
-    last_arrival: int = 0  # the arrival time of the newest message
+    generation: int = 0  # grows whenever the stream breaks or its sender starts, which invalidates earlier timers
+    last_arrival: int = 0  # when the newest message is due to arrive, in scheduler units
     in_flight: deque[_InFlightMessage] = field(default_factory=deque)  # oldest first
     # The messages in `in_flight` that are buffered because the link is cut.
     held_back: list[_InFlightMessage] = field(default_factory=list)
@@ -184,8 +184,8 @@ class Network:
 
     def _deliver(self, stream: _LinkStream, envelope: Envelope) -> None:
         self._host.on_message(*stream.link, *envelope)
-        random, duplicated = self._random, self.conditions.duplicate_chance
-        if isinstance(envelope.message, Forward) and duplicated and random.random() < duplicated:
+        random, duplicate_chance = self._random, self.conditions.duplicate_chance
+        if isinstance(envelope.message, Forward) and duplicate_chance and random.random() < duplicate_chance:
             # Deliver a late duplicate. When it arrives, the receiver may already be the leader of a later term.
             delay = random.randint(1, self.DUPLICATE_DELAY_TICKS_MAX * UNITS_PER_TICK)
             self._scheduler.after(delay, lambda: self._arrive_outside_stream(stream.link, envelope))
@@ -205,6 +205,7 @@ class Network:
         stream.open = False
         stream.generation += 1
         undelivered = [sent_message for sent_message in stream.in_flight if not sent_message.is_handled]
+        # If the oldest messages are stuck behind a cut link, no message survives.
         surviving_count = 0 if stream.held_back else random.randint(0, len(undelivered))
         extra_delay_max = random.choice((0, UNITS_PER_TICK // 2, 10 * UNITS_PER_TICK, 50 * UNITS_PER_TICK))
         self._drop_messages(stream)
@@ -233,7 +234,7 @@ class Network:
     def _reconnect(self, stream: _LinkStream, generation: int) -> None:
         sender, receiver = stream.link
         if stream.open or stream.generation != generation or not self._host.is_up(sender):
-            return  # `node_up` will open the stream if its sender starts again
+            return  # if the sender is down, `node_up` will reconnect when it starts again
         if (sender, receiver) in self.cut or (receiver, sender) in self.cut:
             self._reconnect_later(stream)
         elif not self._host.is_up(receiver) or receiver in self.firewalled:

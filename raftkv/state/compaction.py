@@ -3,17 +3,17 @@
 A compaction to revision C sets the replicated compact revision, which immediately forbids reads below C. The sweep that
 follows is not replicated, because it does not affect the result of any read. Each replica sweeps while it is idle.
 
-A *change id* consists of a revision and a position within that revision. The sweep's position is a change id,
-which is saved in the store so that the sweep can resume after a restart.
+The *store* is the state machine's key-value database. It holds each change (a put or a delete) as a *record*. A
+*change id* consists of a revision and the change's position within that revision. The sweep saves the id of its next
+change in the store, so that it can resume after a restart.
 
-Each change (a put or a delete) is stored as a *record*. The sweep visits the changes from the previous compact revision
-to C, inclusive. For each change, it deletes:
+The sweep visits the changes from the previous compact revision to C, inclusive. For each change, it deletes:
 
-- the key's previous record, if its revision is below C (a watch may still start at C);
-- the *history entry*, which holds the key's previous metadata. Only reads at earlier revisions need this entry;
+- the key's previous record, if that record's revision is below C (a watch may still start at C);
+- the change's *history entry*, which holds the key's previous metadata. Only reads at earlier revisions need it;
 - the change's own record, if the change is a delete (a *tombstone*) and its revision is below C.
 
-These rules keep the records of revision C, even obsolete ones. The next sweep starts at C and deletes those.
+So all records of revision C remain, even obsolete ones. The next sweep starts at C and deletes the obsolete ones.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.state.keys import (
     RECORD_HEAD,  # the struct of a record's header, which precedes the user's key
     RECORD_HEAD_BYTES,
     RECORD_PREFIX,  # a record's store key is this one byte plus the change id
-    TOMBSTONE,
+    TOMBSTONE,  # a flag in a record's header
     history_prefix,
 )
 from raftkv.state.store import KeyValueStore, KeyValueView
@@ -76,6 +76,7 @@ def sweep_step(view: KeyValueView | KeyValueStore, start: bytes, compact_revisio
         read_bytes += len(record)
         change_id = record_key[1:]
         record_sizes[change_id] = size = len(record_key) + len(record)
+        # `replaced_id` is the id of the key's previous change.
         flags, replaced_id, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
         if replaced_id != NO_CHANGE_ID:  # NO_CHANGE_ID means that this change created the key
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]

@@ -1,12 +1,15 @@
-"""Tracks the size of the key space in bytes: live keys, their history, and the records of all changes.
+"""Tracks the size of the key space in bytes.
+
+The size covers three kinds of entries in the *store*, the state machine's key-value database: *live keys* (the current
+metadata of each key), *history* (earlier metadata), and *records* (the key and value of each change).
 
 The storage quota is checked before every write, so the size is maintained incrementally. Both puts and deletes increase
 the size, because they add to the history. Only the removal of compacted data decreases it. The size is not replicated,
 because each replica deletes compacted data at its own pace.
 
-Each change of the key space atomically saves the size and the applied index under the store key `m/size`. Older
-versions of raftkv apply entries without updating that key. So if the saved index differs from the applied index, the
-saved size is ignored, and `count_steps` recounts the key space.
+The size and the applied index are saved under the store key `m/size`, atomically with each change of the key space.
+Older versions of raftkv apply log entries without updating that key. So if the saved index differs from the applied
+index, the saved size is ignored, and `count_steps` recounts the key space.
 """
 
 from __future__ import annotations
@@ -17,12 +20,12 @@ from raftkv.state.keys import (
     CHANGE_ID_BYTES,
     HISTORY_END,
     HISTORY_PREFIX,
-    INDEX_AND_SIZE,
+    INDEX_AND_SIZE,  # the struct of the value of `m/size`
     KEY_META_BYTES,
     LIVE_KEY_END,
     LIVE_KEY_PREFIX,
     RECORD_PREFIX,
-    SIZE_KEY,
+    SIZE_KEY,  # `m/size`
 )
 from raftkv.state.store import KeyValueStore, KeyValueView
 
@@ -40,7 +43,7 @@ class KeySpaceSize:
     def __init__(self, store: KeyValueStore, applied_index: int) -> None:
         """Load the size from `store`. An empty store has size 0."""
         self.bytes = 0
-        self.known = not applied_index
+        self.known = not applied_index  # if nothing was applied yet, the store is empty
         """Whether `bytes` is the total size. If False, `bytes` is only the growth since the node started, and the key
         space has to be recounted.
         """

@@ -1,9 +1,12 @@
-"""The Raft log on disk: identity, hard state, entries, the compacted prefix, and the name of the state directory.
+"""The Raft log on disk, stored in LevelDB.
+
+Besides the entries, the log holds the identity of its node and cluster, the hard state, the end of the compacted
+prefix, and the name of the *state directory*. That directory holds the state machine's database.
 
 The hard state, any truncation and the new entries are written as one atomic batch, so a crash never leaves a partial
 update. Each batch includes a *tail*, a record of the batch's number, the hard state, and the index and term of the
 log's last entry. The tail's key sorts directly after that entry's key. A separate file, the *watermark*, holds the
-number of the last synced batch. The *state directory* holds the state machine's database.
+number of the last synced batch.
 
 `LogStore.open` reads the whole log. It verifies each entry's checksum, index and predecessor term. It then checks the
 last entry against the tail, and the tail against the watermark. If a check fails, the log is not opened. Acknowledged
@@ -65,9 +68,9 @@ class LogStore:
         self._engine = engine
         self._watermark = watermark
         self._tail = loaded.tail  # the tail of the last batch
-        self._meta = loaded.meta  # the end of the compacted prefix
+        self._meta = loaded.meta  # the index, term and conf state at the end of the compacted prefix
         self._state_name = loaded.state_name
-        self._index = loaded.index  # an in-memory cache of the newest entries and of every entry's term
+        self._index = loaded.index  # not a log index, but a cache of the newest entries and of every entry's term
         self._directory_sync = _DirectorySync(engine.path)
         self._reclaimed_index = 0  # the last index whose disk space `reclaim_space` has freed
 
@@ -178,7 +181,7 @@ class LogStore:
 
     @property
     def poisoned(self) -> bool:
-        """Whether a write has failed."""
+        """Whether a write has failed, after which all further writes are rejected."""
         return self._engine.poisoned
 
     # Writing: by one thread only.
@@ -314,7 +317,10 @@ class LogStore:
         self._purge(first, min(meta.index, last))
 
     def close(self) -> None:
-        """Close the log. No other thread may be using it. After a failed write, this does nothing."""
+        """Close the log. No other thread may be using it.
+
+        After a failed write, this method does nothing, because closing would flush LevelDB's buffers to the disk.
+        """
         self._engine.close()
         if not self._engine.poisoned:
             self._watermark.close()
@@ -389,7 +395,7 @@ class LogStore:
                 bytes_max -= len(value) - keys.ENTRY_OVERHEAD_BYTES
                 if bytes_max < 0 and result:
                     return result, bytes_max
-                # The call returns the term of the appended entry.
+                # `append_verified_entry` adds the entry to `result` and returns the entry's term.
                 prev_term = append_verified_entry(result, path, key, value, low + len(result), prev_term)
             if len(result) < high - low:
                 missing_index = low + len(result)
@@ -404,7 +410,7 @@ class LogStore:
 
 
 class _DirectorySync:
-    """Makes the name of a new `.log` file durable before anything in the file is acknowledged.
+    """Makes the name of a new LevelDB write-ahead file (`*.log`) durable before anything in the file is acknowledged.
 
     LevelDB starts a new file when its memtable is full. A synced write syncs that file, but not its directory. On
     ext4, XFS and Btrfs, syncing a new file also makes its name durable, but POSIX does not promise that. This class

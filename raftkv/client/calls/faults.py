@@ -4,8 +4,8 @@ A raftkv node describes a failure in two gRPC trailers. `raftkv-error` holds an 
 `raftkv-executed` states whether the request was executed: "no" or "unknown".
 
 etcd sends neither trailer, so its errors are classified by their message (see etcd's api/v3rpc/rpctypes/error.go) or by
-their gRPC code. Some etcd errors occur only before a write is proposed to Raft. They prove that the write was not
-executed.
+their gRPC code. Some etcd errors occur only before a write is proposed to Raft. Such an error proves that the write
+was not executed.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class FaultKind(enum.Enum):
     QUOTA_EXCEEDED = enum.auto()  # the quota of a key prefix would be exceeded
     PERMISSION_DENIED = enum.auto()  # none of the user's roles allows the request
     LOGIN_FAILED = enum.auto()  # the user or the password is wrong
-    TOKEN_REJECTED = enum.auto()  # the auth token is missing or invalid; a retry needs a new login
+    TOKEN_REJECTED = enum.auto()  # the auth token is missing or invalid; only a new login can fix that
     NO_LEADER = enum.auto()
     LEADER_CHANGED = enum.auto()
     OVERLOADED = enum.auto()
@@ -213,8 +213,8 @@ _ETCD_SYNONYMS: Final = {
 }
 _GRPC_CODES: Final[dict[int, grpc.StatusCode]] = {code.value[0]: code for code in grpc.StatusCode}
 
-# These codes imply that nothing was changed. Either the request was never proposed to Raft, or it was applied without
-# effect. This holds for both raftkv and etcd.
+# The gRPC codes below imply that nothing was changed. Either the request was never proposed to Raft, or it was applied
+# without effect. This holds for both raftkv and etcd.
 _INVALID_REQUEST_CODES: Final = frozenset(
     {
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -237,6 +237,7 @@ def fault_from_status(code: grpc.StatusCode, text: str, trailers: Iterable[tuple
         kind = _KIND_BY_ERROR_CODE.get(raftkv_code) or _kind_of_grpc_code(code)
         if kind.blames_endpoint:
             # The gRPC code suggests that no response arrived, but the trailer proves that the node did respond.
+            # So use a retryable kind that does not blame the endpoint.
             kind = FaultKind.TIMEOUT
         return Fault(
             kind,
@@ -266,8 +267,8 @@ def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
     A session stream is one gRPC stream that carries many requests. A request's failure therefore arrives in a message,
     which this function converts back to trailers.
     """
-    trailers = [(key, value) for key, value in error.more.items()]  # `more` holds the remaining trailers
-    if error.reason:  # the error code
+    trailers = [(key, value) for key, value in error.more.items()]  # the trailers without a field of their own
+    if error.reason:  # `reason` holds the error code, not the text of REASON_TRAILER
         trailers += [(ERROR_TRAILER, error.reason), (EXECUTED_TRAILER, error.executed)]
     if error.retry_after_ms:
         trailers.append((RETRY_AFTER_TRAILER, str(error.retry_after_ms)))
@@ -345,7 +346,7 @@ def error_from_fault(fault: Fault, *, endpoint: str | None, attempts: int, time_
     """
     error_class = _ERROR_CLASS_BY_CODE.get(fault.code) or _ERROR_CLASS_BY_KIND.get(fault.kind, Unavailable)
     is_timeout = time_is_up or (error_class is Unavailable and fault.kind in (FaultKind.TIMEOUT, FaultKind.NO_RESPONSE))
-    if is_timeout and error_class is not QuotaExceeded:
+    if is_timeout and error_class is not QuotaExceeded:  # a quota error keeps its class even after a timeout
         error_class = NoLeaderInTime if fault.kind is FaultKind.NO_LEADER else DeadlineExceeded
     text = fault.text or fault.code
     if fault.code == "USER_NAME_EMPTY":
@@ -388,6 +389,6 @@ def closed_in_flight_error(*, perhaps_done: bool, endpoint: str | None = None, a
 
 
 def add_timeout_to_error(error: RaftkvError, limit_s: float | None) -> None:
-    """Add the call's timeout to the message of a timeout error. Leave other errors unchanged."""
+    """Store the call's timeout `limit_s` in a timeout error, so that `str(error)` shows it. Ignore other errors."""
     if isinstance(error, DeadlineExceeded) or error.code == "DEADLINE_EXCEEDED":
         error.limit_s = limit_s

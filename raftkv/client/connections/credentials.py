@@ -33,7 +33,7 @@ def check_nonempty_text(name: str, value: object) -> None:
         raise ConfigError(name, f"must be str, not {type(value).__name__}")
     if not value:
         raise ConfigError(name, "must not be empty")
-    if any("\ud800" <= character <= "\udfff" for character in value):
+    if any("\ud800" <= character <= "\udfff" for character in value):  # UTF-8 cannot encode surrogates
         raise ConfigError(name, "is not UTF-8")
 
 
@@ -62,12 +62,13 @@ def user_and_password_from_environment(
     `user`, RAFTKV_USER and ETCDCTL_USER have the form `NAME[:PASSWORD]`. Either result may be None.
     """
     users = [user, *(read_env_variable(f"{prefix}USER") for prefix in VARIABLE_PREFIXES)]
-    # `variable` would strip quotes and spaces, which may be part of a password. So read the passwords directly, and
-    # strip only the line ending that an env file may leave behind.
+    # `read_env_variable` would strip quotes and spaces, which may be part of a password. So read the passwords
+    # directly, and strip only the line ending that an env file may leave behind.
     passwords = [password, *(os.environ.get(f"{prefix}PASSWORD", "").rstrip("\r\n") for prefix in VARIABLE_PREFIXES)]
     # The first non-empty entry of each list wins, so the name and the password may come from different sources.
     for source_index, text in enumerate(users):
         if text:
+            # A password inside `text` has the same priority as a separate password from the same source.
             name, passwords[source_index] = split_user(text, passwords[source_index] or None)
             return name, next(filter(None, passwords), None)
     return None, None

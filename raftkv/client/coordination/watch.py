@@ -68,7 +68,7 @@ class WatchCalls:
             Compacted: on iteration, if the next events have been compacted. `.compact_revision` is the oldest available
                 revision.
             InvalidRequest: the server permanently rejected the watch.
-            Unavailable: on entering, if no node created the watch in time.
+            DeadlineExceeded: on entering, if no node created the watch in time. This is a subclass of `Unavailable`.
             Closed: the client was closed before the watch began. If it is closed later, the iteration ends.
 
         Same as etcd v3 `Watch`.
@@ -79,7 +79,7 @@ class WatchCalls:
                 f"filters: {sorted(unknown_filters)} are not among {sorted(FILTERS)}", code="INVALID_FILTER"
             )
         context = self._context
-        # `span` converts the arguments to etcd's key range, and adds the client's namespace prefix.
+        # `key_range` converts the arguments to etcd's key range, and adds the client's namespace prefix.
         start_key, range_end = context.namespace.key_range(key, end, prefix)
         try:
             request = watch_pb2.WatchCreateRequest(
@@ -94,7 +94,7 @@ class WatchCalls:
                 watch_id=WATCH_ID,
             )
         except ValueError as error:
-            raise encoding_error(error) from None
+            raise encoding_error(error) from None  # an InvalidRequest, e.g. for a number that does not fit its field
         timeout_s = timeout_from(timeout, context.timeout).total  # the limit for all attempts together
         pool, namespace = context.pool, context.namespace
         # A watch group holds the watches of this client that request the same events.
@@ -138,13 +138,13 @@ class Watch:
             self._started = True
             queue.begin()
 
-            def on_collected() -> None:  # the caller dropped the watch without closing it
+            def on_garbage_collected() -> None:  # the caller dropped the watch without closing it
                 if not loop.is_closed():
                     loop.call_soon_threadsafe(queue.end, Closed(WATCH_CLOSED_MESSAGE))
 
-            weakref.finalize(self, on_collected)
+            weakref.finalize(self, on_garbage_collected)
 
-    @cancel_on_caller_deadline
+    @cancel_on_caller_deadline  # obeys the caller's `with deadline(...)` block, if any
     async def __aenter__(self) -> Self:
         self._start()
         queue = self._queue
@@ -158,7 +158,7 @@ class Watch:
         except BaseException:
             await self.aclose()
             raise
-        if queue.failure is not None and not isinstance(queue.failure, Compacted):
+        if queue.failure is not None and not isinstance(queue.failure, Compacted):  # iteration raises Compacted
             raise queue.failure
         # No event has been read yet, so `_revision` starts just before the watch's first revision. Do not derive it
         # from `queue.next_revision`, which also counts events that are queued but unread.
@@ -187,7 +187,8 @@ class Watch:
             # Several tasks may read one watch, so `_events` may no longer be empty.
             self._events[:0] = reversed(batch.events)
         event = self._events.pop()
-        # Unread events may share `event.revision`. If any remain, only the previous revision counts as fully read.
+        # While `_events` is not empty, it may hold more events of `event.revision`. Then only the revision before that
+        # one counts as fully read.
         self._revision = max(self._revision, event.revision - bool(self._events))
         return event
 

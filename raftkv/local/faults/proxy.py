@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Self
 
 from raftkv.local import ports
-from raftkv.local.layout import address
+from raftkv.local.layout import address  # formats `host:port`
 
 RETRANSMIT_S = 0.2
 """The simulated TCP retransmission timeout. It doubles each time the same packet is lost."""
@@ -46,7 +46,7 @@ class ProxiedLink:
         self.conditions = Conditions()
         self.connections = 0
         """How many connections have reached the target and are still open."""
-        self._changed = asyncio.Event()
+        self._changed = asyncio.Event()  # each change sets this event and replaces it with a new one
 
     def set(self, conditions: Conditions) -> None:
         """Change the conditions. The change also affects packets that are already in flight."""
@@ -91,7 +91,7 @@ class Proxy:
     While the target refuses connections, the proxy refuses them too. This matters because nodes and clients conclude
     from "connection refused" that a process has died.
 
-    The exception is a cut link. In a real partition, a refusal would never reach the client. So while the link is cut,
+    A cut link is different. In a real partition, a refusal would never reach the client. So while the link is cut,
     the proxy accepts connections but sends nothing.
     """
 
@@ -218,9 +218,9 @@ class _PacketQueue:
             if not data:
                 writer.close()
                 await writer.wait_closed()
-                raise ConnectionAbortedError
-            # Ignore write errors. The receiver may have disconnected while its own packets are still queued in the
-            # opposite direction. That queue must deliver them first, and then closes the connection.
+                raise ConnectionAbortedError  # ends the opposite direction too
+            # Ignore write errors. The receiver may have disconnected while packets that it sent are still queued in the
+            # opposite direction. An error here would drop them. The connection closes when that queue reaches its EOF.
             if not writer.is_closing():
                 writer.write(data)
                 with contextlib.suppress(OSError):

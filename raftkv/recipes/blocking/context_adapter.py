@@ -20,7 +20,7 @@ def blocking_context(client: Client, manager: AbstractAsyncContextManager[T]) ->
     """
     stack = AsyncExitStack()
     # An interruption such as Ctrl-C can end this thread's wait in `run`, while the event loop goes on to enter
-    # `manager`. In that case, `undo` exits `manager` again.
+    # `manager`. In that case the `finally` below never runs, so `undo` exits `manager`.
     value = client.loop_thread.run(
         stack.enter_async_context(manager), undo=lambda _: asyncio.ensure_future(stack.aclose())
     )

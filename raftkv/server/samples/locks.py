@@ -32,6 +32,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
 
 CONTENDERS_LISTED = 20
+"""A sample lists at most this many contenders of each lock."""
 ENTRIES_PER_STEP = 500
 """Limits the store entries that one `load_step` processes, so that it does not block the event loop."""
 NEW_ATTACHMENTS_MAX = 10_000
@@ -58,7 +59,11 @@ def _pop_batch(store_keys: set[bytes]) -> Iterator[bytes]:
 
 
 class LockSampler(Sampler):
-    """Samples locks. Stored attachments start with `KEYS_BY_LEASE_PREFIX`, and live keys with `LIVE_KEY_PREFIX`."""
+    """Produces the samples of one page of locks.
+
+    The sampler reads two kinds of store entries. The attachments are under `KEYS_BY_LEASE_PREFIX`. The current metadata
+    of each key is under `LIVE_KEY_PREFIX`.
+    """
 
     def __init__(
         self, machine: StateMachine, request: SampleRequest, readable_keys: KeyRanges, expiry_times: ExpiryTimes
@@ -99,7 +104,12 @@ class LockSampler(Sampler):
         return self._scan_position == KEYS_BY_LEASE_END and not self._new_attachments and not self._stale_store_keys
 
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
-        """Track what a batch of applied commands wrote to the store. A value of None is a deletion."""
+        """Track what a batch of applied commands wrote to the store.
+
+        Args:
+            writes: the new value of each store key, or None for a deletion.
+            lease_store_keys: the keys in `writes` that describe leases or attachments.
+        """
         for attachment in [store_key for store_key in lease_store_keys if store_key.startswith(KEYS_BY_LEASE_PREFIX)]:
             if writes[attachment] is None:
                 self._new_attachments.discard(attachment)
@@ -111,6 +121,7 @@ class LockSampler(Sampler):
         self._stale_store_keys |= self._names_by_store_key.keys() & writes.keys()
 
     def sample(self) -> Sample | None:
+        """Return the page, or None if neither its locks nor their leases have changed since the previous call."""
         if not self._has_changed and self._lease_encoder.is_current(self._lease_ids):
             return None
         sample = Sample(count=len(self._queues))
@@ -131,7 +142,7 @@ class LockSampler(Sampler):
         lease, key = split_attachment(attachment)
         name = key.removesuffix(b"/%x" % lease)
         # Skip a lock unless the client may read its whole queue, because a partial queue could show the wrong holder.
-        # The span covers all keys under `<name>/`, since "0" is the byte after "/".
+        # The range from `<name>/` to `<name>0` holds all keys of the queue, since "0" is the byte after "/".
         if name == key or not self._readable_keys.covers_span(name + b"/", name + b"0"):
             return
         if name not in self._queues:

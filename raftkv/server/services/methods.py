@@ -1,6 +1,6 @@
 """The layer between gRPC and the methods of the services.
 
-A unary method maps the bytes of a request to the bytes of the response. `ServiceMethod` describes the other kinds.
+A unary method maps the bytes of a request to the bytes of the response. For streaming methods, see `ServiceMethod`.
 This layer counts each call, limits in-flight requests and request rates (`Admission`), and checks the caller's login
 (`Access`). During a leader outage, it rejects calls that require a leader. It also converts exceptions to a gRPC
 status (see `grpc_errors`).
@@ -60,8 +60,8 @@ def requires_leader(context: Context) -> bool:
 def deadline_of(context: Context) -> float | None:
     """Return the `loop.time()` at which to abandon the request, or None if the caller has set no deadline.
 
-    This is a little before the caller's own deadline. The error then reaches the caller in time, and tells it whether
-    the request was proposed to Raft.
+    This is a little before the caller's own deadline. The node's timeout error then reaches the caller in time, and
+    tells it whether the request was proposed to Raft.
 
     Raises:
         DeadlineExceeded: the deadline has passed, so nothing may be proposed.
@@ -86,7 +86,8 @@ class ServiceMethod:
         endless: `stream` never finishes by itself, so the node closes the call when it shuts down.
         mutates: the method may change replicated state, so an error must say whether the call was executed.
         inflight_limited: the limits on in-flight requests apply. A `bidi` method ignores this flag.
-        login: the login required while authentication is enabled. Rate limits apply only if this is ANY_USER.
+        login: who may call the method while authentication is enabled: anyone (NONE), any logged-in user (ANY_USER), or
+            only root (ROOT). Rate limits apply only to ANY_USER methods.
         waits_for_others: the method may wait for other clients, as Lock does. The latency metrics exclude the method.
     """
 
@@ -156,6 +157,7 @@ class MethodRegistry:
         """Return a check that the server runs when a call arrives, before it starts the call's handler.
 
         The check rejects calls beyond the in-flight limit. The handler enforces that limit too, but at a higher cost.
+        `unstarted_count` is the number of earlier calls that have passed the check but not reached the handler yet.
         """
         inflight = self._inflight_limit_for(method)
 
@@ -164,7 +166,8 @@ class MethodRegistry:
                 return None
             if (rejection := inflight.rejection_if_full(unstarted_count)) is None:
                 return None
-            error_status, status = _rejection_status(*rejection)
+            limit_name, retry_after_s = rejection
+            error_status, status = _rejection_status(limit_name, retry_after_s)
             counts.started += 1
             counts.add_error(error_status)
             counts.durations.observe(0.0)
@@ -215,6 +218,7 @@ class MethodRegistry:
                 try:
                     if not node.leader and requires_leader(context):
                         raise NoLeader
+                    # A login token may mean that authentication is enabled, and this node has not applied that yet.
                     if node.machine.auth.enabled or token_of(context):
                         await self._authorize(method, context)
                     if rate_limiter:
@@ -257,7 +261,8 @@ class MethodRegistry:
                     await self._authorize(method, context)
                     if rate_limiter:
                         rate_limiter.charge_request(caller := self._access.caller(context), size)
-                    # Shutdown cancels an endless stream. A long leader outage cancels a stream that requires a leader.
+                    # `interrupt` ends an endless stream at shutdown. During a long leader outage, it also ends a stream
+                    # that requires a leader.
                     with self.streams.open(
                         requires_leader=requires_leader(context), endless=method.endless
                     ) as interrupt:
@@ -324,7 +329,7 @@ class MethodRegistry:
     async def _fail(
         self, error: Exception, method: ServiceMethod, counts: MethodCounts, context: Context, size: int | None = None
     ) -> None:
-        """Fail the call with the status for `error`. Always raises, as `abort` does."""
+        """Fail the call with the status for `error`. Always raises, as gRPC's `abort` does."""
         if isinstance(error, NodeFatal | StateDamaged):
             self._node.exit_fatal(error)  # exits the process, except in tests
         error_status = status_for_error(error, method=method.name, mutates=method.mutates, request_bytes=size)

@@ -2,7 +2,7 @@
 
     history = History()
     with history.call("put", "colour", "green") as call:
-        call.answer(client.put("colour", "green"))
+        call.answer(client.put("colour", "green"))  # records the result
     with history.call("get", "colour") as call:
         call.answer(client.get("colour"))
     verdict = check(history)
