@@ -1,6 +1,7 @@
 """`python -m raftkv`: the same as the command `raftkv`.
 
-In a local cluster, a parent process called the supervisor starts each node this way.
+In a local cluster, a parent process called the supervisor starts each node this way. The node's *lifeline* makes it
+exit if the supervisor dies.
 """
 
 from __future__ import annotations
@@ -8,17 +9,17 @@ from __future__ import annotations
 from raftkv import process_title, standard_streams
 from raftkv.local import lifeline
 
-standard_streams.reopen_closed_streams()
+standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
 if __name__ == "__main__":
-    process_title.hide_arguments()  # keeps secrets in the command line out of `ps`
+    process_title.hide_arguments()  # the arguments may contain secrets, which `ps` would show
 # The descriptor of the socket through which the supervisor injects faults, or None without a supervisor.
-_fault_channel = lifeline.fault_channel()
-# The lifeline makes this process exit if its supervisor dies. Attach it first, because the imports below are slow.
+_fault_channel_fd = lifeline.fault_channel()
+# Attach the lifeline before the imports below, because they are slow and the supervisor may die meanwhile.
 lifeline.attach()
-if _fault_channel is not None:
+if _fault_channel_fd is not None:
     from raftkv import injected
 
-    injected.attach(_fault_channel)  # patches the network, disk and clock functions to simulate faults
+    injected.attach(_fault_channel_fd)  # patches the network, disk and clock functions to simulate faults
 
 from raftkv.cli import main  # noqa: E402
 

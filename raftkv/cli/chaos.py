@@ -1,4 +1,7 @@
-"""`raftkv chaos`: run a fault scenario under client load or check a saved history, and show the verdict.
+"""`raftkv chaos`: run a fault scenario under client load, or check the history of an earlier run.
+
+A *history* records the clients' calls and their results. The *verdict* says whether a history violates a guarantee,
+such as linearizability.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
 A *driver* injects and heals faults. A *supervisor* is the process that controls the nodes of a local cluster.
@@ -103,7 +106,7 @@ def run(
     local: bool,
     directory: Path | None,
     hook: list[str],
-    **overrides: Any,  # --duration, --nodes and --clients
+    **overrides: Any,  # --duration, --nodes and --clients, which override the scenario's own values
 ) -> int:
     """Run a scenario and show the verdict. NAME is a built-in scenario or a TOML file.
 
@@ -117,17 +120,18 @@ def run(
     context = click.get_current_context()
     is_remote = bool(context.params["endpoints"] or context.find_root().params.get("endpoints"))
     directory = directory or (default_directory() if local else None)
+    # The sum counts how many ways of choosing a cluster were used.
     if is_remote + bool(directory) + bool(command or overrides["nodes"]) > 1:
         raise click.UsageError("choose one cluster: by --endpoints, by --local or --dir, or by --nodes and --command")
     if hook and not is_remote:
         raise click.UsageError("--hook needs --endpoints")
     seed = random.randrange(1_000_000) if seed is None else seed
-    is_json = settings.output == "json"
+    is_json = settings.output == "json"  # if so, all other text goes to stderr
 
     def print_event(time: float, text: str) -> None:
         click.echo(f"{output.style(f'{time:7.2f} s', dim=True)}  {text}", err=is_json)
 
-    async def play(scenario: scenarios.Scenario, report_path: Path) -> ChaosReport:
+    async def run_scenario(scenario: scenarios.Scenario, report_path: Path) -> ChaosReport:
         async with contextlib.AsyncExitStack() as exit_stack:
             logs: dict[str, Path] = {}
             if is_remote:
@@ -149,13 +153,13 @@ def run(
         scenario = dataclasses.replace(
             scenarios.load(name), **{key: value for key, value in overrides.items() if value}
         )
-        scenarios.SCENARIO_DURATION.parse_checked("--duration", scenario.duration_s)
+        scenarios.SCENARIO_DURATION.parse_checked("--duration", scenario.duration_s)  # raises if it is out of range
         report_file = report_file or Path(f"chaos-{scenario.name}.html")
         for option, file in (("--report", report_file), ("--history", history_file)):
             if file is not None and not (file.parent.is_dir() and os.access(file.parent, os.W_OK)):
                 raise ChaosError(f"{option}: {file.absolute().parent} is not a writable directory")
         click.echo(f"{output.style(scenario.name, bold=True)}  {scenario.description}", err=is_json)
-        return 0 if run_until_signal(play(scenario, report_file)).verdict.ok else 1
+        return 0 if run_until_signal(run_scenario(scenario, report_file)).verdict.ok else 1
     except (ChaosError, LocalClusterError, RaftkvError, OSError) as error:
         print_error(str(error))
         return _EXIT_NO_VERDICT
@@ -219,12 +223,14 @@ def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
     ask_cluster(directory, "faults")
     tls = layout.client_tls()
     endpoints = tuple(map(layout.client, layout.nodes))  # each node's client address
+    # `environment` would pass the certificate files on to child processes, which is not needed here.
     settings = dataclasses.replace(
         settings, endpoints=endpoints, tls_settings=TLSSettings(tls, environment={}) if tls else None
     )
     driver = supervisor_driver(
         lambda operation, **arguments: asyncio.to_thread(ask_cluster, directory, operation, **arguments)
     )
+    # Clients connect in the same way as to a remote cluster, but the supervisor injects the faults.
     return dataclasses.replace(_remote_cluster(settings, hook=()), driver=driver, is_local=True)
 
 
@@ -245,16 +251,16 @@ def _remote_cluster(settings: Settings, hook: Sequence[str]) -> ClusterAccess:
 
 
 def _show(report: ChaosReport) -> None:
-    width_s = report.scenario.duration_s / _CHART_WIDTH
+    seconds_per_column = report.scenario.duration_s / _CHART_WIDTH
     # An episode lasts from the injection of a fault until it is healed.
     fault_columns = {
         column
         for episode in report.episodes
-        for column in range(int(episode.start / width_s), int(episode.end / width_s) + 1)
+        for column in range(int(episode.start / seconds_per_column), int(episode.end / seconds_per_column) + 1)
     }
     faults = "".join("━" if column in fault_columns else " " for column in range(_CHART_WIDTH))
     click.echo(f"\nfaults  {output.style(faults, fg='yellow')}")
-    colours = {"writes": "blue", "reads": "cyan", "errors": "red"}
+    colours = {"writes": "blue", "reads": "cyan", "errors": "red"}  # the chart has one row per group of calls
     for group, colour in colours.items():
         rates = report.rates(group, _CHART_WIDTH)
         bars = "".join(_BARS[math.ceil(rate / (max(rates) or 1) * (len(_BARS) - 1))] for rate in rates)
@@ -273,6 +279,7 @@ def _show(report: ChaosReport) -> None:
 
 def _show_verdict(verdict: Verdict) -> None:
     for result in verdict.results:
+        # `word` is the outcome of one check: "holds", "VIOLATED" or "untested". `str(result)` begins with it.
         colour = {"holds": "green", "VIOLATED": "red"}.get(result.word, "yellow")
         click.echo(output.style(result.word, fg=colour) + str(result).removeprefix(result.word))
     click.echo("\n" + output.style(verdict.headline, fg="green" if verdict.ok else "red", bold=True))

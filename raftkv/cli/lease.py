@@ -1,7 +1,9 @@
 """The commands `lease grant`, `revoke`, `keep-alive`, `timetolive` and `list`, with etcdctl's options and output.
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
-The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
+The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried. The default is READ.
+`settings.output` is the output format. The default format, "simple", is plain text. `settings.hex` and `hex_` say
+whether to show keys in hexadecimal.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ class LeaseCommand(ClientCommand):
 
 
 class LeaseGroup(SuggestingGroup):
-    """The `lease` command group and its aliases."""
+    """The `lease` command group and its aliases. The base class suggests a command for a misspelled name."""
 
     command_class = LeaseCommand
     aliases = {"ttl": "timetolive", "keepalive": "keep-alive", "ls": "list"}  # noqa: RUF012
@@ -105,7 +107,7 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
     from raftkv.cli import output
     from raftkv.cli.lease_renewal import renewals
 
-    for response in renewals(settings, lease_id):
+    for response in renewals(settings, lease_id):  # renews the lease periodically, and yields each response
         is_alive = response.TTL > 0 or response.ttl_ms > 0  # `TTL` is 0 for a sub-second lease
         if not is_alive and once:
             raise click.ClickException("etcdserver: requested lease not found")

@@ -11,11 +11,11 @@ from raftkv.sim.playground.lessons import LESSONS
 from raftkv.sim.playground.play import play
 
 
-# A lesson is a predefined simulation. The page calls `play` to run one.
+# A lesson is a predefined simulation. When the browser requests one, the web server runs it with `play`.
 @click.command(epilog="\b\nLessons:\n" + "\n".join(f"  {name:14}{lesson.title}" for name, lesson in LESSONS.items()))
 @click.argument("lesson", type=click.Choice(list(LESSONS)), default="raft", metavar="[LESSON]")
 @click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="Random seed.")
-@page_options
+@page_options  # adds --listen (the web server's address) and --no-open (do not open a browser)
 def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
     """Learn Raft and Paxos in a browser, in simulated time.
 
@@ -25,7 +25,7 @@ def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
         from raftkv.dashboard.routes import simulator_routes
         from raftkv.dashboard.server import serve
 
-    page_config = {
+    page_config = {  # sent to the browser
         "lessons": {name: definition.title for name, definition in LESSONS.items()},
         "lesson": lesson,
         "seed": str(seed),

@@ -10,10 +10,10 @@ from __future__ import annotations
 import time
 from typing import Final
 
-# Windows has neither CLOCK_BOOTTIME nor CLOCK_MONOTONIC. There, `time.monotonic` continues during a suspend.
+# The clock id for `time.clock_gettime`. It is None on Windows, where `time.monotonic` continues during a suspend.
 CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 RATE_ERROR: Final = 0.01  # the server's clock may run faster than the client's by this fraction
-# For safety, the client treats a lease as lost early, by the larger of these two margins:
+# For safety, the client gives up on a lease before it expires. The margin is the larger of these two:
 MARGIN_MIN_S: Final = 0.2
 MARGIN_FRACTION: Final = 0.05  # a fraction of the lease's TTL
 

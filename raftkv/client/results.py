@@ -91,7 +91,8 @@ class Event:
     item: KeyValue
     """The key after the change. After a delete, only `key` and `mod_revision` are meaningful."""
     previous: KeyValue | None = None
-    """The key before the change. None if the watch lacks `prev=True`, the key was new, or its history is compacted."""
+    """The key before the change. None unless the watch was started with `prev=True`. Also None if the key was new, or
+    if its history is compacted."""
     expired: bool = False
     """Whether the key was deleted because its lease expired. Only raftkv reports this; etcd does not."""
 
@@ -187,7 +188,8 @@ class Member:
     """Where the member listens for clients."""
     is_learner: bool = False
     standing: str = ""
-    """Why the cluster ignores this member's votes and acknowledgements. Normally empty, and always empty with etcd."""
+    """If the cluster ignores this member's votes and acknowledgements, the reason. Otherwise empty, as it always is
+    with etcd."""
     joining: bool = False
     """Whether this member is a learner that is promoted automatically after catching up."""
 

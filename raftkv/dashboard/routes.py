@@ -25,13 +25,13 @@ from raftkv.local.errors import LocalClusterError
 RunSimulation = Callable[[str, int, Sequence[tuple[float, str, str]], float], dict[str, Any]]
 """Runs the simulator, and returns a recording for the browser to replay.
 
-The arguments are (lesson name, seed, user actions, duration). A lesson is a scripted scenario. Each user action is a
-(time, action, target) tuple.
+The arguments are (lesson name, seed, user actions, minimum duration in ms). A lesson is a scripted scenario. Each user
+action is a (time in ms, action, target) tuple, such as (500, "kill", "n1").
 """
 
 
 def live_routes(live: LiveCluster) -> list[Route]:
-    """Return the routes for a real cluster."""
+    """Return the routes for a real cluster. `live` is the dashboard's connection to that cluster."""
 
     async def follow_cluster(_: Request) -> Response:
         return _Stream(live.updates())
@@ -39,14 +39,16 @@ def live_routes(live: LiveCluster) -> list[Route]:
     async def follow_list(subject: SampleRequest.Subject.ValueType, request: Request) -> Response:
         """Stream samples of the `subject`: keys, locks or leases. A *sample* holds only the rows that are on screen."""
         query = request.query_params
+        # `cursor` selects the page of the list. It is empty for the first page.
         sample_request = sampled_lists.request_for(subject, query.get("prefix", ""), query.get("cursor", ""))
         return _Stream(sampled_lists.follow_list(live, sample_request))
 
     async def history(request: Request) -> Response:
+        """Return the latest versions of one key. The query gives the key in hex."""
         return JSONResponse(await keys.history(live.client, bytes.fromhex(request.query_params["key"])))
 
     async def story(request: Request) -> Response:
-        """Return a story as a self-contained HTML file. A *story* is the recording of one failover."""
+        """Return a story as a self-contained HTML file. A *story* records one failover, identified by Raft term."""
         stored_story = live.view.stories.get(request.path_params["term"])
         if stored_story is None:
             raise HTTPException(404, "No failover recording is available for this term.")
@@ -109,8 +111,8 @@ def _route(method: str, path: str, handle: Callable[[Request], Awaitable[Respons
 class _Stream(Response):
     """Sends updates until the browser disconnects. An error from the cluster is sent as a final update.
 
-    Starlette's `StreamingResponse` does not work here. After a disconnect it cancels every await, including those
-    in cleanup code. The `updates` generator could then not close its watch on the cluster.
+    Starlette's `StreamingResponse` does not work here. After a disconnect, that class cancels every await, including
+    those in cleanup code. The `updates` generator could then not close its watch on the cluster.
     """
 
     def __init__(self, updates: AsyncGenerator[dict[str, Any], None]) -> None:

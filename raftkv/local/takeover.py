@@ -3,15 +3,17 @@
 The new supervisor, called the successor, runs the new raftkv version. It stops the former supervisor's nodes one at a
 time and restarts each as its own child. To roll a node back, it asks the former supervisor to restart that node.
 
-Once all nodes have moved, the successor shuts down the former supervisor. It then takes over the directory lock, the
-port reservations and the state file (cluster.json).
+A supervisor holds the *directory lock*, a file lock in the cluster's directory. During the upgrade, the successor holds
+only a second file lock, the *upgrade lock*. Once all nodes have moved, the successor shuts down the former supervisor.
+The successor then takes over the directory lock, the port reservations and the state file (cluster.json).
 
 The former supervisor may run any older raftkv version. The successor therefore relies only on the control socket
-requests that all versions support: "status", "restart" and "down". The "faults" request is optional.
+requests that all versions support: "status", "restart" and "down". The successor also sends "faults", which lists the
+injected faults, but tolerates a version that rejects this request.
 
 The state file holds the cluster's *layout* (its nodes and ports), and a *record* with the supervisor's pid and control
-socket. Until the takeover completes, it has records of both supervisors, so that CLI commands can reach whichever is
-running.
+socket. Until the takeover completes, the file has records of both supervisors, so that CLI commands can reach whichever
+is running.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from typing import Any
 
 import psutil
 
-from raftkv.local import layout as layouts
+from raftkv.local import layout as layouts  # the alias leaves the name `layout` free for variables
 from raftkv.local import ports, supervisor_record
 from raftkv.local.control import ask_supervisor, supervisor_records
 from raftkv.local.errors import ClusterNotRunning, ClusterRunning, FaultsActive, LocalClusterError
@@ -44,7 +46,7 @@ class FormerSupervisor:
     """The supervisor that started the nodes, and that this process replaces.
 
     Args:
-        supervisor: the pid and control socket, from the state file.
+        supervisor: its record in the state file.
     """
 
     def __init__(self, supervisor: dict[str, Any]) -> None:
@@ -66,7 +68,7 @@ class FormerSupervisor:
 
     async def pid_of(self, name: str) -> int | None:
         """Return the process id of a node that this supervisor runs, or None if the node has exited."""
-        pids = {row["name"]: row["pid"] for row in await self.ask("status")}
+        pids = {node["name"]: node["pid"] for node in await self.ask("status")}
         pid: int | None = pids[name]
         return pid
 
@@ -76,6 +78,7 @@ class FormerSupervisor:
         `successor_pid` is the pid of the supervisor that took over, or None if the whole cluster is shutting down.
         """
         try:
+            # `remove=False` keeps the cluster's data and logs.
             await self.ask("down", remove=False, successor=successor_pid, timeout_s=_DOWN_TIMEOUT_S)
         except LocalClusterError:
             with contextlib.suppress(psutil.NoSuchProcess):
@@ -139,7 +142,7 @@ class AdoptedProcess(NodeProcess):
         self._process = psutil.Process(pid)
 
     def send(self, number: int) -> bool:
-        """Send a signal. Return False if the process has already exited."""
+        """Send the signal with this number. Return False if the process has already exited."""
         if self._process is None or not self.alive:
             return False
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -190,16 +193,18 @@ class SuccessorSupervisor(AsyncLocalCluster):
                 f"an upgrade of the cluster in {self._cluster_directory} is already in progress"
             ) from None
         try:
-            rows, self._former = await self._find_supervisor()
+            node_statuses, self._former = await self._find_supervisor()
             if await self._former.has_faults():
+                # The error names the CLI command `heal`, which ends the injected faults.
                 raise FaultsActive(layouts.command_text("heal", self._cluster_directory))
             self._former_record = record
-            for row in rows:
-                log = layout.log(row["name"])
-                self._processes[row["name"]] = AdoptedProcess(row["name"], log, row["pid"], self._former)
-                # A probe is a gRPC client for one node. `row["client"]` is the node's client address.
-                self._probes[row["name"]] = Probe(row["client"], layout.client_tls())
-            self._arguments = _common_arguments([row["pid"] for row in rows if row["pid"]])
+            for status in node_statuses:
+                name = status["name"]
+                self._processes[name] = AdoptedProcess(name, layout.log(name), status["pid"], self._former)
+                # A probe is a gRPC client for one node. `status["client"]` is the node's client address.
+                self._probes[name] = Probe(status["client"], layout.client_tls())
+            # The nodes that this supervisor starts get the same command-line arguments as the running nodes.
+            self._arguments = _common_arguments([status["pid"] for status in node_statuses if status["pid"]])
             self._layout, self._host = layout, layout.host
             self.kill_at_exit()  # registers an atexit handler for the nodes that this supervisor starts
         except BaseException:
@@ -210,8 +215,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
         """Return the status of each node, and the supervisor that reported it."""
         for supervisor in supervisor_records(self._cluster_directory):
             with contextlib.suppress(ConnectionError, psutil.NoSuchProcess):
-                rows = await asyncio.to_thread(ask_supervisor, supervisor, "status")
-                return rows, FormerSupervisor(supervisor)
+                node_statuses = await asyncio.to_thread(ask_supervisor, supervisor, "status")
+                return node_statuses, FormerSupervisor(supervisor)
         raise ClusterNotRunning(self._cluster_directory)
 
     def announce(self, socket: str) -> None:
@@ -223,8 +228,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
         """Replace the former supervisor, which has no nodes left."""
         assert self._former is not None
         await self._former.shut_down(successor_pid=os.getpid())
-        # Hold the upgrade lock until the directory lock is acquired. Otherwise `cluster down --remove` could delete the
-        # data of running nodes.
+        # `_lock_fd` changes from the upgrade lock to the directory lock. Hold the first until the second is acquired.
+        # If both locks were free for a moment, `cluster down --remove` could delete the data of running nodes.
         upgrade_lock, self._lock_fd = self._lock_fd, None
         try:
             while self._lock_fd is None:
@@ -269,7 +274,8 @@ class SuccessorSupervisor(AsyncLocalCluster):
 def _with_successor(supervisor: dict[str, Any] | None, successor: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of the `supervisor` record with `successor` added.
 
-    Records form a linked list through their "successor" keys. The new record goes at the end of that list.
+    Records form a linked list through their "successor" keys. The new record goes at the end of that list. The list
+    can already have several records, because a successor that could not roll back its nodes keeps running.
     """
     if not supervisor:
         return successor

@@ -2,7 +2,9 @@
 
 `term` is the sender's term, except in `PreVote` and a granted `PreVoteReply`. The sender and receiver ids are passed
 separately from the message. A message may be lost, delayed or duplicated, or arrive after a restart of either side. A
-handler must therefore rely only on the fields of the message. A *tick* is one step of Raft's logical clock.
+handler must therefore rely only on the fields of the message.
+
+Durations, such as `disk_ticks`, are measured in *ticks*: steps of Raft's logical clock.
 
 Citations such as "Ongaro 9.6" refer to sections of Ongaro's Raft dissertation.
 """
@@ -44,10 +46,10 @@ class PreVote:
 
 @dataclass(frozen=True, slots=True)
 class PreVoteReply:
-    """The response to a `PreVote`. `term` is the requested term if granted, and the voter's own term otherwise.
+    """The response to a `PreVote`. A granted reply echoes `PreVote.term`. A rejection carries the voter's own term.
 
-    A rejection identifies the voter's last committed entry by its index (`commit`) and its term (`commit_term`). If the
-    candidate has that entry too, the candidate can advance its own commit index.
+    A rejection also identifies the voter's last committed entry by its index (`commit`) and term (`commit_term`). If
+    the candidate has that entry too, the candidate can advance its own commit index.
 
     A granted reply carries the voter's disk write latency, `disk_ticks`, so that the candidate waits long enough for
     votes.
@@ -78,7 +80,8 @@ class Vote:
 class VoteReply:
     """The response to a `Vote`.
 
-    A granted vote is sent only once it is durable. A rejection carries the commit index, as in `PreVoteReply`.
+    A granted vote is sent only once it is durable. A rejection identifies the voter's last committed entry, as in
+    `PreVoteReply`.
     """
 
     term: Term
@@ -159,7 +162,7 @@ class InstallSnapshot:
     """Reports that a snapshot has been received, verified and written to disk.
 
     This message is not sent between nodes. The node that received the snapshot creates the message and passes it to
-    its own Raft core.
+    its own Raft core. `term` is the term of the leader that sent the snapshot.
     """
 
     term: Term
@@ -168,7 +171,10 @@ class InstallSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class TimeoutNow:
-    """Asks the receiver to campaign at once if it is still in `term` and its log ends at `last_index` (Ongaro 3.10)."""
+    """Asks the receiver to campaign at once (Ongaro 3.10).
+
+    The request applies only if the receiver is still in `term` and its log ends at `last_index`.
+    """
 
     term: Term
     last_index: Index

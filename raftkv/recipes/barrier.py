@@ -39,12 +39,13 @@ class Barrier:
         Args:
             owner: stored as the key's value, to show who closed the barrier.
             lease: the id of a lease; the barrier opens when the lease expires. 0 means no lease.
-            timeout: as in `AsyncClient.put`.
+            timeout: as in `AsyncClient.put`. `DEFAULT` means the client's own setting.
         Raises:
             LeaseNotFound, OutcomeUnknown, Unavailable: as in `AsyncClient.put`.
         """
         try:
-            await self._client.put(self._key, to_bytes(owner, "owner"), lease=lease, if_absent=True, timeout=timeout)
+            value = to_bytes(owner, "owner")  # "owner" is the parameter's name, for error messages
+            await self._client.put(self._key, value, lease=lease, if_absent=True, timeout=timeout)
         except ConditionFailed as error:
             if error.code != "CONDITION_FAILED":
                 raise  # a different failure, such as the subclass LeaseNotFound
@@ -63,7 +64,7 @@ class Barrier:
         """Return whether the barrier is closed now."""
         return await self._client.get(self._key, serializable=False, timeout=timeout) is not None
 
-    @cancel_on_caller_deadline
+    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
     async def wait(self, *, timeout: float | None = None) -> None:
         """Wait until the barrier is open. Even a brief opening ends the wait.
 
@@ -80,8 +81,9 @@ class Barrier:
         ):
             read_result = await self._client.range(self._key, keys_only=True, serializable=False)
             while read_result.items:
-                closed_revision = read_result.items[0].create_revision
+                closed_at_revision = read_result.items[0].create_revision
                 await wait_for_event(self._client.watch(self._key, start_revision=read_result.revision + 1), is_delete)
+                # The wait can also end without a deletion, for example after a compaction. So read the key again.
                 read_result = await self._client.range(self._key, keys_only=True, serializable=False)
-                if read_result.items and read_result.items[0].create_revision != closed_revision:
+                if read_result.items and read_result.items[0].create_revision != closed_at_revision:
                     return  # the barrier was opened and then closed again

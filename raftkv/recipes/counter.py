@@ -16,7 +16,7 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from raftkv.client import (
-    DEFAULT,
+    DEFAULT,  # as a timeout: use the client's own setting
     AsyncClient,
     ConditionFailed,
     DeadlineExceeded,
@@ -30,7 +30,7 @@ from raftkv.client import (
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction; `AsyncClient.commit` executes it
 from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.waiting import Deadline
 
@@ -62,7 +62,7 @@ class Counter:
         """
         return self._parse_number(await self._client.get(self._key, serializable=False, timeout=timeout))
 
-    @cancel_on_caller_deadline
+    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
     async def add(
         self,
         amount: int = 1,
@@ -77,13 +77,13 @@ class Counter:
         Args:
             amount: the number to add; may be negative.
             at_least, at_most: bounds for the number after this change.
-            guards: values of `lock.guard()`. The change is made only if all those locks are still held.
+            guards: one result of `Lock.guard()` per lock. The change is made only if all those locks are still held.
             timeout: total seconds for all attempts. None retries forever.
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
                 (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.
             LockLost: a lock among `guards` is no longer held. Nothing was changed.
-            DeadlineExceeded: until the timeout, every attempt conflicted with another change. Nothing was changed.
+            DeadlineExceeded: every attempt conflicted with another change, and time ran out. Nothing was changed.
             OutcomeUnknown: the number may have been changed, as in `AsyncClient.put`.
             Unavailable: nothing was changed.
         """
@@ -110,7 +110,7 @@ class Counter:
                 if deadline.passed:
                     raise self._contention_error()
                 await asyncio.sleep(pause_s)
-                if conflicts > 1:  # `current_item` may be stale after a longer backoff
+                if conflicts > 1:  # these pauses are longer, so the number may have changed again
                     current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
 
     async def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:

@@ -3,6 +3,8 @@
     limit = RateLimit(client, "api", 1000)
     if await limit.allow(): ...
 
+Each allowed call spends tokens: one by default, or the number given as its `cost`.
+
 Most decisions are local. A process borrows a *batch* of tokens from the bucket, and allows calls while the batch lasts.
 The process denies calls while it knows that the bucket is empty. In all other cases, callers wait for the next
 *exchange*, which is one compare-and-swap on the bucket. An exchange puts unused tokens back, and allows or denies each
@@ -102,7 +104,7 @@ class RateLimit:
         self._batch_interval_s = min(BATCH_INTERVAL_S, self._burst / self._rate / 4)
         self._timeout_s = timeout
         self._fail_open = fail_open
-        self._clock_offset_s = time.time() - clock.now()  # the bucket's time is `clock.now() + _clock_offset_s`
+        self._clock_offset_s = time.time() - clock.now()  # the process's time is `clock.now() + _clock_offset_s`
         self._cached_bucket = _NO_BUCKET  # as last seen
         self._waiters: list[tuple[int, asyncio.Future[bool]]] = []  # (cost, decision) of each waiting caller
         self._waiter_arrived = asyncio.Event()  # wakes `_exchange_loop` when a caller starts waiting
@@ -110,10 +112,12 @@ class RateLimit:
         self._tasks = BackgroundTasks(f"raftkv rate limit {name!r}")
         self._is_exchanging = False  # whether the `_exchange_loop` task is running
         self._is_unreachable = False
-        self._lock = threading.Lock()  # protects the fields below, which `blocking.RateLimit` uses from other threads
+        # Protects the fields below. The synchronous wrapper in `raftkv.recipes.blocking` uses them from other threads.
+        self._lock = threading.Lock()
         self._batch_tokens = 0  # unspent tokens in the current batch
         self._demand = 0  # tokens asked for since the last exchange
         self._bucket_tokens = 0.0  # the tokens in the bucket after the last exchange
+        # The ages of the batch and of `_bucket_tokens` count from this time. -inf marks both as expired.
         self._last_exchange_sent_at = -math.inf
         # When the last exchange completed. The demand per second is measured from this time. Measuring from the send
         # time would underestimate the demand after a slow exchange. Batches would then shrink, causing more exchanges.
@@ -122,7 +126,7 @@ class RateLimit:
         register_for_fork(self)  # a forked child process calls `_after_fork`
 
     async def allow(self, cost: int = 1) -> bool:
-        """Spend `cost` tokens and return True if they are available. Otherwise return False without waiting for them.
+        """If `cost` tokens are available, spend them and return True. If not, return False: do not wait for a refill.
 
         Raises:
             ConfigError: `cost` is more than `burst`, or other processes use a different rate or burst.
@@ -130,7 +134,7 @@ class RateLimit:
         local_decision = self._decide_locally(cost)
         return await self._decide_by_exchange(cost) if local_decision is None else local_decision
 
-    @cancel_on_caller_deadline
+    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
     async def acquire(self, cost: int = 1, *, timeout: float | None = None) -> None:
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
@@ -141,8 +145,8 @@ class RateLimit:
         check_count("cost", cost, self._burst)
         if timeout is not None:
             check_seconds("timeout", timeout)
-        text = f"the rate limit {self._name!r} did not allow the call"
-        async with raise_on_timeout(timeout, DeadlineExceeded, text, code="RATE_LIMITED"), self._acquire_mutex:
+        message = f"the rate limit {self._name!r} did not allow the call"
+        async with raise_on_timeout(timeout, DeadlineExceeded, message, code="RATE_LIMITED"), self._acquire_mutex:
             while not await self.allow(cost):  # noqa: ASYNC110 - tokens come with time, not with an event
                 await asyncio.sleep(min(max(self.retry_after(cost), 0.001), BATCH_TTL_S))
 
@@ -158,6 +162,7 @@ class RateLimit:
         self._batch_tokens, self._last_exchange_sent_at = 0, -math.inf
 
     def _available_at(self, cost: int) -> float:
+        """Estimate the `clock.now()` time from which `cost` tokens are available. -inf means that they already are."""
         missing_tokens = cost - self._batch_tokens - self._bucket_tokens
         return (
             -math.inf
@@ -168,7 +173,7 @@ class RateLimit:
     def _decide_locally(self, cost: int) -> bool | None:
         """Return whether to allow a call, or None if the decision needs an exchange. Thread-safe."""
         if type(cost) is not int or not 1 <= cost <= self._burst:
-            check_count("cost", cost, self._burst)
+            check_count("cost", cost, self._burst)  # raises ConfigError
         with self._lock:
             self._demand += cost
             now = clock.now()
@@ -194,7 +199,7 @@ class RateLimit:
         return await waiter
 
     async def _exchange_loop(self) -> None:
-        """Run exchanges while callers are waiting, a batch is outstanding, or the cluster is unreachable."""
+        """Run exchanges while callers are waiting, this process holds a batch, or the cluster is unreachable."""
         # Identifies our batch in the bucket. It is generated here so that forked processes get distinct ids.
         holder_id = secrets.token_hex(6)
         try:
@@ -240,7 +245,7 @@ class RateLimit:
         conflicts = 0
         while True:
             try:
-                size = await self._exchange(holder_id, unused_tokens, requested_tokens)
+                batch_size = await self._exchange(holder_id, unused_tokens, requested_tokens)
             except ConditionFailed as conflict:
                 self._is_unreachable = False
                 current_item = conflict.current
@@ -264,7 +269,7 @@ class RateLimit:
                 return False
             else:
                 self._is_unreachable = False
-                return size > 0
+                return batch_size > 0
 
     async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int) -> int:
         """Perform one compare-and-swap on the bucket, and return the size of the new batch."""
@@ -306,5 +311,6 @@ class RateLimit:
             problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
         except ValueError:
             problem = "the stored value is not a token bucket"
-        self._cached_bucket = _NO_BUCKET  # makes the next exchange fetch the key again
+        # Forget the value. If the key still exists, the next compare-and-swap fails and returns the current value.
+        self._cached_bucket = _NO_BUCKET
         raise ConfigError("rate", f"{problem}; use another name, or delete {self._key!r}")

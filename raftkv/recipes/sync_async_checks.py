@@ -1,4 +1,7 @@
-"""Raises clear errors when asynchronous and blocking clients or functions are mixed up."""
+"""Raises clear errors when asynchronous and blocking clients or functions are mixed up.
+
+A *recipe* is a tool built on the client, such as a rate limiter.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +17,7 @@ T = TypeVar("T")
 def check_client(client: object, expected_class: type[AsyncClient | Client]) -> None:
     """Raise ConfigError unless `client` has the expected class.
 
-    A *recipe* is a tool built on the client, such as a rate limiter. Without this early check, a recipe with the wrong
-    kind of client could write to the cluster and only then fail.
+    Without this early check, a recipe with the wrong kind of client could write to the cluster and only then fail.
     """
     if not isinstance(client, expected_class):
         rule = "raftkv.recipes takes an AsyncClient, and raftkv.recipes.blocking takes a Client"
@@ -28,7 +30,7 @@ def is_async(function: Callable[..., Any]) -> bool:
 
 
 def check_synchronous(parameter: str, function: object) -> None:
-    """Raise ConfigError unless `function` is a synchronous callable. `parameter` is its name in the error message."""
+    """Raise ConfigError unless `function` is a synchronous callable. `parameter` names the argument to blame."""
     if not callable(function) or is_async(function):
         raise ConfigError(parameter, f"{function!r} must be a synchronous function, not an `async def`")
 
@@ -39,7 +41,7 @@ def call_synchronous(function: Callable[..., T], /, *args: Any, **kwargs: Any) -
 
 
 def reject_coroutine(function: Callable[..., object], result: T) -> T:
-    """Return `result`, the return value of `function`. Raise TypeError if it is a coroutine, which would never run."""
+    """Return `result`, which `function` returned. Raise TypeError if `result` is a coroutine, which would never run."""
     if inspect.iscoroutine(result):
         result.close()
         raise TypeError(f"{function!r} returned a coroutine: define it with `async def`, and use raftkv.recipes")

@@ -1,7 +1,8 @@
 """Accepts connections on a listening socket.
 
-`loop.create_server` is unsuitable, because it accepts all pending connections in one event-loop iteration. Under
-uvloop, it also closes the listening socket permanently when the process runs out of file descriptors.
+`loop.create_server` is unsuitable, because it accepts all pending connections in one event-loop iteration, which
+delays Raft heartbeats. Under uvloop, `create_server` also closes the listening socket permanently when the process runs
+out of file descriptors.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from typing import Final
 from raftkv.rpc.limits import Limits
 
 GRACE_S: Final = 0.1
-"""Extra time to wait for an overdue ping response. If our own process was stalled, the response may already be in the
+"""Extra time to wait for an overdue answer to a ping. If our own process was stalled, the answer may already be in the
 socket. The extra time lets the event loop read it."""
 STRIKES_MAX: Final = 2
 """How many early pings are tolerated before the peer is dropped, as in gRPC. A ping is early if it follows the previous
@@ -18,7 +18,7 @@ ping by less than `Limits.ping_interval_min_s`."""
 
 
 class Pings:
-    """Pings the peer when it is silent, and counts the pings that the peer sends."""
+    """Pings a silent peer, and counts the pings that the peer sends."""
 
     def __init__(self, limits: Limits, ping: Callable[[], None], on_silent: Callable[[str], None]) -> None:
         """
@@ -29,7 +29,8 @@ class Pings:
             on_silent: called with the reason when the peer does not answer in time.
         """
         self.peer_was_active = False
-        """Whether the peer has been active since the last `check`. The connection sets this flag."""
+        """Whether the peer has shown a sign of life since the last `check`. The connection sets this flag when it
+        receives data, or when its full write buffer drains."""
         self._limits = limits
         self._send_ping = ping
         self._on_silent = on_silent
@@ -38,7 +39,7 @@ class Pings:
         self._awaits_answer = False
         self._is_overdue = False  # True during the extra wait of `GRACE_S`
         self._peer_pinged_at = -math.inf
-        self._frames_sent_at_last_ping = 0  # `data_frames_sent` at the peer's previous ping
+        self._frames_sent_at_last_ping = 0  # how many data frames we had sent when the peer last pinged
         self._strikes = 0  # how many pings have come too early
 
     def start(self) -> None:
@@ -73,8 +74,8 @@ class Pings:
         """Record a ping from the peer, and return whether the peer is pinging too often.
 
         Args:
-            data_frames_sent: the total sent to the peer so far. Frequent pings are allowed while this number grows,
-                because a peer that is receiving data may use pings to estimate the bandwidth.
+            data_frames_sent: the number of data frames sent to the peer so far. Frequent pings are allowed while this
+                number grows, because a peer that is receiving data may use pings to estimate the bandwidth.
         """
         now = self._loop.time()
         if data_frames_sent != self._frames_sent_at_last_ping:

@@ -3,8 +3,8 @@
 Depending on `--auto-compaction-mode`, the value of `--auto-compaction-retention` is a period of time or a number N:
 
     periodic   The history is compacted to the revision of one period ago. The first compaction comes after one period.
-               The next ones come once per period, but at least hourly. To know past revisions, the node samples the
-               current revision ten times between compactions.
+               The next ones come once per period, or hourly if the period is longer than an hour. To know past
+               revisions, the node samples the current revision ten times between compactions.
     revision   Every five minutes, the history is compacted to its last N revisions.
 
 Only the leader compacts, but every node samples revisions so that a new leader can continue the schedule. Compaction is
@@ -88,7 +88,7 @@ class AutoCompaction:
             retention: how much history to keep.
             now: monotonic time in seconds.
         """
-        self._mode, self._amount = retention
+        self._mode, self._amount = retention  # the amount is in seconds or revisions, depending on the mode
         self._interval_s = min(self._amount, HOUR_S)  # between two compactions, in "periodic" mode
         self._check_every_s = (
             REVISION_MODE_INTERVAL_S if self._mode == "revision" else self._interval_s / SAMPLES_PER_PERIOD
@@ -130,6 +130,6 @@ class AutoCompaction:
         return samples[0].revision if samples and samples[0].taken_at <= now - self._amount else 0
 
     def record_compaction(self, now: float, revision: int) -> None:
-        """Record a successful compaction to `revision`. Until then, `due_revision` keeps reporting one as due."""
+        """Record a successful compaction to `revision`. Until this call, `due_revision` treats it as still due."""
         self._compacted_revision = revision
         self._next_compaction_at = now + self._interval_s

@@ -12,7 +12,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 Spawn = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
-"""Starts a background task, given a coroutine and a task name. The task is cancelled when the node stops."""
+"""A function that starts a background task from a coroutine and a task name. Stopping the node cancels the task."""
 
 
 async def to_thread_uncancellable(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -23,8 +23,8 @@ async def to_thread_uncancellable(call: Callable[P, T], *args: P.args, **kwargs:
 async def in_stoppable_thread(stop: Callable[[], None], call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """Run `call` in a thread. On cancellation, call `stop` and wait for the thread.
 
-    `stop` must make `call` finish early. A snapshot job that is stopped raises `SnapshotFailed`, so that exception is
-    suppressed after a cancellation.
+    `stop` must make `call` finish early. If `call` works on a snapshot, stopping it makes it raise `SnapshotFailed`.
+    After a cancellation, that exception is therefore suppressed.
     """
     thread_task = asyncio.ensure_future(asyncio.to_thread(call, *args, **kwargs))
     try:

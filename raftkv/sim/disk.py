@@ -5,6 +5,8 @@ The seed decides which unsynced writes survive a crash:
     log      All synced writes survive, as does a prefix of the unsynced ones. Each write is atomic, as in LevelDB.
     state    The state rolls back to a random point since its last completed sync. The log is never compacted beyond
              the synced state, so the rolled-back entries can be applied again.
+
+A *tick* is one step of Raft's logical clock. The scheduler counts in smaller units, `UNITS_PER_TICK` per tick.
 """
 
 from __future__ import annotations
@@ -90,7 +92,10 @@ class SimLog:
     # Writing.
 
     def append(self, hard_state: HardState | None, entries: Sequence[Entry], *, sync: bool = True) -> None:
-        """Write hard state and entries as one batch. Old entries at or after `entries[0].index` are discarded."""
+        """Write hard state and entries as one batch. Old entries at or after `entries[0].index` are discarded.
+
+        `sync` is only checked here. `SimDisk` simulates the syncing.
+        """
         if entries:
             assert sync, "entries must be written with sync=True"
             first_index = entries[0].index
@@ -200,7 +205,7 @@ class SimDisk:
         return len(self._queue)
 
     def set_stalled(self, stalled: bool) -> None:
-        """Stop completing writes, or continue if `stalled` is false."""
+        """Stall the disk, or end the stall. A stalled disk completes no writes."""
         self.stalled = stalled
         self._schedule_completion()
 
@@ -209,6 +214,7 @@ class SimDisk:
         self._crash_count += 1
         self._completion_scheduled = False
         unsynced_writes = self._unsynced + self._queue
+        # Favour the extremes: losing all unsynced writes, and keeping all of them.
         surviving_count = self._random.choice(
             (0, 0, len(unsynced_writes), self._random.randint(0, len(unsynced_writes)))
         )
@@ -255,6 +261,7 @@ class SimState:
     def __init__(self, random: Random, store: MemoryStore) -> None:
         self._random = random
         self.store = store
+        """The current state, including unsynced writes."""
         self._synced = store.copy()
         self._unsynced: list[MemoryStore] = []  # copies taken since the last sync
 
@@ -275,5 +282,5 @@ class SimState:
 
     def crash(self) -> SimState:
         """Lose power. Returns the state that the restarted node finds."""
-        choices = [self._synced, self._synced, *self._unsynced, self.store]
+        choices = [self._synced, self._synced, *self._unsynced, self.store]  # `_synced` has double weight
         return SimState(self._random, self._random.choice(choices).copy())

@@ -1,4 +1,8 @@
-"""Clients that send concurrent reads and writes to all nodes. They use only a few keys, so the operations conflict."""
+"""Clients that send concurrent reads and writes to all nodes. They use only a few keys, so the operations conflict.
+
+A *tick* is one step of Raft's logical clock. The scheduler counts in smaller units, `UNITS_PER_TICK` per tick.
+As in etcd, a key's *version* counts the puts since the key was created. It is 0 if the key does not exist.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ if TYPE_CHECKING:
     from raftkv.sim.cluster import SimCluster
 
 
-# SWAP is a compare-and-swap.
+# SWAP is a compare-and-swap on a key's version. SCAN reads all keys.
 _KINDS = (OperationKind.PUT, OperationKind.DELETE, OperationKind.SWAP, OperationKind.READ, OperationKind.SCAN)
 
 
@@ -29,7 +33,7 @@ class Workload:
         self._random = random
         self._interval_ticks = interval_ticks
         self._keys = [b"k%d" % number for number in range(keys)]
-        self._versions: dict[bytes, int] = {}  # key -> the version in the latest answer
+        self._versions: dict[bytes, int] = {}  # key -> its version, as last seen by a READ or SWAP
         self._next_id = 1
         self._active = False
         self._burst_max = random.choice((1, 4, 20))  # the most operations that begin at the same moment
@@ -65,7 +69,8 @@ class Workload:
         operation = SimOperation(self._next_id, kind, key)
         self._next_id += 1
         if kind in (OperationKind.PUT, OperationKind.SWAP):
-            operation.value = b"v%d" % operation.id + b"." * self._random.choice((0, 0, 0, 50))
+            padding = b"." * self._random.choice((0, 0, 0, 50))  # makes some values larger
+            operation.value = b"v%d" % operation.id + padding
         if kind is OperationKind.PUT:
             operation.wants_previous = self._random.random() < 0.5  # like etcd's `prev_kv`
         if kind is OperationKind.SWAP:
@@ -78,7 +83,7 @@ class Workload:
         if not node.up:
             return False
         operation.node = node_id
-        self._cluster.record_call(operation)
+        self._cluster.record_call(operation)  # adds it to the history that is checked for linearizability
         start_count = node.start_count  # used to detect restarts
 
         def deliver_to_node() -> None:
@@ -95,11 +100,12 @@ class Workload:
                 and not node.paused
                 and operation in node.unanswered_operations
             ):
+                # A *turn* is one round of the node's I/O. Normally it is scheduled to run after the event.
                 node.post_event(lambda: node.time_out(operation), run_turn_now=True)
             else:  # the node cannot answer, and may have executed the operation before it stopped
                 self._cluster.deliver_outcome(operation, Outcome.UNKNOWN, answer=None)
 
-        node.post_event(deliver_to_node)
+        node.post_event(deliver_to_node)  # calls it at once or, if the node is paused, when the node resumes
         jitter = 0.5 + self._random.random()
         self._cluster.scheduler.after(int(deadline_ticks * UNITS_PER_TICK * jitter), on_deadline)
         return True

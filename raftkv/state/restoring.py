@@ -11,14 +11,15 @@ The new cluster starts with the keys of the backup. In detail:
 
 - All revisions below the new revision count as compacted. A watch that resumes from an old revision therefore fails,
   instead of silently missing the lost changes.
-- Keys keep their revisions. A lock that is held in the backup therefore keeps its fencing token. Every new token is
-  greater than all tokens of the old cluster.
+- Each key keeps its create revision and mod revision. A lock that is held in the backup therefore keeps its fencing
+  token. Every new token is greater than all tokens of the old cluster.
 - Leases are kept and reset to their full TTL, because they may have been renewed after the backup.
 - Sessions, which deduplicate retried calls, are deleted. A restored session would not know the calls made after the
   backup, so it would execute a retry of such a call again. Any further call in an old session is refused.
 - Users, roles and quotas are kept. The auth revision, which counts changes to users and roles, is bumped too. This
   invalidates all old auth tokens.
-- The new cluster has its own members. Alarms stay until an operator deactivates them.
+- The new cluster has its own members.
+- Alarms, such as NOSPACE, stay until an operator deactivates them.
 
 The same backup and the same bump give the same state on every node, byte for byte.
 
@@ -61,7 +62,7 @@ from raftkv.state.store import KeyValueStore, StateDamaged
 BUMP_MIN = 1_000_000_000
 """The smallest bump. It covers a month of lost changes at 385 per second."""
 BUMP_MAX = 1_000_000_000_000
-"""The largest bump. Even with this bump, a cluster can be restored eight times before `BumpOverflow` is raised."""
+"""The largest bump. Bumps add up over restores, and eight bumps of this size fit before `BumpOverflow` is raised."""
 _NUMBER_MAX = 1 << 62  # the highest new revision or term; their protobuf fields hold 63 bits
 
 
@@ -115,9 +116,8 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
             f"revision {old.revision}, index {old.applied_index} and term {old.applied_term} are too high"
         )
     hash_input = b"restored" + revision.to_bytes(8, "big")
-    rolling_hash = hashing.next_rolling_hash(
-        old.rolling_hash, index, term, [hash_input]
-    )  # extend the hash that replicas compare
+    # Replicas compare the rolling hash to detect differing states. The restore counts as one more change.
+    rolling_hash = hashing.next_rolling_hash(old.rolling_hash, index, term, [hash_input])
     new = StateHeader(
         index, term, revision, compact_revision=revision, rolling_hash=rolling_hash, state_format=old.state_format
     )
@@ -128,11 +128,13 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
         ttl_ms, _ = LEASE_RECORD.unpack(value)
         puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))  # a remaining time of 0 means the full TTL
     if (encoded_auth_revisions := store.get(AUTH_REVISIONS_KEY)) is not None:
-        # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off.
+        # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off. Auth tokens from
+        # before that revision are refused, so advancing `enabled_at` invalidates the old tokens.
         auth_revision, enabled_at = AUTH_REVISIONS.unpack(encoded_auth_revisions)
         auth_revision += bump
         puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
     deletes = [CONF_KEY]  # the old membership; the new cluster reads its membership from its log
+    # Also delete the sessions, and the information that each old member has published about itself.
     for start, stop in ((SESSION_DATA_PREFIX, SESSION_DATA_END), (MEMBER_PREFIX, MEMBER_END)):
         deletes += [key for key, _ in store.iterate(start, stop)]
     store.write(puts, deletes)
@@ -144,6 +146,7 @@ class StateSummary:
     """An overview of a state."""
 
     head: StateHeader
+    """The header of the state."""
     keys: int
     """The number of live keys."""
 

@@ -1,8 +1,8 @@
 """Writes and deletes large files in small steps, to avoid delaying syncs of the Raft log.
 
-By default, the kernel buffers a new file and later writes it to disk all at once. It also frees the space of a deleted
-file all at once. With a snapshot of 200 MB, each of these operations can stall every sync on the same disk for hundreds
-of milliseconds.
+By default, the kernel buffers a new file and later writes it to disk all at once. The kernel also frees the space of a
+deleted file all at once. With a snapshot of 200 MB, each of these operations can stall every sync on the same disk for
+hundreds of milliseconds.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from typing import Any, Final
 SHRINK_BYTES: Final = 2 << 20
 """A file that is unlinked but still open is truncated by this much in each step."""
 SHRINK_PAUSE_S: Final = 0.02
+"""The pause after each step."""
 
 
 def start_writeback(descriptor: int, offset: int, length: int) -> None:
     """Ask the kernel to start writing a file range to disk. The call neither waits nor guarantees durability."""
     with contextlib.suppress(OSError, AttributeError):  # macOS has no `posix_fadvise`
-        os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)  # Linux then writes the dirty pages
+        # DONTNEED asks to drop the range from the page cache. To do so, Linux starts writing the dirty pages.
+        os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
 
 
 class WritebackFile(io.FileIO):

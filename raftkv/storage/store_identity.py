@@ -1,6 +1,7 @@
 """Gives each *store* (a node's data directory) a random id, and detects when the directory has been copied.
 
-A copy lacks the original's later writes, so the two must not share an id.
+A copy lacks the votes and log entries that the original wrote later. Other nodes must not mistake the copy for the
+original, so the two must not share an id.
 
 Copies are detected by birth (creation) times. A copied file gets a new birth time, and no program can set that time.
 The *identity file* records two birth times: its own, and that of the *watermark*, a file that is created together with
@@ -32,9 +33,9 @@ from pathlib import Path
 from raftkv.raft.types import Store, StoreId
 from raftkv.storage.watermark import sync_directory
 
-FILE_NAME = "store"
+FILE_NAME = "store"  # the identity file
 
-_AT_FDCWD = -100
+_AT_FDCWD = -100  # makes statx(2) resolve a relative path from the working directory
 _STATX_BTIME = 0x800  # the birth time bit in the request and result masks of statx(2)
 _STATX_BYTES = 256
 _BTIME = struct.Struct("=qI")  # seconds, nanoseconds
@@ -43,9 +44,9 @@ _BTIME_OFFSET = 80  # in struct statx
 
 @dataclass(frozen=True, slots=True)
 class ClaimedIdentity:
-    """The identity of a store, from `claim`."""
+    """The result of the function `claim`."""
 
-    store: Store  # the id and the origins
+    store: Store  # a `Store` holds only the id and the origins
     copied: bool
     """Whether the store was found to be a copy and was given a new id."""
 
@@ -56,7 +57,8 @@ def claim(data_dir: Path, watermark: Path, *, new: bool) -> ClaimedIdentity:
     The identity is durable on return.
 
     Args:
-        data_dir: the node's data directory. The caller must hold the log open, to lock out other processes.
+        data_dir: the node's data directory. The caller must have the log open, because an open log locks the directory
+            against other processes.
         watermark: a file that is created with the log and never replaced.
         new: whether the log has just been created. If so, an existing identity file is outdated and is replaced.
     """
@@ -73,7 +75,7 @@ def claim(data_dir: Path, watermark: Path, *, new: bool) -> ClaimedIdentity:
 
 def assign_new_id(data_dir: Path, watermark: Path, store: Store) -> Store:
     """Durably give a store a new id. Use this if the store is a copy or has lost acknowledged writes."""
-    return _write(data_dir, watermark, store.renewed(_new_id()))
+    return _write(data_dir, watermark, store.renewed(_new_id()))  # `renewed` adds the old id to the origins
 
 
 def _new_id() -> StoreId:
@@ -87,7 +89,7 @@ def _read(path: Path) -> tuple[Store, list[int]] | None:
         origins = tuple([int(origin, 16) for origin in record["origins"]])
         return Store(int(record["store"], 16), origins), [int(ns) for ns in record["born"]]
     except (FileNotFoundError, ValueError, KeyError, TypeError):
-        return None  # older versions wrote no identity file
+        return None  # a missing file is normal if an older raftkv version created the store
 
 
 def _write(data_dir: Path, watermark: Path, store: Store) -> Store:

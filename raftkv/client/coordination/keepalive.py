@@ -1,12 +1,12 @@
 """Keeps all leases of one client alive, over one stream.
 
 Each lease is renewed every third of its ttl. If a node does not confirm a renewal within a sixth of the ttl, the client
-immediately opens a stream to another node and resends all unconfirmed renewals. The new stream goes directly to the
-leader if possible. A follower would have to forward the renewals, and the leader's reply to the follower can be delayed
-by replication traffic.
+immediately opens a stream to another node and resends all unconfirmed renewals. The new stream is routed like a
+write. If writes prefer the leader, as they do by default only with etcd, the stream thus avoids a detour: a follower
+would have to forward the renewals, and the leader's reply to the follower can be delayed by replication traffic.
 
-The client keeps reading the old stream for a while, because that stream may still respond first. A late response
-extends the lease from the time at which the original renewal was sent.
+The client keeps reading the old stream for a while, because that stream may still respond first. After such a late
+response, the lease's ttl counts from the time at which the renewal was sent on the old stream.
 
 If the user lacks permission to renew a lease, the node fails the whole stream without identifying the lease. The client
 marks all leases with an unconfirmed renewal as *suspect*, and starts sending renewals one at a time. When the stream
@@ -29,9 +29,9 @@ import grpc.aio
 
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
-from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error
+from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error  # a fault is a classified gRPC error
 from raftkv.client.calls.learning import update_routing_after_fault
-from raftkv.client.cancelling import being_cancelled
+from raftkv.client.cancelling import being_cancelled  # whether the current task has a pending cancellation
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.errors import AuthError, Closed, RaftkvError
@@ -83,7 +83,10 @@ _OverdueRenewals = dict[int, tuple[_TrackedLease, float]]
 
 
 class LeaseKeepAlive:
-    """Renews the leases of one client and its `with_options` clones, and marks a lease lost when it expires."""
+    """Renews the leases of one client, and marks a lease lost when it expires.
+
+    The copies of the client that `AsyncClient.with_options` returns share this object.
+    """
 
     def __init__(self, pool: Pool) -> None:
         self._pool = pool  # the client's endpoints, routing state and background tasks
@@ -117,8 +120,8 @@ class LeaseKeepAlive:
     def _ensure_running(self) -> None:
         if not self._running:
             self._running = True
-            self._pool.spawn(self._keep_alive(), "leases")
-            self._pool.spawn(self._watch_deadlines(), "lease deadlines")
+            self._pool.spawn(self._keep_alive(), name="leases")
+            self._pool.spawn(self._watch_deadlines(), name="lease deadlines")
 
     @contextlib.contextmanager
     def granting(self, lease: Lease) -> Iterator[None]:
@@ -165,6 +168,7 @@ class LeaseKeepAlive:
         return [*self._kept_alive.values(), *self._not_kept_alive.values()]
 
     async def _keep_alive(self) -> None:
+        """Open one renewal stream after another, whenever there are leases to keep alive."""
         failed_endpoints: tuple[Endpoint, ...] = ()
         while True:
             while not self._kept_alive:
@@ -172,7 +176,7 @@ class LeaseKeepAlive:
                 self._changed.clear()
                 await self._changed.wait()
             try:
-                metadata = await self._pool.login.ensure_logged_in()  # logs in if necessary
+                metadata = await self._pool.login.ensure_logged_in()  # the gRPC metadata with the auth token, if any
                 endpoint = await self._pool.pick_for_stream(failed_endpoints, prefer_leader=self._has_timed_out)
             except AuthError as error:
                 self.failure = error.message
@@ -183,7 +187,7 @@ class LeaseKeepAlive:
                 continue
             self._reopen_delay_s, self._has_timed_out = REOPEN_DELAY_S, False
             may_reuse_node: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            self._pool.spawn(self._renew_via(endpoint, metadata, may_reuse_node), "lease stream")
+            self._pool.spawn(self._renew_via(endpoint, metadata, may_reuse_node), name="lease stream")
             failed_endpoints = () if await asyncio.shield(may_reuse_node) else (endpoint,)
             await asyncio.sleep(self._reopen_delay_s)
 
@@ -213,6 +217,7 @@ class LeaseKeepAlive:
                     self.failure = f"{endpoint.address} did not answer"
                     self._pool.record_no_response(endpoint, epoch, timed_out=True)
                     self._reopen_delay_s, self._has_timed_out = 0.0, True
+                    # The node need not be excluded: after `record_no_response`, the pool prefers other nodes anyway.
                     may_reuse_node.set_result(True)
                     for lease_id, tracked in self._kept_alive.items():
                         if tracked.sent_at:
@@ -224,7 +229,8 @@ class LeaseKeepAlive:
         except* grpc.aio.AioRpcError as errors:
             error = errors.exceptions[0]
         except* (EOFError, asyncio.InvalidStateError):
-            # The node ended the stream, or the pool abandoned it. A write then raises InvalidStateError.
+            # The node ended the stream, or the pool abandoned it. Reading then raises EOFError, and writing raises
+            # EOFError or InvalidStateError.
             if not may_reuse_node.done():
                 self.failure = f"the connection to {endpoint.address} was closed"
         finally:
@@ -251,8 +257,8 @@ class LeaseKeepAlive:
             unconfirmed = [tracked for tracked in self._kept_alive.values() if tracked.sent_at]
             for tracked in unconfirmed:
                 tracked.is_suspect = True
-            # If only one renewal was in flight, its lease is the denied one. Retry that lease later, in case the
-            # permission is restored. Move it to the end of the dict, so that the other leases are renewed first.
+            # If only one renewal was in flight, its lease is the denied one. Retry its renewal later, in case the
+            # permission is restored. Move the lease to the end of the dict, so that the others are renewed first.
             if len(unconfirmed) == 1:
                 (denied,) = unconfirmed
                 denied.renew_at = clock.now() + denied.lease.ttl_s * RENEW_TIMEOUT_FRACTION
@@ -266,6 +272,7 @@ class LeaseKeepAlive:
             self._changed.clear()
             leases = list(self._kept_alive.values())
             self._renew_one_at_a_time = any(tracked.is_suspect for tracked in leases)
+            # Whether renewals that are due must wait for the response to the one renewal in flight.
             must_wait = self._renew_one_at_a_time and any(tracked.sent_at for tracked in leases)
             for tracked in leases:
                 ttl_s = tracked.lease.ttl_s
@@ -346,7 +353,7 @@ class LeaseKeepAlive:
 async def _renew(call: _Stream, lease_id: int, timeout_s: float) -> None:
     """Send one keepalive.
 
-    The write needs a timeout: in grpc.aio, a write waits forever if the call ends before its metadata was sent.
+    The write needs a timeout: in grpc.aio, a write waits forever if the call ends before the call's headers were sent.
 
     Raises:
         _RenewalTimeout: the keepalive was not sent in time.

@@ -1,6 +1,7 @@
 """A socket that carries fault injection settings to a node from its supervisor (the parent process).
 
-Each update is one JSON line. In the node, `raftkv.injected` applies the update and acknowledges it with one byte.
+An *update* is one JSON line with all of the settings. In the node, `raftkv.injected` applies the update and
+acknowledges it with one byte.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ class FaultChannel:
 
     def __init__(self) -> None:
         self.settings: dict[str, Any] = {}
+        """The faults that the node should simulate. Assign a new dict to change them: a change in place is not sent."""
         self._socket: socket.socket | None = None
         self._sent_settings: dict[str, Any] | None = None
         self._pending_acks = 0  # updates sent but not yet acknowledged

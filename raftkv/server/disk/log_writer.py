@@ -7,8 +7,10 @@ commit), and completions are reported to the loop in order.
 On a fast disk, switching threads costs more than a small write. So if the thread is idle and recent writes were fast,
 the loop performs a small write itself; see `can_write_now` and `write`.
 
-A failed write is fatal: the log is not used again, no more responses are sent, and `on_fatal` terminates the process
-(invariant Z1 in docs/invariants.md). The log is closed only after the thread has exited.
+A failed write is fatal: the log is not used again, the node sends no more responses, and the process exits (invariant
+Z1 in docs/invariants.md). In the thread, a failure calls `on_fatal`. On the loop, `write` raises `NodeFatal`.
+
+The log is closed only after the thread has exited.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ election."""
 AFTER_STALL_S = 60.0
 """After a stall, all writes go through the thread for this long."""
 LATE_FACTOR = 3
-"""A write is *late* once it exceeds the average duration by this factor. The health check uses late writes to detect a
-stalled disk."""
+"""A write is *late* once it has taken this many times the average duration. The health check uses late writes to detect
+a stalled disk."""
 SMALL_BYTES = 64 << 10
 """A write with more entry data than this always goes through the thread."""
 
@@ -90,9 +92,9 @@ class RaftLogWriter:
         self._on_persisted = on_persisted
         self._on_fatal = on_fatal
         self._unfinished_jobs = 0  # queued jobs whose completion has not yet been reported to the loop
-        # The average write duration. It starts too high for a direct write, so the first write uses the thread.
+        # The average write duration. The initial value does not count as fast, so the first write uses the thread.
         self._average_s = FAST_WRITE_S
-        self._thread_only_until = 0.0
+        self._thread_only_until = 0.0  # a `time.perf_counter()` time; see `AFTER_STALL_S`
         self._slowest_s = 0.0  # the duration of the slowest write since the last `pop_slowest_write_s`
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._process_jobs, name="raftkv-disk", daemon=True)
@@ -118,7 +120,7 @@ class RaftLogWriter:
         """Return whether the caller should write directly with `write`, instead of queuing the write for the thread."""
         return (
             not self._unfinished_jobs
-            and persist.snapshot_to_install is None  # no snapshot to install
+            and persist.snapshot_to_install is None
             and self._average_s < FAST_WRITE_S
             and time.perf_counter() >= self._thread_only_until
             and sum([len(entry.data) for entry in persist.entries]) <= SMALL_BYTES
@@ -155,7 +157,7 @@ class RaftLogWriter:
         """Run `call` in the thread between two writes. This is for other work on the log, such as compaction."""
         future: asyncio.Future[T] = self._loop.create_future()
 
-        def run() -> None:
+        def run_in_thread() -> None:
             result = call()
             self._complete_job(lambda: finish(result))
 
@@ -164,7 +166,7 @@ class RaftLogWriter:
             if not future.done():
                 future.set_result(result)
 
-        self._enqueue(_CallJob(run))
+        self._enqueue(_CallJob(run_in_thread))
         return future
 
     def close(self) -> None:

@@ -1,7 +1,7 @@
 """The HTTP endpoints /version, /health, /livez and /readyz, with the same checks and responses as etcd.
 
-/health and /readyz fail whenever the gRPC health service reports NOT_SERVING. Otherwise they perform a linearizable
-read.
+By default, /health and /readyz fail whenever the gRPC health service reports NOT_SERVING. The node then has
+`not_serving_reasons`, such as a missing leader. If the node is serving, both endpoints test a linearizable read.
 """
 
 from __future__ import annotations
@@ -75,14 +75,14 @@ class Probes:
 
     def _alarms(self) -> list[int]:
         """Return the types of the active alarms, except CORRUPT alarms that concern only another member."""
-        machine = self._node.machine
+        machine = self._node.machine  # the state machine
         # A member has *diverged* if its state differs from the majority's.
-        corrupt_peers = machine.diverged_members - {self._node.node_id}
+        diverged_peers = machine.diverged_members - {self._node.node_id}
         return sorted(
             {
                 alarm_type
                 for member, alarm_type in machine.alarms
-                if alarm_type != CORRUPT or member not in corrupt_peers
+                if alarm_type != CORRUPT or member not in diverged_peers
             }
         )
 
@@ -94,7 +94,7 @@ class Probes:
         try:
             self._node.machine.range(RangeRequest(key=b"\0", keys_only=True))
         except (NodeFatal, StateDamaged) as error:
-            self._node.exit_fatal(error)  # exits the process
+            self._node.exit_fatal(error)  # exits the process, so the next line is normally not reached
             return "the state cannot be read"
         return ""
 
@@ -102,6 +102,7 @@ class Probes:
         if reasons := self._node.not_serving_reasons:
             return ", ".join(sorted(reasons))
         try:
+            # Wait until this node has applied all committed entries, as a linearizable read does.
             await self._node.read_barrier(asyncio.get_running_loop().time() + READ_TIMEOUT_S)
         except RequestError:
             return "etcdserver: request timed out"
@@ -113,9 +114,11 @@ class Probes:
 
 async def _run_checks(checks: Mapping[str, Check], connection: HttpConnection, request: HttpRequest) -> None:
     query = parse_qs(request.query, keep_blank_values=True)
-    failures = {name: await check() for name, check in checks.items() if name not in query.get("exclude", ())}
-    lines = "".join(f"[-]{name} failed: {error}\n" if error else f"[+]{name} ok\n" for name, error in failures.items())
-    if any(failures.values()):
+    problem_by_check = {name: await check() for name, check in checks.items() if name not in query.get("exclude", ())}
+    lines = "".join(
+        f"[-]{name} failed: {error}\n" if error else f"[+]{name} ok\n" for name, error in problem_by_check.items()
+    )
+    if any(problem_by_check.values()):
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE, f"{lines}\n".encode())
     else:
         connection.respond(HTTPStatus.OK, f"{lines if 'verbose' in query else ''}ok\n".encode())

@@ -1,7 +1,7 @@
 """Implements --rejoin: after a disk replacement, a node asks the leader for readmission.
 
-The cluster records the id of each voter's data directory. A node whose directory has a different id is *not on record*.
-Its votes do not count until the node is readmitted.
+The cluster records the id of each voter's data directory. A node is *not on record* if the id of its directory differs
+from the recorded id. The node's votes then do not count until it is readmitted.
 
 --rejoin is the automatic equivalent of `raftkv member replace`.
 """
@@ -36,9 +36,9 @@ async def rejoin(node: NodeApi, store_check: StoreCheck) -> None:
     """
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
-    failures = RateLimitedLog(log, "rejoin_refused")  # a rate-limited log event
+    failures = RateLimitedLog(log, "rejoin_refused")  # `add` logs the event "rejoin_refused", at a limited rate
     while store_check.reason == NOT_ON_RECORD:  # `reason` says why this node's votes are ignored
-        if node.leader:
+        if node.leader:  # the leader's id, or 0 if no leader is known
             try:
                 deadline = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S
                 await node.ask_leader("MemberReplace", request, deadline)
@@ -47,5 +47,5 @@ async def rejoin(node: NodeApi, store_check: StoreCheck) -> None:
             except OSError as error:
                 failures.add(reason=describe_connection_error(error))
             else:
-                log.info("rejoining")
+                log.info("rejoining")  # the leader has accepted the request
         await asyncio.sleep(RETRY_S)

@@ -6,8 +6,12 @@
     LeaseLeases                         reads this node's state, linearizably
 
 The API is the same as etcd's v3 Lease. The Session service, which carries the requests of raftkv's SDK over one
-stream, reuses some methods of this service. In all methods, `raw` is the serialized request. A `Caller` is the client
-behind a request: it checks the client's permissions and proposes commands on its behalf.
+stream, reuses some methods of this service. In all methods, `raw` is the serialized request.
+
+A `Caller` represents the client behind a request. The `Caller` checks the client's permissions, and proposes commands
+on the client's behalf. `Access.caller` returns the `Caller` of a request.
+
+In the messages, `TTL` is etcd's field in whole seconds, and `ttl_ms` is raftkv's more precise addition.
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.validate import check_lease_grant, check_size
 
 MIN_TTL_IN_ELECTION_TIMEOUTS = 3
-"""The minimum TTL in election timeouts, so that a failover alone never makes a lease expire."""
+"""A TTL is at least this many election timeouts, so that a failover alone never makes a lease expire."""
 NEGATIVE_IDS_FEATURE_LEVEL = 2
 """The first feature level (version of the log entry format) that allows negative lease ids."""
 PENDING_KEEP_ALIVES_MAX = 4_096
@@ -122,6 +126,7 @@ class LeaseService:
                     request = LeaseKeepAliveRequest.FromString(raw)
                     # A failed permission check is repeated once this node has caught up with the leader.
                     await caller.check_with_catch_up(partial(caller.check_may_renew, request.ID), deadline=None)
+                    # `ask_lease` sends the renewal to the leader, and returns a future for the answer.
                     pending_renewals.append(
                         node.ask_lease(request.ID, renew=True, deadline=deadline_of(stream.context))
                     )
@@ -146,7 +151,7 @@ class LeaseService:
         future = node.ask_lease(request.ID, renew=False, deadline=deadline)
         try:
             if request.keys:
-                await node.read_barrier(deadline)
+                await node.read_barrier(deadline)  # the keys are read locally, so first apply all committed entries
             time_left = await future
         finally:
             # Make the node stop tracking the future. If it has failed, `abandon` also retrieves its exception, which
@@ -170,13 +175,13 @@ class LeaseService:
 
     async def leases(self, raw: bytes, context: Context) -> bytes:
         """List all leases, in the order of their ids."""
-        LeaseLeasesRequest.FromString(raw)
+        LeaseLeasesRequest.FromString(raw)  # only to reject a malformed request
         node = self._node
         await node.read_barrier(deadline_of(context))
         response = LeaseLeasesResponse()
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
-        lease_ids = list(node.machine.leases)  # copying 100,000 ids blocks the event loop for 2 ms
+        lease_ids = list(node.machine.leases)  # a copy for the thread; 100,000 ids block the event loop for only 2 ms
         return response.SerializeToString() + await self._reads.in_thread(lambda reader: _encode_statuses(lease_ids))
 
     # The methods below are shared with the Session service.
@@ -218,9 +223,9 @@ class LeaseService:
         return LeaseRevokeRequest(ID=request.ID).SerializeToString()
 
     def encode_keep_alive_response(self, time_left: LeaseTimeLeft) -> bytes:
-        """Return the serialized keepalive response for the remaining time reported by the leader.
+        """Return the serialized keepalive response for the leader's answer to a renewal.
 
-        A time to live of 0 means that the lease does not exist.
+        A renewed lease has its whole granted TTL left. A TTL of 0 means that the lease does not exist.
         """
         node = self._node
         response = LeaseKeepAliveResponse(
@@ -243,8 +248,8 @@ class LeaseService:
         return result.SerializeToString()
 
 
-# These functions run in a thread, because the lists may be long. The caller appends the result to its serialized
-# response. Protobuf parses the concatenation as one message.
+# These functions run in a thread, because the lists may be long. Their result is appended to the rest of the
+# serialized response. Protobuf parses the concatenation as one message.
 
 
 def _encode_keys(reader: Reader, lease: int) -> bytes:
