@@ -1,9 +1,10 @@
 """Replaces closed standard streams with /dev/null. Some init scripts start a process with closed streams.
 
 If descriptor 0, 1 or 2 stayed closed, the next new file or socket would reuse that number. Printed text could
-then corrupt that file. In addition, libuv (the library behind a node's event loop) would abort the process when it
-closes such a descriptor. Every command therefore calls `reopen_closed_streams` first. To keep startup fast, this module
-imports only the standard library.
+then corrupt that file. In addition, libuv (the library behind a node's event loop) aborts the process if it has to
+close a descriptor with one of these numbers. Every command therefore calls `reopen_closed_streams` first.
+
+To keep startup fast, this module imports only the standard library.
 """
 
 from __future__ import annotations

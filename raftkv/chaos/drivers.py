@@ -49,12 +49,12 @@ def supervisor_driver(send_request: Callable[..., Awaitable[Any]]) -> Driver:
                             PROCESS_FAULTS[kind].undo_operation, target=",".join(affected_nodes), wait=False
                         )
         else:
-            fault = await send_request("inject", kind=kind, target=target, amount=amount)
+            fault_info = await send_request("inject", kind=kind, target=target, amount=amount)
             try:
                 yield
             finally:
                 try:
-                    await send_request("heal", id=fault["id"])
+                    await send_request("heal", id=fault_info["id"])
                 except LocalClusterError as error:
                     # The user may have healed the fault already, for example from the dashboard.
                     if not str(error).startswith("there is no fault"):
@@ -70,8 +70,8 @@ def hook_driver(command: Sequence[str]) -> Driver:
         words = [*command, *arguments]
         # Capture the output in a file rather than a pipe. If the hook starts a node, that node would inherit the pipe
         # and keep it open after the hook has exited.
-        # The hook runs in a new process session so that Ctrl-C does not interrupt it.
         with tempfile.TemporaryFile() as output:
+            # The hook runs in a new process session so that Ctrl-C does not interrupt it.
             process = await asyncio.create_subprocess_exec(
                 *words, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
             )
@@ -106,7 +106,10 @@ def hook_driver(command: Sequence[str]) -> Driver:
 
 
 def proxy_driver(proxies: Sequence[Proxy]) -> Driver:
-    """Return a driver that disturbs the connections through `proxies`, which sit between clients and nodes."""
+    """Return a driver that disturbs the connections through `proxies`, which sit between clients and nodes.
+
+    The driver ignores a fault's target: each fault affects all proxies.
+    """
     active_faults: list[Fault] = []
 
     def update_proxies() -> None:
@@ -138,4 +141,5 @@ async def make_node_fault(names: Sequence[str], kind: str, target: str, amount: 
 async def make_client_fault(kind: str, amount: str | None) -> Fault:
     """Return a network fault between clients and nodes."""
     # The target "a/b" means the traffic between groups a and b. Here the two groups are only labels, not node names.
+    # `names` can be empty, because it is only needed for the target "all".
     return await make_node_fault(names=(), kind=kind, target="clients/nodes", amount=amount)

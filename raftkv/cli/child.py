@@ -78,11 +78,11 @@ class Child:
         has_own_group = not _is_in_foreground()
         process = await asyncio.create_subprocess_exec(
             sys.executable,
-            *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),
+            *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),  # -I and -S: ignore PYTHON* variables and site-packages
             *command,
             stdin=None if inherit_stdin else asyncio.subprocess.DEVNULL,
             env={**os.environ, **environment},
-            process_group=0 if has_own_group else None,
+            process_group=0 if has_own_group else None,  # 0 creates a new group
         )
         return cls(process, has_own_group)
 

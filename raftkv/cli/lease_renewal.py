@@ -25,7 +25,7 @@ from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_
 from raftkv.client.errors import ConditionFailed, InvalidRequest, RaftkvError, Unavailable
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 
-# Bounds for the timeout of a call to one node. The timeout doubles when all nodes time out.
+# The timeout of a call to one node is at least the minimum. When all nodes time out, it doubles, up to the maximum.
 CALL_TIMEOUT_MIN_S = 1.0
 CALL_TIMEOUT_MAX_S = 10.0
 
@@ -68,16 +68,17 @@ def _renew(
         try:
             # `call_with_auth_token` may log in first. A login can hang too, so it gets the same timeout.
             timeout_s = max(0.001, min(call_timeout_s, remaining_s))
-            attempt = partial(_renew_at, settings, endpoints[0], lease_id, timeout_s)
-            return call_with_auth_token(replace(settings, timeout_s=timeout_s), endpoints[0], attempt)
+            renew_with_token = partial(_renew_at, settings, endpoints[0], lease_id, timeout_s)
+            return call_with_auth_token(replace(settings, timeout_s=timeout_s), endpoints[0], renew_with_token)
         except (InvalidRequest, ConditionFailed):  # the cluster rejected the request, so a retry cannot help
             raise
         except RaftkvError as error:
             endpoints.append(endpoints.pop(0))
-            timeout_count += time.monotonic() - call_started_at >= call_timeout_s
+            has_timed_out = time.monotonic() - call_started_at >= call_timeout_s
+            timeout_count += has_timed_out
             if timeout_count == len(endpoints):  # the nodes may be alive but slow
                 timeout_count, call_timeout_s = 0, max(call_timeout_s, min(2 * call_timeout_s, CALL_TIMEOUT_MAX_S))
-            time.sleep(REOPEN_DELAY_S)
+            time.sleep(REOPEN_DELAY_S)  # a short pause before the next call
             if deadline is not None and time.monotonic() >= deadline:
                 raise Unavailable(
                     f"lease {lease_id:x} was not renewed in time: {error.message}", endpoint=error.endpoint, attempts=1
@@ -87,7 +88,7 @@ def _renew(
 def _renew_at(
     settings: Settings, endpoint: str, lease_id: int, timeout_s: float, metadata: TokenMetadata
 ) -> lease_pb2.LeaseKeepAliveResponse:
-    """Renew the lease once, at this endpoint."""
+    """Renew the lease once, at this endpoint. `metadata` carries the auth token, if there is one."""
     call_finished = threading.Event()
 
     def requests() -> Iterator[lease_pb2.LeaseKeepAliveRequest]:

@@ -22,7 +22,7 @@ from raftkv.user_text import read_env_variable
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
-# Option name -> (parameter name in the SDK's `TLS` class, help text).
+# Option name -> (field name in the SDK's `TLS` class, help text).
 _FILE_OPTIONS = {
     "cacert": ("ca", "The CA certificates used to verify the servers."),
     "cert": ("cert", "The client certificate."),
@@ -38,6 +38,7 @@ def _not_empty(ctx: click.Context, param: click.Parameter, value: str | None) ->
     return value
 
 
+# The decorators that add the three options to a click command.
 OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] = tuple(
     click.option(
         f"--{name}",
@@ -79,11 +80,11 @@ def resolve_tls_settings(endpoints: Sequence[str], flag_values: Mapping[str, str
             if value := read_env_variable(source):
                 paths[name], sources[name] = value, source
                 break
-    flags = [f"--{name}" for name in _FILE_OPTIONS if sources.get(name) == f"--{name}"]
-    if flags:
+    given_flags = [f"--{name}" for name in _FILE_OPTIONS if sources.get(name) == f"--{name}"]
+    if given_flags:
         for endpoint in endpoints:
             if endpoint.startswith("http://"):
-                raise click.UsageError(f"{flags[0]} is for TLS, but the endpoint {endpoint} does not use TLS")
+                raise click.UsageError(f"{given_flags[0]} is for TLS, but the endpoint {endpoint} does not use TLS")
     elif all(endpoint.startswith("http://") for endpoint in endpoints):
         return None
     if not paths and not any(endpoint.startswith("https://") for endpoint in endpoints):

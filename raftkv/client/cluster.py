@@ -31,7 +31,7 @@ class Cluster:
     __slots__ = ("_context",)
 
     def __init__(self, context: ClientContext) -> None:
-        self._context = context
+        self._context = context  # the client's settings and connection pool
 
     async def members(self, *, linearizable: bool = True, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
         """Return the members of the cluster.
@@ -126,8 +126,8 @@ class Cluster:
     async def status(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
         """Return the status of the node behind each endpoint, in the order of the endpoints. No quorum is needed.
 
-        If an endpoint times out, no exception is raised. In that endpoint's result, `.status` is None and `.error`
-        gives the reason.
+        If an endpoint fails or times out, no exception is raised. In that endpoint's result, `.status` is None and
+        `.error` gives the reason.
 
         Same as etcd v3 `Status` at every endpoint.
         """

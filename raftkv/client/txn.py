@@ -4,7 +4,8 @@
 
 `Key(...).version == 0` is a `Comparison`, not a bool. Using it as a bool raises TypeError.
 
-A `Namespace` is a prefix that a client adds to the keys in its requests and strips from the keys in responses.
+This module also converts transactions to protobuf messages, and responses to results. The conversions take the client's
+`Namespace`, a prefix that is added to the keys in requests and stripped from the keys in responses.
 """
 
 from __future__ import annotations
@@ -121,7 +122,7 @@ class Key:
 
     @property
     def value(self) -> _Field:
-        """The key's value; every comparison is false if it does not exist."""
+        """The key's value. If the key does not exist, every comparison of its value is false."""
         return _Field(self, "value")
 
     @property
@@ -135,7 +136,7 @@ class Guard:
     """Makes a write depend on a lock: the write does nothing if the lock is no longer held. See `Lock.guard`."""
 
     key: bytes
-    """The lock's key, including the client's namespace."""
+    """The lock's full key, which already starts with the client's namespace prefix."""
     token: int
     """The lock's fencing token, which is the create revision of its key."""
 
@@ -256,7 +257,7 @@ class TxnBuilder(Generic[_CommitResult]):
     __slots__ = ("_branches", "_send")
 
     def __init__(self, send: Callable[[Branches, TimeoutArg], _CommitResult]) -> None:
-        self._send = send
+        self._send = send  # the client's function that executes a transaction
         self._branches = Branches()
 
     @property

@@ -4,6 +4,13 @@ A *sample* describes only the rows that are on screen; see `proto/raftkv/v1/samp
 raftkv do not send samples. For them, this module falls back to `watched_keys` and `polled_leases`.
 
 Samples come from the *best* node: the leader, or else any responding node. A *page* is one screenful of a list.
+
+Besides its rows, a page can have these fields:
+
+    next     the cursor of the next page; empty on the last page
+    count    the number of rows on all pages
+    sampled  whether the list of recent changes has gaps
+    polled   whether the page comes from the fallback rather than from samples
 """
 
 from __future__ import annotations
@@ -36,11 +43,17 @@ JsonObject = dict[str, Any]
 
 
 def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: str) -> SampleRequest:
-    """Return the request for one page. `cursor` is the previous page's `next` field, or empty for the first page."""
+    """Return the request for one page.
+
+    Args:
+        subject: what to list: KEYS, LOCKS or LEASES.
+        prefix: for KEYS, the prefix of the keys to list.
+        cursor: the previous page's `next` field, or empty for the first page.
+    """
     request = SampleRequest(subject=subject, limit=ROWS_PER_PAGE[subject])
     try:
         if subject == SampleRequest.KEYS:
-            # The dashboard's test load writes `load.KEY`. Omit that key from the list of recent changes.
+            # The dashboard's test load writes `load.KEY`. `unlogged_key` omits that key from the recent changes.
             request.prefix, request.unlogged_key = prefix.encode(), load.KEY.encode()
             request.start = bytes.fromhex(cursor)
         else:
@@ -51,17 +64,20 @@ def request_for(subject: SampleRequest.Subject.ValueType, prefix: str, cursor: s
 
 
 async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerator[JsonObject, None]:
-    """Yield the page whenever it changes. A slow consumer skips intermediate states."""
-    follower = _ListFollower(live, request)
-    task = asyncio.create_task(follower.run())
-    task.add_done_callback(lambda _: follower.changed.set())
-    live.open_list_count += 1
+    """Yield the page whenever it changes. A slow consumer skips intermediate states.
+
+    `live` holds the dashboard's connections to the cluster.
+    """
+    updater = _PageUpdater(live, request)
+    task = asyncio.create_task(updater.run())
+    task.add_done_callback(lambda _: updater.changed.set())
+    live.open_list_count += 1  # counts the browser tabs that show keys, locks or leases
     try:
         while not task.done():
-            await follower.changed.wait()
-            follower.changed.clear()
-            if follower.page:
-                yield dict(follower.page)
+            await updater.changed.wait()
+            updater.changed.clear()
+            if updater.page:
+                yield dict(updater.page)
         task.result()
     finally:
         live.open_list_count -= 1
@@ -82,11 +98,15 @@ class SampleDecoder:
         version_ids = [*sample.version_ids, *(version_id for lock in sample.locks for version_id in lock.version_ids)]
         versions = self._versions | {item.id: item for item in sample.new_versions}
         self._versions = {version_id: versions[version_id] for version_id in version_ids if version_id in versions}
-        return self._keys_page(sample) if self._request.subject == SampleRequest.KEYS else self._leases_page(sample)
+        return (
+            self._keys_page(sample)
+            if self._request.subject == SampleRequest.KEYS
+            else self._leases_and_locks_page(sample)
+        )
 
     def _keys_page(self, sample: Sample) -> JsonObject:
         for item in sample.changes:
-            kind = "put" if item.version else "expire" if item.expired else "delete"
+            kind = "put" if item.version else "expire" if item.expired else "delete"  # a deletion has version 0
             self._changes.appendleft({**_version_row(item), "kind": kind})
         page = {
             "keys": [_version_row(item) for item in self._versions.values()],
@@ -94,16 +114,17 @@ class SampleDecoder:
             "sampled": sample.has_skipped_changes,
             "next": sample.next_key.hex(),
         }
-        if not sample.next_key and not self._request.start:
+        if not sample.next_key and not self._request.start:  # all keys fit on this page
             page["count"] = len(sample.version_ids)
         return page
 
-    def _leases_page(self, sample: Sample) -> JsonObject:
+    def _leases_and_locks_page(self, sample: Sample) -> JsonObject:
         leases = self._leases | {lease.id: _lease_row(lease) for lease in sample.changed_leases}
         self._leases = {lease_id: leases[lease_id] for lease_id in sample.lease_ids}
         locks = []
         for lock in sample.locks:
-            # Skip a lock until all keys of its queue have arrived, because a partial queue could lack the holder.
+            # A lock's queue lists the keys of its first *contenders*: the holder, then waiters. Show the lock only once
+            # all these keys have arrived, because a partial queue could lack the holder.
             if all(version_id in self._versions for version_id in lock.version_ids):
                 queue = [self._versions[version_id] for version_id in lock.version_ids]
                 name, unlisted_count = as_text(queue[0].key.rpartition(b"/")[0]), lock.contender_count - len(queue)
@@ -125,13 +146,14 @@ def _lease_row(lease: SampledLease) -> JsonObject:
     return {
         "id": f"{lease.id:x}",
         "ttl": lease.ttl_ms / 1000,
+        # The Unix time at which the lease expires. Only the leader knows the remaining time.
         "ends": dashboard_time() + lease.remaining_s if lease.HasField("remaining_s") else None,
         "keys": [as_text(key) for key in lease.keys],
         "keyCount": lease.key_count,
     }
 
 
-class _ListFollower:
+class _PageUpdater:
     """Keeps `page` current, and sets `changed` after each change."""
 
     def __init__(self, live: LiveCluster, request: SampleRequest) -> None:
@@ -157,7 +179,7 @@ class _ListFollower:
     async def _follow_while_best(self, client: AsyncClient) -> None:
         reading = asyncio.create_task(self._read(client))
         try:
-            while self._live.best_node_client() in (client, None):
+            while self._live.best_node_client() in (client, None):  # if no node responds, keep the current one
                 if reading.done():
                     return reading.result()
                 await asyncio.sleep(SOURCE_CHECK_S)
@@ -170,14 +192,13 @@ class _ListFollower:
 
     async def _read(self, client: AsyncClient) -> None:
         # If a page exists already, this stream replaces an earlier stream, and the changes in between were missed.
-        # The field `sampled` tells the browser that its list of changes has gaps.
         gap_fields = {"sampled": True} if self.page else {}
         try:
             async with contextlib.aclosing(client.stream(FOLLOW, self._request)) as samples:
                 async for sample in samples:
                     page = self._decoder.decode(sample)
                     self._publish({**page, **gap_fields, "polled": False})
-                    if "count" not in page:
+                    if "count" not in page:  # the keys fill several pages, so `_count_keys` must count them
                         self._needs_count.set()
         except RaftkvError as error:
             if error.code != "UNIMPLEMENTED":

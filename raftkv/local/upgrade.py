@@ -77,7 +77,7 @@ class Upgrade:
         self._command = tuple(command)
         self._node_timeout_s = node_timeout_s
         self._report = report
-        # Node name -> the node's old process, kept for rollback. A node is added when its upgrade begins.
+        # Node name -> the node's old process, which a rollback starts again. A node is added when its upgrade begins.
         self._old_processes: dict[str, NodeProcess] = {}
         # True once all nodes run the new command and agree on a leader. Rolling back is then unsafe, because the nodes
         # may have started using features that the old version does not understand.
@@ -109,15 +109,15 @@ class Upgrade:
 
     async def _check_preconditions(self) -> None:
         """Raise LocalClusterError unless all nodes are running and the cluster is serving requests."""
-        rows = await self._cluster.status()
-        for row in rows:
-            if row.process != "running":
-                remedy = f"{'resume' if row.process == 'paused' else 'restart'} {row.name}"
+        statuses = await self._cluster.status()
+        for status in statuses:
+            if status.process != "running":  # the state of the node's process
+                remedy = f"{'resume' if status.process == 'paused' else 'restart'} {status.name}"
                 raise LocalClusterError(
-                    f"{row.name} is {row.process}: an upgrade needs every node, because it stops each in turn; "
+                    f"{status.name} is {status.process}: an upgrade needs every node, because it stops each in turn; "
                     f"run `{command_text(remedy, self._cluster.directory)}` first"
                 )
-        await self._wait_until_serving(rows[0].name, self._node_timeout_s)
+        await self._wait_until_serving(statuses[0].name, self._node_timeout_s)
 
     async def _next_node(self) -> str:
         """Return the next node to upgrade. If only the leader remains, transfer its leadership first."""
@@ -126,7 +126,7 @@ class Upgrade:
         followers = [name for name in remaining_names if name != leader]
         if followers:
             return followers[0]
-        if self._old_processes:  # empty in a single-node cluster, where no other node can take over
+        if self._old_processes:  # an upgraded node exists to take over; a single-node cluster has none
             await self._transfer_leadership(leader)
         return leader
 
@@ -135,9 +135,11 @@ class Upgrade:
         started_at = time.monotonic()
         reason = ""
         while time.monotonic() < started_at + self._node_timeout_s:
-            rows = await self._cluster.status()
-            candidates = [row for row in rows if row.name in self._old_processes and row.member_id is not None]
-            candidate = max(candidates, key=lambda row: row.commit or 0, default=None)
+            statuses = await self._cluster.status()
+            candidates = [
+                status for status in statuses if status.name in self._old_processes and status.member_id is not None
+            ]
+            candidate = max(candidates, key=lambda status: status.commit or 0, default=None)
             if candidate is not None and candidate.member_id is not None:
                 try:
                     # `probe` returns a gRPC client for one node.
@@ -147,12 +149,16 @@ class Upgrade:
                     # leader also transfers leadership when it shuts down.
                     return
                 except NoAnswer as error:
-                    reason = str(error)  # the leader was too busy, or has lost leadership
+                    reason = str(error)  # the request failed: the leader was too busy, or has lost leadership
             new_leader = await self._cluster.leader()
             if new_leader not in (None, leader):
                 self._report(UpgradeStep("handed_over", leader, time.monotonic() - started_at, new_leader or ""))
                 return
-        raise NotReady(f"led by a node other than {leader}", self._node_timeout_s, reason or "no other leader")
+        raise NotReady(
+            wanted=f"led by a node other than {leader}",
+            timeout_s=self._node_timeout_s,
+            seen=reason or "no other leader",
+        )
 
     async def _upgrade_node(self, name: str) -> None:
         started_at = time.monotonic()
@@ -175,13 +181,14 @@ class Upgrade:
         deadline = time.monotonic() + timeout_s
         self._cluster.process(name).check_alive()
         await self._cluster.wait_healthy(timeout_s=timeout_s)
+        # The nodes agree on a leader. If the last node has just been upgraded, it is now too late to roll back.
         self._all_upgraded = len(self._old_processes) == len(self._cluster.names)
-        target_index = max(row.commit or 0 for row in await self._cluster.status())
+        target_index = max(status.commit or 0 for status in await self._cluster.status())
         while True:
             self._cluster.process(name).check_alive()
-            row = next(row for row in await self._cluster.status() if row.name == name)
-            reason = f"{name} has applied {row.applied} of {target_index} entries"
-            if (row.applied or 0) >= target_index:
+            status = next(status for status in await self._cluster.status() if status.name == name)
+            reason = f"{name} has applied {status.applied} of {target_index} entries"
+            if (status.applied or 0) >= target_index:
                 try:
                     return await self._cluster.probe(name).check_write(_CALL_TIMEOUT_S)
                 except NotAllowed:
@@ -190,7 +197,7 @@ class Upgrade:
                 except NoAnswer as error:
                     reason = f"{name} did not accept a write: {error}"
             if time.monotonic() >= deadline:
-                raise NotReady(f"serving requests on {name}", timeout_s, reason)
+                raise NotReady(wanted=f"serving requests on {name}", timeout_s=timeout_s, seen=reason)
             await asyncio.sleep(_POLL_S)
 
     async def _roll_back(self) -> str:

@@ -51,7 +51,7 @@ class Inflights:
 
     def add(self, last: Index, size: int) -> None:
         """Record a sent append of `size` bytes whose last entry has the index `last`."""
-        assert len(self._appends) < self.appends_max, "too many appends in flight"  # R15
+        assert len(self._appends) < self.appends_max, "too many appends in flight"
         self._appends.append((last, size))
         self.bytes += size
 
@@ -100,7 +100,7 @@ class Progress:
         self.acked_since_heartbeat = False  # whether the follower acknowledged entries since its last heartbeat reply
         self.commit_sent: Index = 0  # the greatest commit index sent to the follower
         self.commit_to_announce: Index = 0  # a commit index to send once the follower has that entry; 0 if none
-        self.wants_commit_notice = False  # whether a client of the follower is waiting for commits
+        self.wants_commit_notice = False  # whether the follower has asked to be told of each commit immediately
         self.rejections_of_acked = 0  # consecutive rejections of an index that the follower had already acknowledged
         self.acked_token = 0  # the sequence number of the latest heartbeat round that the follower has answered
         self.store = UNKNOWN_STORE  # the identity of the follower's data directory
@@ -177,7 +177,7 @@ class Progress:
             return False  # the rejection does not answer the current probe
         if self.next == self.match + 1:
             # The follower rejects an index that it has already acknowledged. Retrying immediately could loop forever.
-            # After the second rejection the leader waits for a heartbeat reply before each probe.
+            # So from the second rejection on, the follower stays `paused`, and each probe waits for a heartbeat reply.
             self.rejections_of_acked += 1
             if self.rejections_of_acked > 1:
                 return False

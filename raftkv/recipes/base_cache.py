@@ -3,6 +3,8 @@
 A cache holds data from a *source*. The source of a `KeyCache` is the cluster. That of a `Cache` can be any system.
 Both learn of changes through a watch on the cluster. Concurrent misses for a key share one load, called a *flight*.
 
+An entry is *fresh* until its TTL expires. It is then *stale* for `stale_ttl`, and is served only if the source fails.
+
 Three rules prevent an outdated value from staying in the cache:
 
 1. If a key changes during a flight, the flight's result is not cached. Callers that are already waiting still get
@@ -137,6 +139,7 @@ class BaseCache(abc.ABC, Generic[V]):
         self._entries: EntryTable[V] = EntryTable(*limits)
         # The write-behind buffer. While a key is buffered here, it has no entry in `_entries` and no flight.
         self._pending_writes: EntryTable[V] = EntryTable(*limits)
+        # Returns a key's entry, or None. It is an attribute so that `_after_fork` can replace it.
         self._lookup: Callable[[Any], CacheEntry[V] | None] = self._entries.by_key.get
         self._flights: dict[str, _Flight[V]] = {}
         self._tasks = BackgroundTasks(f"raftkv cache {prefix!r}")
@@ -144,7 +147,7 @@ class BaseCache(abc.ABC, Generic[V]):
         if write_behind is not None:
             check_seconds("write_behind", write_behind)
             self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks)
-        self._watcher: asyncio.Task[RaftkvError] | None = None
+        self._watcher: asyncio.Task[RaftkvError] | None = None  # its result is the error that ended the watch
         self._watch_started_or_failed = asyncio.Event()
         self._watch_wait_deadline = 0.0  # after this `monotonic()` time, loads proceed without the watch
         self._closed = False
@@ -155,7 +158,7 @@ class BaseCache(abc.ABC, Generic[V]):
     async def _read(self, key: str) -> tuple[V | None, int]:
         """Read a key from the source. Return its value and a cluster revision.
 
-        The value reflects all changes that the watch reports up to that revision.
+        If the watch reports a change at or below that revision, the value already includes the change.
         """
 
     @abc.abstractmethod
@@ -187,7 +190,7 @@ class BaseCache(abc.ABC, Generic[V]):
         self._hits += 1
         return entry
 
-    @cancel_on_caller_deadline
+    @cancel_on_caller_deadline  # honours a `with deadline(...)` block around the call
     async def _get_after_miss(self, raw_key: Text) -> V | None:
         self._validate_key(raw_key)
         await self._ensure_watch()
@@ -222,7 +225,8 @@ class BaseCache(abc.ABC, Generic[V]):
             task = self._tasks.start(self._load(key))
             # Retrieve the exception, or asyncio would log it if all callers have been cancelled.
             task.add_done_callback(lambda _: task.cancelled() or task.exception())
-            self._flights[key] = _Flight(task, self._client.revision)  # the highest revision that the client has seen
+            # `client.revision` is the highest revision that the client has seen.
+            self._flights[key] = _Flight(task, self._client.revision)
         return self._flights[key].task
 
     async def _load(self, key: str) -> V | None:
@@ -243,7 +247,8 @@ class BaseCache(abc.ABC, Generic[V]):
                 stale_entry.failed_at = monotonic()
             raise
         finally:
-            # Do not cache the result if this flight was discarded during the load.
+            # An invalidation during the load removes the flight from `_flights`. Only a current flight's result is
+            # cached.
             is_current = key in self._flights and self._flights[key].task is asyncio.current_task()
             if is_current:
                 del self._flights[key]
@@ -369,7 +374,7 @@ class BaseCache(abc.ABC, Generic[V]):
         """
         self._closed = True
         try:
-            with no_deadline():
+            with no_deadline():  # flush even if the caller's `deadline` block has run out of time
                 await self.flush()
         finally:
             await self._tasks.stop()

@@ -5,8 +5,8 @@
 
 The deadline is propagated in a context variable. A nested deadline can shorten the remaining time but never extend it.
 
-An `async with` block is cancelled at the deadline. A plain `with` block cannot be cancelled, but `interrupt=True` makes
-the raftkv calls in it raise TimeIsUp.
+At the deadline, an `async with` block is cancelled and raises TimeIsUp (created by `deadline_error`). A plain `with`
+block cannot be cancelled, but `interrupt=True` makes the raftkv calls in it raise TimeIsUp.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ def remaining_s() -> float:
 
 
 def as_failure(error: BaseException) -> Exception | None:
-    """Return the failure that `error` represents, or None for an interruption such as a cancellation.
+    """Return `error` if it is a failure (an `Exception`), or None if it is an interruption, such as a cancellation.
 
-    A cancellation caused by a deadline does count as a failure, and is returned as TimeIsUp.
+    A cancellation at the deadline is a special case: it counts as a failure, and TimeIsUp is returned.
     """
     if isinstance(error, asyncio.CancelledError) and remaining_s() <= TIMER_TOLERANCE_S:
         return deadline_error()
@@ -82,13 +82,15 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
     """The decorator and context manager returned by `deadline`. An instance can be entered only once."""
 
     def __init__(self, seconds: float, *, interrupt: bool = False) -> None:
-        # `interrupts`, `end` (a `time.monotonic` value), `outer` (the enclosing block) and `cancelling_loop` belong to
-        # `DeadlineScope`. The SDK's calls read them through the context variable `current_scope`.
+        # The SDK's calls find this block through the context variable `current_scope`. They read four attributes, which
+        # are inherited from `DeadlineScope`: `interrupts`, `end` (a `time.monotonic` value), `outer` (the enclosing
+        # block) and `cancelling_loop` (the event loop of an active `async with` block).
         self.interrupts = interrupt
         self._seconds = seconds
         self._was_entered = False
 
     def __call__(self, function: FunctionT) -> FunctionT:
+        # Each call of the decorated function runs inside a new block.
         return wrap_in_context(function, lambda: DeadlineBlock(self._seconds, interrupt=self.interrupts))
 
     def _begin(self) -> None:
@@ -107,7 +109,7 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
 
     async def __aenter__(self) -> None:
         self._begin()
-        # Calls on this event loop need no timer of their own, because this block cancels them.
+        # Tell the SDK's calls on this event loop that they need no timer of their own, because this block cancels them.
         self.cancelling_loop = asyncio.get_running_loop()
         timeout_s = remaining_s()
         self._timer = asyncio.timeout(None if timeout_s == math.inf else timeout_s)

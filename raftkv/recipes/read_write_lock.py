@@ -4,7 +4,7 @@
     async with lock.read():
         ...
     async with lock.write() as held:
-        await client.put("catalogue", text, guards=[held.guard()])  # fails if the lock was lost
+        await client.put("catalogue", text, guards=[held.guard()])  # the guard makes the put fail if the lock was lost
 
 Each reader puts a key `<name>/.rwlock/read/<lease id in hex>`; the key of a writer has `write` in place of `read`.
 
@@ -55,7 +55,11 @@ class _ReadOrWriteLock(RecipeLock):
     """The base of both locks.
 
     `RecipeLock.acquire` creates a new `RecipeAcquisition`, which holds our lease and our key, and passes it to
-    `_wait_until_acquired`. The acquisition's method `read_keys_up_to_ours` returns the keys newest first.
+    `_wait_until_acquired`. Two of the acquisition's methods do most of the work:
+
+    - `put_key_and_count(prefix, count_prefix)` puts our key under `prefix`, and returns the number of keys that are
+      then under `count_prefix`.
+    - `read_keys_up_to_ours(prefix, limit)` returns the keys under `prefix` that are not newer than ours, newest first.
     """
 
     _noun_in_errors = "read-write lock"

@@ -1,8 +1,10 @@
 """`TokenBucket`: the state of a rate limit, as stored in one key. This module does no I/O and reads no clock.
 
-A busy process (a *holder*) borrows a *batch* of tokens in advance. The batch counts against the bucket's capacity,
-`burst`, until the process returns the unused tokens or the batch expires. The bucket and its batches never hold more
-than `burst` tokens in total. So in any `t` seconds, all processes together spend at most `burst + rate * t` tokens.
+A process that needs many tokens borrows a *batch* of them in advance, and is then the batch's *holder*. The batch
+counts against the bucket's capacity, `burst`, until the holder returns the unused tokens or the batch expires.
+
+The bucket and its batches never hold more than `burst` tokens in total. So in any `t` seconds, all processes together
+spend at most `burst + rate * t` tokens.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ class TokenBucket:
     rate: float  # tokens per second
     burst: int  # the capacity, in tokens
     tokens: float  # the tokens available now, excluding batches
-    time: float  # the time of the last refill
+    time: float  # the Unix time of the last refill
     batches: dict[str, tuple[int, float]] = field(default_factory=dict)  # holder id -> (batch size, expiry time)
 
     @classmethod
@@ -40,7 +42,10 @@ class TokenBucket:
         return json.dumps(vars(self), separators=(",", ":"))
 
     def advance(self, now: float) -> None:
-        """Refill the bucket up to the time `now`. Drop expired batches, each at its own expiry time."""
+        """Refill the bucket up to the time `now`, and drop the expired batches.
+
+        A batch takes up capacity until its expiry time. So the refill proceeds in steps, from one expiry to the next.
+        """
         for expires_at, holder in sorted(
             (expires_at, holder) for holder, (_, expires_at) in self.batches.items() if expires_at <= now
         ):

@@ -35,12 +35,12 @@ class Budget:
         return True
 
     def overdraw(self, cost: int) -> None:
-        """Charge `cost` even if the budget is spent."""
+        """Charge `cost` even if the balance is used up."""
         if not self.try_charge(cost):
             self._balance -= cost
 
     def refund(self, amount: int) -> None:
-        """Return a part of an earlier charge, because the work costs less than was assumed."""
+        """Undo a part of an earlier charge, because the work costs less than was assumed."""
         self._balance += amount
 
     async def wait(self, cost: int) -> None:
@@ -53,7 +53,7 @@ class Budget:
     def _refill(self) -> None:
         self._is_refill_scheduled = False
         debt, self._balance = max(0, -self._balance), self._per_iteration
-        self.try_charge(debt)
+        self.try_charge(debt)  # if the debt uses up the new balance, this schedules another refill
         while self._waiters and self._balance > 0:
             cost, waiter = self._waiters.popleft()
             if not waiter.cancelled():

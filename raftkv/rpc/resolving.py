@@ -24,10 +24,10 @@ async def resolve_host(host: str) -> list[str]:
     Raises:
         OSError: the name does not resolve.
     """
-    host = host.strip("[]")
+    host = host.strip("[]")  # an IPv6 address may be written as "[::1]"
     with contextlib.suppress(ValueError):
-        ipaddress.ip_address(host.partition("%")[0])
-        return [host]
+        ipaddress.ip_address(host.partition("%")[0])  # without the IPv6 zone, as in "fe80::1%eth0"
+        return [host]  # already an IP address
     loop = asyncio.get_running_loop()
     lookup = _lookups_in_flight.get((loop, host))
     if lookup is None:
@@ -58,14 +58,14 @@ def _look_up(loop: asyncio.AbstractEventLoop, host: str, lookup: asyncio.Future[
         lookup_error = error
     except UnicodeError as error:  # a DNS label is empty or too long
         lookup_error = OSError(f"{host!r} is not a valid host name: {error}")
-    # Remove the entry here rather than in `resolve_future`, which never runs if the loop closes first.
+    # Remove the entry here rather than in `deliver_outcome`, which never runs if the loop closes first.
     _lookups_in_flight.pop((loop, host), None)
 
-    def resolve_future() -> None:
+    def deliver_outcome() -> None:
         if lookup_error is not None:
             lookup.set_exception(lookup_error)
         else:
             lookup.set_result(addresses)
 
     with contextlib.suppress(RuntimeError):  # the loop is closed
-        loop.call_soon_threadsafe(resolve_future)
+        loop.call_soon_threadsafe(deliver_outcome)

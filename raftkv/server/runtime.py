@@ -147,7 +147,7 @@ class Runtime:
         )
         self.incoming = IncomingStreams()  # the streams that peers have opened to this node
         self.peers = Peers(self.node_id, self.cluster_id, incarnation, self, dial)  # the streams to peers ("links")
-        # Times the commands of traced requests.
+        # Times the commands of traced requests. `_tracer.timings` is empty unless a command is being timed.
         self._tracer = CommandTracer(self._raft, self.peers.send, self.name_of)
         # A turn serves many requests, so it must not inherit the tracing context of the request that scheduled it.
         self._turn_context = contextvars.copy_context()
@@ -157,7 +157,7 @@ class Runtime:
         )
         self.serving_status = ServingStatus(config.election_ms / 1000)  # the health that clients see
         self._snapshot_sender = SnapshotSender(storage, self._raft, self.peers, self.spawn, self.on_snapshot_sent)
-        # Removes old entries from the Raft log.
+        # Removes old entries from the Raft log. `compactable_to` protects those that a follower needs after a snapshot.
         self._compaction = LogCompaction(
             config, storage, self._raft, self._snapshot_sender.compactable_to, self.write_log, self.spawn
         )
@@ -181,9 +181,9 @@ class Runtime:
         self._corruption_check = CorruptionCheck(corruption_host, time.monotonic, incarnation)
         self.on_corrupt_state: Callable[[], None] = lambda: None
         """Called when this node's state is corrupt and has been marked for replacement. The node must then restart."""
-        # Decides when the leader sends an extra message to tell followers the new commit index.
+        # Decides when the leader sends a *commit notice*, an extra message that tells followers the new commit index.
         self._commit_notices = CommitNotices(
-            self._loop, lambda: self._raft.log.last == self._raft.commit, self._announce_commit
+            self._loop, is_idle=lambda: self._raft.log.last == self._raft.commit, notify=self._announce_commit
         )
         # While clients read or watch on this node, the node asks the leader to announce every commit.
         self.local_readers = LocalReaders(self._loop, self._set_wants_commit_notices)
@@ -191,9 +191,9 @@ class Runtime:
         self._idleness = Idleness(self._raft)  # decides how many ticks this node may sleep through
         self._next_timeout_check_tick = TIMEOUT_CHECK_TICKS
         self._next_periodic_work_tick = PERIODIC_WORK_TICKS
-        # Even an idle node ticks once per heartbeat interval. So a longer gap means that the event loop is busy.
+        # Even an idle node ticks once per heartbeat interval. So a longer gap between ticks means a busy event loop.
         self._tick_gap_max_s = 1.5 * config.heartbeat_ms / 1000
-        self._heartbeat_overdue_at = 0.0  # in `time.monotonic()`
+        self._heartbeat_overdue_at = 0.0  # from this `time.monotonic()` on, `send_overdue_heartbeat` takes action
         self._is_turn_scheduled = False
         self._turn_deadline = 0.0  # the loop time at which the current turn should stop
         self._closed = False
@@ -284,7 +284,7 @@ class Runtime:
 
         The waiter is called as soon as the result is known.
         """
-        # A stopping node accepts a command only if it can forward the command to a leader. 0 means no leader.
+        # A stopping node can only forward commands. So it refuses them if it has no leader (0) or leads itself.
         if self.stopping and self.leader in (0, self.node_id):
             raise Stopping
         self.requests.submit_with_waiter(waiter, kind, payload, deadline)
@@ -311,6 +311,7 @@ class Runtime:
         future = self.requests.read(deadline)
         if (trace := current_trace.get()) is not None:
             started_at = time.monotonic()
+            # In the request's trace, the wait for the read barrier is the span "quorum".
             future.add_done_callback(lambda _: trace.add("quorum", started_at, time.monotonic()))
         self._schedule_turn()
         return future
@@ -319,7 +320,7 @@ class Runtime:
         """Like `submit_read`, but notify `waiter` directly, and do not record the wait in the request's trace."""
         self.requests.read_with_waiter(waiter, deadline)
         if not self._is_turn_scheduled:
-            self._commit_notices.on_linearizable_read()
+            self._commit_notices.on_linearizable_read()  # reads affect the timing of commit notices
             self._schedule_turn()
 
     def _read_without_timeout(self, waiter: Waiter) -> None:
@@ -328,7 +329,10 @@ class Runtime:
         self._schedule_turn()
 
     def mark_log_end(self) -> AppendMark:
-        """Return a marker for the current end of the log, for use with `has_applied_past`."""
+        """Return a marker for the current end of the log, for use with `has_applied_past`.
+
+        If this node is not the leader, the marker's term is 0.
+        """
         return AppendMark(self._raft.term if self._raft.role is Role.LEADER else 0, self._raft.log.last)
 
     def has_applied_past(self, mark: AppendMark) -> bool:
@@ -453,6 +457,7 @@ class Runtime:
         member_infos = []
         for member, addresses in sorted(self.storage.peer_addresses(conf).items()):
             attributes = attributes_by_member.get(member)
+            # As in etcd, a member that has never been started has no name.
             configured_name = self.storage.name_of(member) if self.store_check.has_started(member) else ""
             member_infos.append(
                 MemberInfo(
@@ -463,7 +468,7 @@ class Runtime:
                     else tuple(map(self.config.peer_url, addresses[:1])),
                     client_urls=tuple(attributes.client_urls) if attributes else (),
                     is_learner=not conf.is_voter(member),
-                    standing=self.store_check.reason_votes_ignored(member),  # usually ""
+                    standing=self.store_check.reason_votes_ignored(member),  # "" if the member's votes count
                 )
             )
         return member_infos
@@ -644,9 +649,9 @@ class Runtime:
         self._deliver_skipped_ticks()
         self._received_snapshots[meta.index] = state_name
         self.replica.receive(sender, InstallSnapshot(term, meta))
-        # If Raft accepted the snapshot, the log now starts right after the snapshot's index. Otherwise, the
-        # snapshot or its term is outdated.
-        if self._raft.log.first != meta.index + 1:
+        # Raft ignores a snapshot that is outdated or comes from an old term. Delete the files of such a snapshot.
+        was_accepted = self._raft.log.first == meta.index + 1
+        if not was_accepted:
             unused_directory = self.storage.directory / self._received_snapshots.pop(meta.index)
             self.spawn(asyncio.to_thread(shutil.rmtree, unused_directory, ignore_errors=True), name="snapshot-unused")
         self._schedule_turn()
@@ -672,7 +677,7 @@ class Runtime:
         try:
             if self._ticker.skipped_ticks:
                 self._deliver_skipped_ticks()
-            if self._raft.now >= self._next_periodic_work_tick:
+            if self._raft.now >= self._next_periodic_work_tick:  # `now` counts ticks
                 self._do_periodic_work()
             has_requests = not self.requests.idle
             self._driver.run()
@@ -799,15 +804,16 @@ class Runtime:
         conf = None
         for apply in applies:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
+                # A conf change's *context* can hold a command that sets or deletes the member's name and URLs.
                 context = conf_change_context(self._raft, apply.entry)
-                if context:  # an attached command that sets or deletes the member's attributes
+                if context:
                     apply.groups = groups_in_context(context)  # decodes the command, so that it is applied below
                 conf = self._raft.apply_conf_change(apply.entry)
         results = self.storage.apply(applies, conf)
         if conf is not None:
             self._conf_changed(conf, applies)
         self._compaction.applied(applies)
-        if not self.stopping:  # a task that starts now would delay the shutdown
+        if not self.stopping:  # `on_written` may start a task, which would delay a shutdown
             self._file_pins.on_written(sum([len(apply.entry.data) for apply in applies]))
         return results
 
@@ -867,10 +873,11 @@ class Runtime:
     def _do_periodic_work(self) -> None:
         self._next_periodic_work_tick = self._raft.now - self._raft.now % PERIODIC_WORK_TICKS + PERIODIC_WORK_TICKS
         self.local_readers.deactivate_if_idle()
-        self._leases.propose_due_work()
-        self._corruption_check.work()
-        self.space.work()
+        self._leases.propose_due_work()  # lease expiries, and checkpoints of the leases' remaining time
+        self._corruption_check.work()  # starts or concludes a comparison of hashes, if one is due
+        self.space.work()  # starts any compaction or measurement that is due
         self._tracer.drop_expired_timings()
+        # Cancel the incoming stream of each peer for which the lambda returns False.
         self.incoming.cancel_removed_members(lambda peer: self.peers.has_link(peer) or self._raft.may_be_member(peer))
         self._update_health()
 
@@ -889,7 +896,7 @@ class Runtime:
     # Health and logging.
 
     def _on_corrupt_state(self, is_marked_for_replacement: bool) -> None:
-        """Stop serving. If the corrupt state is marked for replacement, also restart the node."""
+        """Report the node as not serving. If the corrupt state is marked for replacement, also restart the node."""
         self._update_health()
         if is_marked_for_replacement:
             self.on_corrupt_state()
@@ -901,6 +908,7 @@ class Runtime:
 
     def _update_health(self) -> None:
         lag = self._raft.commit - self.machine.applied_index
+        # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
         restoring = self._driver.is_installing or lag > self.config.apply_lag_max
         self.store_check.update()
         # `awaited_index` is the log index that must be applied before the next read can be served.
@@ -935,7 +943,8 @@ class Runtime:
         if event.kind == "leader_doubted":  # another node suspects that the leader has failed
             self._leader_probe.probe_if_leader(self._raft.leader)
         if self._raft.leader != self._last_seen_leader:
-            if self._last_seen_leader == self.node_id:  # this node has stepped down, so the failover starts now
+            if self._last_seen_leader == self.node_id:
+                # This node has stepped down. The failover metric counts from `leader_heard_at`, so start it now.
                 self.measures.leader_heard_at = time.monotonic()
             self._last_seen_leader = self._raft.leader
             self.measures.record_leader(self._last_seen_leader, self._raft.term)

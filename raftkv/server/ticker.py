@@ -13,8 +13,9 @@ from collections.abc import Callable
 from raftkv.server.measures import Histogram
 
 TICKS_AT_ONCE_MAX = 5
-"""After the event loop has stalled, at most this many ticks are delivered, and the others are dropped. Otherwise, a
-process that was suspended would reach its election timeout before it has read the heartbeats in its sockets."""
+"""After the event loop has stalled, at most this many ticks are delivered, and the others are dropped. Without this
+limit, a process that was suspended would reach its election timeout before it has read the heartbeats in its sockets.
+"""
 DELAY_AFTER_STALL_S = 0.001
 """After the event loop has stalled, overdue ticks are delayed by this long, so that sockets are read first."""
 
@@ -33,7 +34,10 @@ class Ticker:
         self._timer: asyncio.TimerHandle | None = None
         self._is_postponed = False  # whether overdue ticks are waiting for DELAY_AFTER_STALL_S
         self.skipped_ticks = 0
-        """How many ticks the timer sleeps through before it fires; 0 while it fires at every tick."""
+        """How many ticks the timer sleeps through before it fires; 0 while it fires at every tick.
+
+        These ticks are not dropped, only delivered late.
+        """
 
     def start(self) -> None:
         """Start the timer. The first tick comes after one interval."""
@@ -49,8 +53,8 @@ class Ticker:
 
     def sleep(self, ticks: int) -> None:
         """Deliver the next `ticks` ticks together, when the last of them is due."""
-        # Do not sleep right after a stall. The overdue ticks would count as slept through, and such ticks are all
-        # delivered, regardless of `TICKS_AT_ONCE_MAX`.
+        # Do not sleep right after a stall. `TICKS_AT_ONCE_MAX` does not apply to the ticks of a sleep, so a sleep
+        # would let the overdue ticks escape that limit.
         has_stalled = self._is_postponed or self._loop.time() >= self._next_tick_at + self._tick_s
         if self._timer is not None and ticks > 1 and not has_stalled:
             self._set_timer(skipped_ticks=ticks - 1)

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
-from raftkv.sim.clock import UNITS_PER_TICK
+from raftkv.sim.clock import UNITS_PER_TICK  # the scheduler and the network count time in these units
 from raftkv.sim.network import Link, NetworkConditions  # a `Link` is a (sender, receiver) pair
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ class FaultMix:
     """How often each kind of fault happens, relative to the other kinds. 0 means never."""
 
     crash: float = 0.0
-    """One node loses power, either at once or between two steps of its event loop."""
+    """One node loses power, either at once or a little later, in the middle of handling an event."""
     crash_leader: float = 0.0
     power_loss: float = 0.0
     """All nodes lose power at the same time."""
@@ -122,6 +122,8 @@ class Faults:
     """Injects and heals faults. Each kind in `FaultMix` has a matching method, such as `_crash` for `crash`.
 
     `cluster.invariants` is the checker that observes all nodes. It supplies the latest applied conf state.
+    `node.post_event(function)` runs a function on a node. A paused node defers the call; a crashed node drops it.
+    `node.disk.durable` is the synced part of a node's log.
     """
 
     def __init__(self, cluster: SimCluster, random: Random, mix: FaultMix) -> None:
@@ -151,11 +153,11 @@ class Faults:
         cluster = self._cluster
         cluster.network.conditions = NetworkConditions()
         cluster.network.set_cut(())
-        cluster.network.append_delays.clear()
+        cluster.network.append_delays.clear()  # ends all `limited_link` faults
         cluster.network.firewalled.clear()
         for node in cluster.nodes.values():
             node.steps_to_crash = 0  # cancel any scheduled crash
-            node.disk.delay_ticks = 0.1
+            node.disk.delay_ticks = 0.1  # the normal duration of a write
             node.disk.set_stalled(False)
             node.clock.rate = 1.0
             if not node.up:
@@ -165,9 +167,10 @@ class Faults:
         self._readmit_all()
 
     def _readmit_all(self) -> None:
-        """Have the leader accept the new disks of its members, one after another, as an operator would."""
+        """Have the leader put the voters' replacement disks on record, one after another, as an operator would."""
         self._readmission()
-        if not self._cluster.stable_members():  # there is no leader, or the membership is changing
+        # Repeat until there is a leader, no membership change is under way, and every voter's disk is on record.
+        if not self._cluster.stable_members():
             self._cluster.scheduler.after(10 * UNITS_PER_TICK, self._readmit_all)
 
     def _schedule_next(self) -> None:
@@ -205,7 +208,7 @@ class Faults:
         if not node.up:
             return
         if self._random.random() < 0.5:
-            node.steps_to_crash = self._random.randint(1, 12)  # crash after this many steps of the node's event loop
+            node.steps_to_crash = self._random.randint(1, 12)  # crash after this many steps of event handling
             return
         self._cluster.crash_node(node_id)
 
@@ -227,7 +230,7 @@ class Faults:
         if self.mix.lost_disk and self._random.random() < 0.5:
             images = self._images.setdefault(node_id, [])
             images.append(node.copy_disk())
-            del images[:-3]
+            del images[:-3]  # keep the three newest copies
 
         def restart() -> None:
             if not node.up and node_id not in self._absent_nodes:
@@ -399,9 +402,10 @@ class Faults:
         self._after(self._random.choice((15.0, 50.0, 80.0)), self._restart_minority)
 
     def _restart_minority(self) -> None:
+        """Run the second half of the scenario that `_stop_minority` describes."""
         returning_nodes, self._absent_nodes = sorted(self._absent_nodes), set()
         majority_voters = [voter for voter in self._cluster.invariants.conf.voters if voter not in returning_nodes]
-        replaced_voter = self._random.choice(majority_voters) if majority_voters else 0
+        replaced_voter = self._random.choice(majority_voters) if majority_voters else 0  # 0 means no node
         if replaced_voter and self._replace_disk(replaced_voter):
             returning_nodes.append(replaced_voter)
             for node_id in majority_voters:
@@ -437,12 +441,13 @@ class Faults:
         cluster, conf = self._cluster, self._cluster.invariants.conf
         if conf.founders:  # the cluster is still being formed
             if self._has_pending_conf_change():
-                return False  # the change may make this node the only voter
+                return False  # after the change, this node might be the only voter
             self._disks_lost_before_forming += 1
             return self._disks_lost_before_forming <= (len(conf.voters) - 1) // 2
         if conf.joint or not conf.stores or self._has_pending_conf_change():
             return False
         if node_id not in conf.voters:
+            # The node may be a former voter, so make sure that no voter can need its vote again.
             return self._other_founder_knows_of_forming(node_id) and all(
                 self._has_committed_latest_conf(voter) for voter in conf.voters
             )
@@ -470,6 +475,7 @@ class Faults:
         If not, the voter may restart with the previous conf state and need votes from former voters.
         """
         log, index = self._cluster.nodes[voter].disk.durable, self._cluster.invariants.conf_index
+        # The entries before `first_index()` were compacted, so they are committed too.
         return max(log.hard_state.commit, log.first_index() - 1) >= index
 
     def _other_founder_knows_of_forming(self, excluded_node: NodeId) -> bool:
@@ -478,6 +484,7 @@ class Faults:
         Without such a founder, the founders could form the cluster a second time.
         """
         founders = self._cluster.nodes[1].initial_conf.founders  # node 1 is always an initial member
+        # The conf change that forms the cluster is also the first to record the stores.
         return any(self._has_store_records(founder) for founder in founders if founder != excluded_node)
 
     def _has_pending_conf_change(self) -> bool:
@@ -487,7 +494,8 @@ class Faults:
             log = node.disk.visible  # this view includes unsynced writes
             if node.up and node.raft.log.has_conf_change(applied_index + 1, node.raft.log.last + 1):
                 return True
-            entries = log.entries(max(applied_index + 1, log.first_index()), log.last_index() + 1, bytes_max=1 << 40)
+            first_index, no_limit = max(applied_index + 1, log.first_index()), 1 << 40
+            entries = log.entries(first_index, log.last_index() + 1, bytes_max=no_limit)
             if any(entry.kind is EntryKind.CONF_CHANGE for entry in entries):
                 return True
         return False
@@ -495,8 +503,8 @@ class Faults:
     def _moved_disks(self) -> None:
         cluster, conf = self._cluster, self._cluster.invariants.conf
         recorded_stores = {record.node: record.store for record in conf.stores}
-        all_original = all(cluster.nodes[voter].store.id == recorded_stores.get(voter) for voter in conf.voters)
-        if not all_original or conf.joint or self._has_pending_conf_change():
+        all_on_record = all(cluster.nodes[voter].store.id == recorded_stores.get(voter) for voter in conf.voters)
+        if not all_on_record or conf.joint or self._has_pending_conf_change():
             return  # a voter has already lost the disk that is on record, or the membership is changing
         self._trace("all disks are copied to new ones")
         for node_id, node in cluster.nodes.items():
@@ -513,6 +521,7 @@ class Faults:
                 if peer in node.raft.conf.voters and progress.store.id and not progress.on_record:
                     with contextlib.suppress(RaftRefused):
                         # JOIN demotes the voter to a learner, which is promoted again once it has caught up.
+                        # The promotion puts its new disk on record.
                         node.raft.propose_conf_change(ConfChange(((ConfChangeKind.JOIN, peer),)))
                         self._trace(f"{peer} is readmitted")
                         return

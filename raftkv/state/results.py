@@ -2,8 +2,8 @@
 
 A refused command returns a `Refusal` and has no effect. All replicas refuse the same commands in the same way.
 
-A Raft client *session* stores each call's result under its sequence number. A retry gets the stored result and is not
-executed again.
+In a Raft client *session*, each call has a sequence number, and the call's result is stored under that number. A retry
+gets the stored result and is not executed again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftkv._pb.state_pb2 import SessionOpened
 class RefusalCode(enum.IntEnum):
     """Why a command or a read was refused.
 
-    The numbers are part of the hash that replicas compare, so never change them.
+    Never change the numbers. They are part of the hash that replicas compare to detect a corrupt state.
     """
 
     KEY_NOT_FOUND = 1
@@ -44,7 +44,10 @@ class RefusalCode(enum.IntEnum):
     LEASE_EXISTS = 10
     """A lease with the requested id already exists."""
     STALE_TERM = 11
-    """A leader proposed the command, such as a lease expiry, but it was logged in a later term and may be outdated."""
+    """A leader's own command, such as a lease expiry, reached the log in a later term than it was proposed in.
+
+    The leader's decision may be outdated by then.
+    """
     GUARD_FAILED = 12
     """The request is conditional on holding a lock, but that lock has been released or has another holder."""
     SESSION_EXPIRED = 13
@@ -152,7 +155,10 @@ _MESSAGE_TYPES: Final = (
     LeaseRevokeResponse,
     SessionOpened,
 )
-"""A stored result begins with the index of its type in this tuple, so never move or remove a type."""
+"""A stored result begins with the index of its type in this tuple, so never move or remove a type.
+
+`QuotaDeleteResponse` is absent because quota commands do not run in sessions, so their results are never stored.
+"""
 _TAGS: Final = {message: bytes((tag,)) for tag, message in enumerate(_MESSAGE_TYPES)}
 # Type tags (the first byte) of stored results that are not protobuf messages.
 PUT_DONE_TAG: Final = 253

@@ -17,6 +17,9 @@ The file formats, with sizes in bytes:
 
 The sequence numbers of batches are contiguous across files. All numbers are little-endian.
 
+In this module, a *log* is one of LevelDB's write-ahead log files, unless it is called the Raft log. Except in
+`read_log`, the `path` of a public function is the database's directory.
+
 See: LevelDB doc/log_format.md, doc/impl.md, db/version_edit.cc, db/write_batch.cc.
 """
 
@@ -88,8 +91,8 @@ def read_log(path: Path) -> LogContent:
     """Read a log file up to the first damaged record."""
     data = path.read_bytes()
     records: list[LogRecord] = []
-    parts: list[bytes] = []
-    start = end = offset = 0
+    parts: list[bytes] = []  # the payloads of the current record's fragments so far
+    start = end = offset = 0  # `start` of the current record; `end` of the last complete record
     fault = None
     while True:
         offset = _skip_trailer(offset)
@@ -219,12 +222,12 @@ def _edited_tables(edit: bytes) -> Iterator[tuple[int, bool]]:
         tag, offset = _read_varint(edit, offset)
         number, offset = _read_varint(edit, offset)  # a length, a level or a value, depending on the tag
         if tag == _EDIT_COMPARATOR:
-            offset += number
+            offset += number  # skip the comparator's name
         elif tag == _EDIT_COMPACT_POINTER:
             _, offset = _read_string(edit, offset)
         elif tag in (_EDIT_DELETED_TABLE, _EDIT_NEW_TABLE):
-            number, offset = _read_varint(edit, offset)
-            yield number, tag == _EDIT_NEW_TABLE
+            table_number, offset = _read_varint(edit, offset)
+            yield table_number, tag == _EDIT_NEW_TABLE
             if tag == _EDIT_NEW_TABLE:
                 _, offset = _read_varint(edit, offset)  # the table's size
                 _, offset = _read_string(edit, offset)  # its smallest key
@@ -271,9 +274,9 @@ def repair_manifest(path: Path) -> None:
     The earlier edits list the files that the database needs. If all these files still exist, dropping the last edit
     loses no data.
 
-    LevelDB deletes the files that an edit makes obsolete only after the edit is durable. So if a file is missing, the
-    last edit was written completely and was corrupted later. This function leaves such a manifest for LevelDB to
-    reject.
+    LevelDB deletes the files that an edit makes obsolete only after the edit is durable. So if one of the listed files
+    is missing, the last edit was written completely and was corrupted later. This function leaves such a manifest for
+    LevelDB to reject.
     """
     tables, log_number = set[int](), 0
     try:
@@ -328,11 +331,11 @@ def repair_unsynced_tail(path: Path) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class TornWrite:
-    """The damaged last record of a database."""
+    """The damaged last record of a database's newest log file."""
 
-    file: Path  # the newest log file
+    file: Path
     offset: int  # where the record begins
-    fault: str
+    fault: str  # a description of the damage
 
     def cut(self) -> str:
         """Truncate the file before the record, and return a description of the repair."""

@@ -89,8 +89,8 @@ class Survivor:
             watermark = watermark_path(self._log_dir)
             if require_complete and watermark.exists():
                 shutil.copyfile(watermark, watermark_path(copy))
-            # Discarding a torn write is safe here: if the watermark was copied and shows that the write was
-            # acknowledged, `LogStore.open` rejects the log.
+            # Discard a *torn write*: a last record that a power loss left half-written. This is safe even with
+            # `require_complete`: if the watermark shows that the write was synced, `LogStore.open` rejects the log.
             repair_manifest(copy)
             if torn_write := find_torn_write(copy):
                 torn_write.cut()
@@ -127,11 +127,11 @@ def lock_survivor(path: Path) -> Iterator[Survivor]:
     """
     log = path / "log"
     if not log.is_dir():
-        fault = "is not a node's data directory: it contains no log"
-        raise StoreForeign(path, fault, "specify the directory that the node used as --data-dir")
+        problem = "is not a node's data directory: it contains no log"
+        raise StoreForeign(path, problem, "specify the directory that the node used as --data-dir")
     try:
         lock = (log / "LOCK").open("rb")
-    except FileNotFoundError:  # a copied directory may lack the file, and no node runs on a copy
+    except FileNotFoundError:  # the user's own copy may lack the file; a running node would have created it
         yield Survivor(path)
         return
     with lock:
@@ -150,6 +150,7 @@ def errors_naming_original(copy: Path, original: Path) -> Iterator[None]:
     def with_original_path(text: str) -> str:
         return text.replace(str(copy), str(original))
 
+    # Each error has a `fault`, the text that describes the problem.
     try:
         yield
     except StoreUnusable as error:

@@ -17,16 +17,17 @@ from raftkv.client.methods import AUTHENTICATE
 from raftkv.client.options import Timeout
 from raftkv.rpc.trailers import ERROR_TRAILER
 
-# Seconds for the whole login, and for its first attempt. Both exceed a read's, because checking a password is slow.
+# Seconds for the whole login, and for its first attempt. Checking a password is slow, so these timeouts are longer
+# than those of a read.
 TIMEOUT: Final = Timeout(total=15.0, attempt=1.0)
-# The error codes which mean that authentication is off. Older nodes return UNIMPLEMENTED.
+# The error codes which mean that authentication is off. Nodes that predate authentication return UNIMPLEMENTED.
 NO_TOKEN_NEEDED: Final = ("AUTH_NOT_ENABLED", "UNIMPLEMENTED")
 PLACEHOLDER_TOKEN: Final = "none"
 """The dummy token sent to raftkv while authentication is off.
 
 Nodes ignore this token until authentication is enabled. From then on they reject it, which makes the client log in.
 If the client sent no token at all, a node would accept the client's TLS certificate as its identity, so the client
-would never log in. It would then act as the certificate's user, which may not be the user in its credentials.
+would never log in. Its requests would run as the certificate's user, who may not be the user in `credentials`.
 
 The dummy token is not sent to etcd, which may reject it even while authentication is off.
 """
@@ -36,7 +37,8 @@ async def authenticate(credentials: Credentials, pool: Pool) -> str:
     """Return a new token, or "" if no token should be sent. Raise Unauthenticated if the credentials are wrong."""
     request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
     try:
-        # Any node can check a password. Route it like a stale read, to a follower, which is less busy than the leader.
+        # Any node can check a password. So route the call like a stale read: to a follower, which is less busy than
+        # the leader.
         response = await invoke(
             pool, AUTHENTICATE, request, purpose=RoutingPurpose.STALE_READ, timeout=TIMEOUT, retry=Retry()
         )

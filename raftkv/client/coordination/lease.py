@@ -1,7 +1,7 @@
 """Leases: the keys attached to a lease are deleted when it is no longer kept alive.
 
-The client computes a deadline until which the lease is certainly alive. It counts the ttl from the time it *sent* the
-latest confirmed renewal. The grant counts as the first renewal.
+The client computes a deadline until which the lease is certainly alive. That deadline is one ttl after the client
+*sent* the latest confirmed renewal, less a safety margin. The grant counts as the first renewal.
 
 A `Lease` object is in one of three states:
 
@@ -13,7 +13,11 @@ The client's clock keeps running during a system suspend. The state is computed 
 is correct even after the process was stopped or its event loop was blocked.
 
 An *enclosing deadline* is the time limit of a `with deadline(...)` block around a call. It is unrelated to a lease's
-deadline. `timeout=DEFAULT` means the client's own timeout.
+deadline. A method marked `@cancel_on_caller_deadline` is cancelled when its enclosing deadline passes.
+
+`timeout=DEFAULT` means the client's own timeout.
+
+One `LeaseKeepAlive` object, called `renewer` in this module, renews all leases of a client.
 """
 
 from __future__ import annotations
@@ -90,7 +94,7 @@ class LeaseInfo:
 class LeaseCalls:
     """The lease methods of `AsyncClient`."""
 
-    _context: ClientContext
+    _context: ClientContext  # the client's settings and connection pool
 
     def lease(self, ttl: float, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> Lease:
         """Create an automatically renewed lease.
@@ -203,13 +207,14 @@ class Lease:
                 lease's keys therefore outlive `deadline` by at least this long.
             id: the id of an existing lease for `grant` to take over, or 0 to request a new lease.
         """
-        self._is_adopted = id != 0  # whether this object takes over an existing lease
+        self._is_adopted = id != 0  # an *adopted* lease is an existing one that this object takes over
         self._context = context
         self._timeout = timeout
         self._keep_alive = keep_alive
         self._requested_ttl_s = ttl_s
         self._linger_s = linger_s
-        self._lost_reason = ""  # set by `end`, which may run a little after the deadline has passed
+        # Set by `end`. It can still be empty just after the deadline, when `state` already returns LOST.
+        self._lost_reason = ""
         self._lost_callbacks: Final = callbacks.Callbacks()
         self._needs_revoke = False  # True once the lease may exist in the cluster and this object has to revoke it
         self._revoking = False  # whether a background revocation has started
@@ -232,14 +237,14 @@ class Lease:
             raise ConfigError("lease", "has already been granted")
         context = self._context
         context.pool.ensure_open()
-        keepalive = keepalive_of(context)
+        renewer = keepalive_of(context)
         if self._is_adopted:
-            await self._take_over(budget, keepalive)
+            await self._take_over(budget, renewer)
             return self
         self._needs_revoke = True
         sent_at = clock.now()
         try:
-            with keepalive.granting(self):  # closing the client revokes a pending grant too
+            with renewer.granting(self):  # closing the client during the grant revokes this lease
                 lease_grant = await grant(context, self._requested_ttl_s + self._linger_s, budget, self.chosen)
         except (asyncio.CancelledError, OutcomeUnknown):
             self._revoke_in_background()
@@ -249,37 +254,38 @@ class Lease:
         if self.lost.is_set():  # revoked while the grant was in flight
             raise LeaseLost(f"lease {self.id:x} is lost: {self.why_lost}", code="LEASE_LOST")
         if not self._keep_alive:
-            keepalive.monitor_expiry(self)  # marks the lease lost at its deadline, without renewing it
+            renewer.monitor_expiry(self)  # marks the lease lost at its deadline, without renewing it
             return self
         if clock.now() < self.deadline:
-            keepalive.add(self)
+            renewer.add(self)
             return self
         # The grant took longer than the ttl, so the lease may already have expired. (With etcd, a grant takes 7 s if
         # the leader dies.) Nothing depends on the lease yet, so let the first renewal show whether it still exists.
-        await self._await_first_renewal(budget, keepalive)
+        await self._await_first_renewal(budget, renewer)
         return self
 
-    async def _take_over(self, budget: TimeoutBudget, keepalive: LeaseKeepAlive) -> None:
+    async def _take_over(self, budget: TimeoutBudget, renewer: LeaseKeepAlive) -> None:
         """Start renewing an existing lease. Raise LeaseNotFound if it no longer exists."""
         request = lease_pb2.LeaseTimeToLiveRequest(ID=self.chosen)
-        with keepalive.granting(self):
+        with renewer.granting(self):
             info = await self._context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, budget.remaining())
         if info.TTL < 0:
             raise LeaseNotFound(f"lease {self.chosen:x} does not exist", code="LEASE_NOT_FOUND")
-        if not self.lost.is_set():  # `lost` is set if the lease was abandoned during the call above
+        if not self.lost.is_set():  # the lease was not abandoned during the call above
             self.id, self.ttl_s = self.chosen, max(1.0, info.grantedTTL - self._linger_s)
             self.confirmed = clock.now() - self.ttl_s  # backdated, so that the first renewal is due immediately
-            await self._await_first_renewal(budget, keepalive)
+            await self._await_first_renewal(budget, renewer)
         if self.lost.is_set():
             raise LeaseNotFound(f"lease {self.chosen:x} is lost: {self.why_lost}", code="LEASE_NOT_FOUND")
         self._needs_revoke = True
 
-    async def _await_first_renewal(self, budget: TimeoutBudget, keepalive: LeaseKeepAlive) -> None:
+    async def _await_first_renewal(self, budget: TimeoutBudget, renewer: LeaseKeepAlive) -> None:
         """Keep the lease alive, and wait until its first renewal shows whether it exists."""
         self._first_renewal = asyncio.get_running_loop().create_future()
-        keepalive.add(self)
+        renewer.add(self)
         try:
-            async with asyncio.timeout(budget.remaining().total):
+            remaining_s = budget.remaining().total
+            async with asyncio.timeout(remaining_s):
                 await self._first_renewal
         except TimeoutError:
             self._drop_after_failed_first_renewal()
@@ -316,8 +322,8 @@ class Lease:
         """Why the lease is lost; empty if it is not lost."""
         if self._lost_reason or self.state is not LeaseState.LOST:
             return self._lost_reason
-        failure = keepalive_of(self._context).failure if self.id and self._keep_alive else ""
-        return f"no renewal was confirmed within {self.ttl_s:g} s" + (f": {failure}" if failure else "")
+        renewal_error = keepalive_of(self._context).failure if self.id and self._keep_alive else ""
+        return f"no renewal was confirmed within {self.ttl_s:g} s" + (f": {renewal_error}" if renewal_error else "")
 
     def remaining(self) -> float:
         """Seconds for which the lease is certainly still alive; 0.0 when it is lost. Does not block."""
@@ -376,8 +382,8 @@ class Lease:
             Unavailable, OutcomeUnknown: the cluster did not confirm the revocation. If the retries fail too, the lease
                 expires.
         """
-        if not self._needs_revoke:
-            self.abandon()
+        if not self._needs_revoke:  # no grant was sent, or a takeover has not finished
+            self.abandon()  # stops an unfinished takeover, without revoking
             return
         keepalive_of(self._context).remove(self)
         self.end("it was revoked")
@@ -401,7 +407,10 @@ class Lease:
             self.give_back("it was revoked")
 
     def give_back(self, reason: str) -> None:
-        """Mark the lease lost with the given `reason`, stop renewing it, and revoke it in the background."""
+        """Mark the lease lost with the given `reason`, stop renewing it, and revoke it in the background.
+
+        `abandon` does the same with a fixed reason.
+        """
         keepalive_of(self._context).remove(self)
         self.end(reason)
         if self._needs_revoke:
@@ -414,7 +423,7 @@ class Lease:
             info = await self._context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, REASON_TIMEOUT_S)
         except RaftkvError:
             return "its key is gone"
-        return "its key was deleted" if info.TTL >= 0 else REVOKED_REASON
+        return "its key was deleted" if info.TTL >= 0 else REVOKED_REASON  # "its lease was revoked"
 
     def let_run_out(self) -> None:
         """Stop renewing the lease without revoking it, so that it expires."""
@@ -464,11 +473,11 @@ def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
 
     The object is stored in the connection `pool`. A client therefore shares it with the clones made by `with_options`.
     """
-    keepalive = context.pool.shared_objects.get("keepalive")
-    if keepalive is None:
-        keepalive = context.pool.shared_objects["keepalive"] = LeaseKeepAlive(context.pool)
-    assert isinstance(keepalive, LeaseKeepAlive)
-    return keepalive
+    renewer = context.pool.shared_objects.get("keepalive")
+    if renewer is None:
+        renewer = context.pool.shared_objects["keepalive"] = LeaseKeepAlive(context.pool)
+    assert isinstance(renewer, LeaseKeepAlive)
+    return renewer
 
 
 def check_ttl(ttl: float, field: str = "ttl") -> None:
@@ -492,6 +501,8 @@ async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id:
         request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl_s), ID=lease_id, ttl_ms=math.ceil(ttl_s * 1000))
     except ValueError as error:
         raise encoding_error(error) from None
+    # Once an attempt has had an unknown outcome, this block replaces a later `Unavailable` with that OutcomeUnknown.
+    # `Unavailable` would wrongly promise that no lease was granted.
     with track_unknown_outcomes() as unknown_outcomes:
         for _ in range(ATTEMPTS_MAX):
             try:
@@ -506,8 +517,8 @@ async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id:
                 # An earlier attempt created the lease, but its response was lost. Ask for the granted ttl.
                 info_request = lease_pb2.LeaseTimeToLiveRequest(ID=lease_id)
                 info = await context.call(LEASE_TIME_TO_LIVE, info_request, RoutingPurpose.READ, budget.remaining())
-                if info.TTL >= 0:  # a negative TTL means that the lease has expired, so the loop grants it again
+                if info.TTL >= 0:  # the lease still exists; if it has expired, the loop grants it again
                     return LeaseGrant(lease_id, float(info.grantedTTL))
             else:
                 return LeaseGrant(response.ID, response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL))
-    raise unknown_outcomes[-1]  # the loop can only end after an attempt raised OutcomeUnknown
+    raise unknown_outcomes[-1]  # this line is reached only after at least one OutcomeUnknown

@@ -27,7 +27,7 @@ from raftkv.local.layout import Layout  # the cluster's directory, host and node
 from raftkv.local.process import NodeProcess
 
 _POLL_S = 0.005
-_CONFIRM_TIMEOUT_S = 30.0  # generous, because a node that is still starting is slow to acknowledge its settings
+_ACK_TIMEOUT_S = 30.0  # generous, because a node that is still starting is slow to acknowledge its settings
 # How long to wait for nodes to reconnect through new proxies. The wait needs a limit, because a node that was removed
 # from the cluster never reconnects.
 _RECONNECT_TIMEOUT_S = 1.0
@@ -35,7 +35,8 @@ _RECONNECT_TIMEOUT_S = 1.0
 
 def conditions_of(faults: Iterable[Fault]) -> Conditions:
     """Combine the faults on a link into its network conditions. For each kind, the most recent fault wins."""
-    # A fault's amount is a number of seconds for "delay", and a probability for "drop" and "reset".
+    # A fault's amount is in seconds for "delay". For "drop" and "reset", it is the probability per packet that the
+    # packet is lost or the connection breaks. "partition" and "cut" (one direction only) block the link completely.
     amounts = {fault.kind: fault.amount for fault in faults}
     is_cut = "partition" in amounts or "cut" in amounts
     return Conditions(
@@ -58,7 +59,7 @@ class Injector:
         self._unsynced_writes: dict[str, power.UnsyncedWrites] = {}  # keyed by node name; only used during `cut_power`
 
     async def add(self, fault: Fault) -> Fault:
-        """Activate a fault, and return a copy with its assigned id."""
+        """Activate a fault, and return a copy with its assigned id and its start time (`since`)."""
         async with self._lock:
             self._forget_dead_proxies()
             previous_faults = self.faults
@@ -122,7 +123,7 @@ class Injector:
                     settings["sync_s"] = fault.amount  # the delay of each disk sync
                 case "full-disk":
                     settings["disk_is_full"] = True
-                case "clock":
+                case "clock":  # the clock is either shifted or runs at a different rate
                     settings["clock_offset_s" if fault.is_offset else "clock_rate"] = fault.amount
                 case "memory":
                     settings["ballast_bytes"] = int(fault.amount)  # how much extra memory the node allocates
@@ -143,9 +144,9 @@ class Injector:
     async def _insert_proxies(self) -> None:
         """Start the proxies and reroute all peer connections through them.
 
-        Rerouting briefly drops a connection. Each round therefore reroutes only one outgoing link per node, so that the
-        leader loses at most one follower at a time. With three nodes, the first round reroutes n1->n2, n2->n3 and
-        n3->n1.
+        Rerouting briefly drops a connection. So the links are rerouted in rounds, each with one outgoing link per node.
+        The leader then loses at most one follower at a time. With three nodes, the first round reroutes n1->n2, n2->n3
+        and n3->n1.
         """
         layout, names = self._layout, self._layout.names
         peers = {node.name: layout.peer(node) for node in layout.nodes}  # node name -> peer address
@@ -167,11 +168,11 @@ class Injector:
 
     async def _apply(self) -> set[tuple[str, str]]:
         """Apply `faults` to the nodes and proxies. Return the links whose proxy has an open connection."""
-        deadline = time.monotonic() + _CONFIRM_TIMEOUT_S
-        while unconfirmed_nodes := self._send_settings():
+        deadline = time.monotonic() + _ACK_TIMEOUT_S
+        while pending_nodes := self._send_settings():
             if time.monotonic() > deadline:
                 raise LocalClusterError(
-                    f"{unconfirmed_nodes[0]} did not acknowledge its fault settings within {_CONFIRM_TIMEOUT_S:g} s"
+                    f"{pending_nodes[0]} did not acknowledge its fault settings within {_ACK_TIMEOUT_S:g} s"
                 )
             await asyncio.sleep(_POLL_S)
         if self._proxies is None:
@@ -185,15 +186,16 @@ class Injector:
 
         A paused or exited node receives its settings when it runs again.
         """
-        unconfirmed_nodes = []
+        pending_nodes = []
         for name in self._layout.names:
-            channel = self._get_process(name).fault_channel
+            channel = self._get_process(name).fault_channel  # the socket to `raftkv.injected` in the node
             channel.settings = self.settings(name)
-            is_confirmed = channel.send_and_poll()
-            # A node that has never acknowledged may not support fault injection. Wait for it only if it has settings.
-            if not is_confirmed and (channel.settings or channel.has_acknowledged) and self._is_running(name):
-                unconfirmed_nodes.append(name)
-        return unconfirmed_nodes
+            is_acknowledged = channel.send_and_poll()  # sends only changed settings, and never blocks
+            # A node that has never acknowledged any settings might not support fault injection. So if its settings are
+            # empty, do not wait for such a node.
+            if not is_acknowledged and (channel.settings or channel.has_acknowledged) and self._is_running(name):
+                pending_nodes.append(name)
+        return pending_nodes
 
     def _is_running(self, name: str) -> bool:
         """Return whether the node's process is alive and not paused by SIGSTOP."""

@@ -1,7 +1,8 @@
 """`NodeStorage`, which opens a node's data directory: the Raft log, the current state, and the node's identity.
 
     DIR/log/            the Raft log, written with sync by a background thread
-    DIR/state-<n>/      the state machine, written without sync by the event loop; the log records the current <n>
+    DIR/state-<n>/      the *state* (the state machine's database), written without sync by the event loop;
+                        the log records the current <n>
     DIR/snapshots/      snapshots to be sent to followers, as files
     DIR/incoming/       partly received snapshots
 
@@ -53,7 +54,7 @@ def must_join(config: NodeConfig) -> bool:
     """Return whether the node is configured to join a running cluster and has not joined it yet.
 
     Raises:
-        StoreUnusable: its data directory cannot be opened.
+        StoreUnusable: the node's data directory cannot be opened.
     """
     path = config.data_dir / "log"
     # Every LevelDB database has a file named CURRENT. A node has joined once its log records a membership.
@@ -68,8 +69,8 @@ class NodeStorage:
     def __init__(self, config: NodeConfig, join_info: JoinInfo | None = None) -> None:
         """Open the data directory, or create it on the first start.
 
-        The directory records the ids of its node and cluster. These ids are derived from `--initial-cluster`. Until
-        the node first takes part in a cluster, changing that setting changes the ids.
+        The directory records the ids of its node and cluster. In a new cluster, the ids are derived from
+        `--initial-cluster`. Changing that setting changes the ids only until the cluster has finished bootstrapping.
 
         Args:
             config: the node's settings.
@@ -102,10 +103,10 @@ class NodeStorage:
             self.log.bootstrap(founding_conf(config.initial_cluster, config.initial_cluster_token))
         # The watermark is a file next to the log. It names the log's owner, and shows whether the log was truncated.
         watermark = watermark_path(self.directory / "log")
-        is_new = self.log.boot_count == 1
+        is_new = self.log.boot_count == 1  # the log is open for the first time
         claim = store_identity.claim(self.directory, watermark, new=is_new)  # reads or creates the directory's id
         self.store = claim.store
-        """The unique id of this data directory. It lets the cluster detect a replaced disk."""
+        """The unique id of this data directory (the node's *store*). The id lets the cluster detect a replaced disk."""
         self.is_copy = claim.copied
         """True if the directory turned out to be a copy of another one and was therefore given a new id."""
         remove_leftovers(self.directory, self.log.state_name)  # deletes all state directories but the current one
@@ -130,20 +131,20 @@ class NodeStorage:
             return LogStore.open(path, expected_identity, create=True)
         cluster_id, node_id = owner
         log = LogStore.open(path, replace(expected_identity, cluster_id=cluster_id, node_id=node_id), create=True)
-        meta = log.snapshot()  # the index and the membership just before the log's first entry
-        # The log's cluster has finished bootstrapping if the log has entries, or if its snapshot lists no `founders`.
-        # `founders` is non-empty only while a new cluster is bootstrapping.
-        was_formed = log.last_index() > meta.index or (meta.index > 0 and not meta.conf.founders)
+        snapshot = log.snapshot()  # the index and the membership just before the log's first entry
+        # `founders`, the members that a new cluster needs for bootstrapping, is empty once bootstrapping has finished.
+        # So the log's cluster has bootstrapped if the log has entries, or has a snapshot that lists no founders.
+        has_bootstrapped = log.last_index() > snapshot.index or (snapshot.index > 0 and not snapshot.conf.founders)
         if (
             owner == (expected_identity.cluster_id, expected_identity.node_id)
-            or was_formed
-            or (has_just_joined and meta.conf.voters)
+            or has_bootstrapped
+            or (has_just_joined and snapshot.conf.voters)  # a join never discards a log that records a membership
         ):
             return log
         log.close()
-        if meta.index:
-            # The log was restored from a backup, for a different cluster, and must not be discarded. Opening it with
-            # the expected ids raises an error that reports the mismatch.
+        if snapshot.index:
+            # A log that has a snapshot before its cluster has bootstrapped was restored from a backup, so it must not
+            # be discarded. Opening it with the expected ids raises an error that reports the mismatch of ids.
             return LogStore.open(path, expected_identity, create=True)
         self.was_recreated = True
         remove_node(self.directory)
@@ -240,7 +241,7 @@ class NodeStorage:
     def close_replaced_states(self) -> None:
         """Close the states that snapshots have replaced. A state stays open until its last reader has finished."""
         for state in self._replaced_states:
-            state.retire()
+            state.retire()  # also deletes the directory, after the last reader
         self._replaced_states.clear()
 
     def close(self) -> None:
@@ -249,9 +250,9 @@ class NodeStorage:
             state.close()
 
     def exit_fatal(self, error: BaseException) -> None:
-        """Print a one-line reason and exit the process immediately (invariant Z1 in docs/invariants.md).
+        """Print a one-line reason and exit the process immediately. Callable from any thread.
 
-        Callable from any thread.
+        A node must answer nobody after a failed write (invariant Z1 in docs/invariants.md).
         """
         exit_fatal(error, self._config.name)
 
@@ -263,9 +264,10 @@ def fill_in_node_name(text: str, name: str) -> str:
 
 def exit_fatal(error: BaseException, name: str) -> None:
     """Like `NodeStorage.exit_fatal`, but usable before the data directory is open. `name` is the node's name."""
+    # `NodeFatal` means that the node cannot trust its disk. For any other error, also report where it was raised.
     kind = "storage failed" if isinstance(error, NodeFatal) else "unexpected error"
     location = "" if isinstance(error, NodeFatal) else f" at {location_of(error)}"
-    text = fill_in_node_name(safe_message_of(error), name)
+    text = fill_in_node_name(safe_message_of(error), name)  # the message is withheld unless it is safe to log
     try:
         os.write(sys.stderr.fileno(), f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n".encode())
     finally:  # the write may fail too, if stderr is a file on the failing disk

@@ -52,8 +52,8 @@ class HttpRouter:
             connection.go_away()  # closes the connection after this request
         if (origin := request.headers.get("origin")) is not None:
             # A browser sends a simple cross-origin POST without a preflight request. If the origin is not allowed, the
-            # browser merely hides the response. So the request must be rejected here, or any web page could write to a
-            # node on its visitor's machine.
+            # browser merely hides the response from the page, but the node would still execute the request. So reject
+            # the request here, or any web page could write to a node on its visitor's machine.
             allowed_origin = next((entry for entry in self._origins if entry in ("*", origin.lower())), None)
             if allowed_origin is None:
                 connection.respond(HTTPStatus.FORBIDDEN, b"Pages from this origin may not call this node; see --cors\n")
@@ -64,9 +64,9 @@ class HttpRouter:
         elif (page_handler := self._pages.get(request.path)) is not None:
             if _require_method(connection, request, "GET"):
                 await page_handler(connection, request)
-        elif self._gateway is None or not request.path.startswith(PREFIXES):  # "/v3/" or "/v3beta/"
+        elif self._gateway is None or not request.path.startswith(PREFIXES):  # PREFIXES: "/v3/", "/v3beta/"
             connection.respond(HTTPStatus.NOT_FOUND, b"404 page not found\n")
-        elif (route := ROUTES.get(request.path.split("/", 2)[2])) is None:  # the path without that prefix
+        elif (route := ROUTES.get(request.path.split("/", 2)[2])) is None:  # looks up the path without its prefix
             connection.respond(HTTPStatus.NOT_FOUND, b"Not Found\n")
         elif over_limit_error:
             respond_with_status(connection, CallStatus(StatusCode.UNAVAILABLE, over_limit_error))

@@ -1,6 +1,8 @@
 """Forwards clients' membership requests from a follower to the leader's peer port.
 
 The follower calls `ask_leader`, and `MemberChangeService` answers on the leader.
+
+`cluster_id_at` is a separate query: it asks the node at a peer address which cluster it belongs to.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, Peers
 
-CHANGE_PATH: Final = "/raftkv.v1.Peer/ChangeMembers"
+CHANGE_PATH: Final = "/raftkv.v1.Peer/ChangeMembers"  # the gRPC method that `MemberChangeService.change` serves
 _METHOD_HEADER, _TIMEOUT_HEADER = "raftkv-method", "raftkv-wait-ms"  # gRPC metadata keys
 TIMEOUT_MS_MAX = 600_000
 """The leader caps the timeout of a forwarded request at this value."""
@@ -47,6 +49,7 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
     connection = await peers.dial(address, DIAL_TIMEOUT_S)
     try:
         timeout_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
+        # `peers.metadata` identifies this node and its cluster to the leader.
         metadata = (*peers.metadata(leader), (_METHOD_HEADER, method), (_TIMEOUT_HEADER, str(timeout_ms)))
         async with asyncio.timeout_at(deadline):
             call = connection.open(CHANGE_PATH, metadata)
@@ -59,7 +62,7 @@ async def ask_leader(peers: Peers, leader: NodeId, method: str, request: bytes, 
         raise _timeout_error() from error
     finally:
         connection.abort("the call has ended")
-    if response is None:  # the outcome is unknown, so report it as a timeout
+    if response is None:  # the call ended without a response, so its outcome is unknown, as after a timeout
         raise _timeout_error()
     return response
 
@@ -69,7 +72,10 @@ def _timeout_error() -> RelayedError:
 
 
 async def cluster_id_at(dial: Dial, address: str) -> int:
-    """Return the cluster id of the node at a peer address, or 0 if it is unreachable or has no cluster."""
+    """Return the cluster id of the node at a peer address, or 0 if it is unreachable or has no cluster.
+
+    `dial` opens a connection to an address.
+    """
     try:
         async with asyncio.timeout(DIAL_TIMEOUT_S):
             response = await call_node(dial, address, MEMBERS_PATH, request=b"")
@@ -82,7 +88,7 @@ class MemberChangeService:
     """The leader's side: executes the membership requests that other members forward."""
 
     def __init__(self, node: NodeApi, peers: PeerService) -> None:
-        self._peer_service = peers
+        self._peer_service = peers  # serves the streams that other members open to this node
         self._changes = MemberChanges(node)
 
     async def change(self, call: Call) -> None:
@@ -99,6 +105,7 @@ class MemberChangeService:
         try:
             response = await handler(request or b"", deadline)
         except Exception as error:  # noqa: BLE001 - every error is relayed to the original client
+            # `mutates=True` marks the request as a write, so the status says whether it may have been executed.
             status = status_for_error(error, method=call.headers[_METHOD_HEADER], mutates=True)
             raise CallStatus(status.code, status.text, status.trailers) from None
         call.send_response_headers()

@@ -25,17 +25,20 @@ class LockService:
         self._queue = queue
 
     def service(self) -> Service:
-        """Return the service definition to register with the server."""
+        """Return the service definition to register with the server.
+
+        Each method maps a serialized request (`raw`) to a serialized response.
+        """
         return Service(
             ("raftkv.v1.Lock", "v3lockpb.Lock"),
             (
                 ServiceMethod(
                     "Lock",
                     self.lock,
-                    mutates=True,
-                    inflight_limited=False,
-                    login=RequiredLogin.ANY_USER,
-                    waits_for_others=True,
+                    mutates=True,  # a write, so an error must say whether the call was executed
+                    inflight_limited=False,  # exempt from the limits on in-flight requests; `lock` has its own limits
+                    login=RequiredLogin.ANY_USER,  # applies only while authentication is enabled
+                    waits_for_others=True,  # may wait for other clients, so the latency metrics exclude it
                 ),
                 ServiceMethod("Unlock", self.unlock, mutates=True, login=RequiredLogin.ANY_USER),
             ),
@@ -48,7 +51,7 @@ class LockService:
         passes the key's create_revision as `request.fence`, and the call then only waits.
         """
         request = LockRequest.FromString(raw)
-        caller = self._access.caller(context)
+        caller = self._access.caller(context)  # the client's identity, for permission checks
         _check_fence(request.fence)
         if request.fence and not request.lease:
             raise InvalidField("lease", "must not be 0 when fence is set")
@@ -64,7 +67,7 @@ class LockService:
             raise WaiterExpired from None
         response = LockResponse(key=held_key.key, fence=held_key.create_revision)
         response.header.revision = held_key.revision  # a revision at which the caller's key was the oldest
-        fill_header(self._node, response.header)
+        fill_header(self._node, response.header)  # sets all fields but the revision
         return response.SerializeToString()
 
     async def unlock(self, raw: bytes, context: Context) -> bytes:
