@@ -15,13 +15,13 @@ GROUP_MAY_READ_UMASK = 0o027
 
 
 def make_private_directory(path: Path) -> None:
-    """Create an owner-only directory. If the directory already exists, apply `restrict_permissions` to it."""
+    """Create an owner-only directory. If it exists, restrict it only if "others" (mode bits 0o007) have access."""
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     restrict_permissions(path, OWNER_ONLY_UMASK)
 
 
 def restrict_permissions(path: Path, mask: int) -> None:
-    """Remove the permission bits in `mask` from `path`, but only if "others" have access to it (mode bits 0o007).
+    """If "others" (mode bits 0o007) have access to `path`, remove the permission bits in `mask` from its mode.
 
     If only the group has access, as with 0o750, the mode stays unchanged, because the owner probably chose it.
     """

@@ -1,8 +1,8 @@
-"""The exception for a chaos run that cannot start or continue."""
+"""The exception that aborts a chaos run, which is a test of a cluster under injected faults."""
 
 
 class ChaosError(Exception):
-    """A run could not finish checking the cluster. The message is a single line for the user.
+    """A run could not start, or could not finish checking the cluster. The message is a single line for the user.
 
-    Guarantee violations appear in the run's result instead.
+    If the cluster violates a guarantee, this exception is not raised. The violation appears in the run's result.
     """

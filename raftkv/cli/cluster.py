@@ -151,7 +151,7 @@ async def _supervise(
     from raftkv.local.node_code import stored_origin
     from raftkv.local.supervisor import AsyncLocalCluster, remove_cluster
 
-    report_start = _StartupReporter(ready_fd)
+    report_start = _StartupReporter(ready_fd)  # does nothing in the foreground
     try:
         # Default to the interpreter or command saved by the last `cluster up` or `cluster upgrade`.
         origin = stored_origin(directory) if origin is None else origin
@@ -162,7 +162,7 @@ async def _supervise(
             directory=directory,
             base_port=topology.base_port,
             host=topology.host,
-            arguments=topology.arguments,
+            arguments=topology.arguments,  # extra command-line arguments for every node
             command=node_code.command,
             tls=topology.tls,
         )
@@ -178,14 +178,16 @@ async def _supervise(
     remove_data = False
     try:
         async with control, open_dashboard(local_cluster, enabled=open_page) as dashboard_message:
-            node_code.make_current(directory, origin)  # saves `origin` for the next start, and deletes older copies
+            # Save `origin` for the next start, and delete all other copies of the raftkv package in `directory`.
+            node_code.make_current(directory, origin)
             report_start(error=None, dashboard_message=dashboard_message)
             if ready_fd is None:
                 click.echo(dashboard_message, nl=open_page)
                 await _show_live_table(local_cluster, control.down_requested, time.monotonic() - started_at)
             remove_data = await control.down_requested  # True for `cluster down --remove`
     finally:
-        # If an upgrade has moved the nodes to a new supervisor, `control.successor` is that supervisor's pid.
+        # If an upgrade has moved the nodes to a new supervisor, `control.successor` is that supervisor's pid, and the
+        # nodes keep running.
         if ready_fd is None and control.successor is None:
             with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
                 click.echo("stopping the nodes …", err=True)
@@ -209,7 +211,10 @@ class _StartupReporter:
         self._descriptor = descriptor
 
     def __call__(self, error: str | None, dashboard_message: str = "") -> None:
-        """Send the result. `error` is None on success. Calls after the first are ignored."""
+        """Send the result. Calls after the first are ignored.
+
+        `error` is None on success. `dashboard_message` tells the user where the web page is, and is sent as "page".
+        """
         if self._descriptor is not None:
             # The pipe is broken if `cluster up --detach` was killed. The cluster should keep running in that case.
             with contextlib.suppress(OSError):
@@ -236,8 +241,8 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
         supervisor.terminate()
         supervisor.wait()
         raise
-    log = directory / layouts.SUPERVISOR_LOG_FILE
-    error = json.loads(report)["error"] if report else f"the supervisor exited during startup; see {log}"
+    log_path = directory / layouts.SUPERVISOR_LOG_FILE
+    error = json.loads(report)["error"] if report else f"the supervisor exited during startup; see {log_path}"
     if error is not None:
         supervisor.wait()
         raise click.ClickException(error)
@@ -320,13 +325,13 @@ def _tail(path: Path, count: int, follow: bool) -> Iterator[str]:
         with path.open(encoding="utf-8", errors="replace") as log:
             old_lines = log.readlines()
             # Hold back an incomplete last line until the node has finished writing it.
-            line = old_lines.pop() if follow and old_lines and not old_lines[-1].endswith("\n") else ""
+            pending_line = old_lines.pop() if follow and old_lines and not old_lines[-1].endswith("\n") else ""
             yield from (line.rstrip("\n") for line in (old_lines[-count:] if count else []))
             while follow:
-                line += log.readline()
-                if line.endswith("\n"):
-                    yield line.rstrip("\n")
-                    line = ""
+                pending_line += log.readline()
+                if pending_line.endswith("\n"):
+                    yield pending_line.rstrip("\n")
+                    pending_line = ""
                 else:
                     time.sleep(0.1)
     except FileNotFoundError:
@@ -367,7 +372,8 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
             click.echo(f"Error: {target}: not running", err=True)
             return 1
         click.echo(f"{past_tense} {', '.join(names)}")
-        if name in ("restart", "resume") and not _fetch_faults(directory):  # a fault may keep a node from catching up
+        # Follow the nodes while they catch up. Skip this if a fault is active, because they might never catch up.
+        if name in ("restart", "resume") and not _fetch_faults(directory):
             from raftkv.cli.catch_up_progress import show_catch_up_progress
 
             show_catch_up_progress(directory, names)

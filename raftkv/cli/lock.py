@@ -22,7 +22,8 @@ class LockCommand(ClientCommand):
         try:
             unparsed = super().parse_args(ctx, list(args))
             # If $NAME is unset, `lock $NAME -- COMMAND` becomes `lock -- COMMAND`. COMMAND is then taken as the lock's
-            # name, and nothing is run. Warn instead of failing, because `lock -- NAME` is valid usage.
+            # name, and nothing is run. Suspect this mistake if the only word after `--` names an installed program.
+            # Warn instead of failing, because `lock -- NAME` is valid usage.
             if args[-2:-1] == ["--"] and not ctx.params["command"] and shutil.which(args[-1]):
                 text = f"Warning: {args[-1]!r} is used as NAME and will not be run, because no NAME precedes --"
                 click.echo(text, err=True)
@@ -90,7 +91,7 @@ def lock(
         return hold_until_signal(settings, name, ttl_s=ttl, wait_s=wait_s)
     from raftkv.cli.child import check_command
 
-    exit_code = check_command(command[0])  # 0 if the program is executable
+    exit_code = check_command(command[0])  # prints an error and returns nonzero if the program cannot be run
     if exit_code:
         return exit_code
 

@@ -1,5 +1,7 @@
 """The `trace` command, which shows a latency breakdown of a single request.
 
+The server times the *steps* of a traced request, and reports them in the response header.
+
 `@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
 """
 
@@ -51,18 +53,19 @@ def get(settings: Settings, key: str) -> None:
 
 
 async def _trace_request(settings: Settings, method: Method[Any, Any], request: Any, purpose: RoutingPurpose) -> None:
+    """Make the request and print its steps. `purpose` is the kind of request, by which the client picks a node."""
     trace_id = secrets.token_hex(16)
     async with create_client(settings) as client:
         # Warm up with two empty transactions, so that the client's one-time setup is not measured. The first
         # transaction discovers the leader, and the second connects to it.
         for _ in range(2):
             await client.call(TXN, kv_pb2.TxnRequest(), RoutingPurpose.WRITE)
-        # The SDK sends this context variable as the W3C `traceparent` header.
-        token = traceparent.set(f"00-{trace_id}-{secrets.token_hex(8)}-01")
+        # The SDK sends this context variable as the W3C `traceparent` header: version, trace id, span id, flags.
+        context_token = traceparent.set(f"00-{trace_id}-{secrets.token_hex(8)}-01")
         started_at = time.perf_counter()
         header = (await client.call(method, request, purpose)).header
         latency_us = round((time.perf_counter() - started_at) * 1e6)
-        traceparent.reset(token)
+        traceparent.reset(context_token)
     # The server measures its steps from the request's arrival, but the chart starts with the client's call. So shift
     # the steps by the estimated time that the request took to reach the server.
     for step in header.steps:

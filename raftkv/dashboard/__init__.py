@@ -1,11 +1,11 @@
-"""The web page of `raftkv dashboard` and `raftkv sim`, and the process that serves it.
+"""The web page of `raftkv dashboard` (a real cluster) and `raftkv sim` (a simulated one), and its server.
 
 The CLI process serves the page, so the page keeps working when any node dies. Data passes through these modules:
 
     node_feed       receives one node's *feed*, a stream of reports on what the node is doing
     cluster_view    merges the reports of all nodes
-    live            runs the feeds, and sends the changes to each open page
-    sampled_lists   updates a page's list of keys, locks or leases
+    live            runs the feeds, and sends the changes to each browser tab that shows the page
+    sampled_lists   updates a tab's list of keys, locks or leases
     routes          defines the HTTP API
     server          serves the API, and uses `access` to decide which requests are allowed
     static/         is the page itself: ES modules, without a build step

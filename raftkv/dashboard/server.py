@@ -37,9 +37,10 @@ class Page:
     """The addresses of the page."""
 
     url: str
-    """The URL that the command prints. It contains the access token."""
+    """The URL that the command prints. It contains the access token, a secret that every API request must carry."""
     ticket_url: str
-    """The URL that the command opens in a browser. The page exchanges this URL's single-use ticket for the token."""
+    """The URL that the command opens in a browser. Other local users can read the browser's command line, so this URL
+    contains a single-use secret, the *ticket*, instead of the token. The page exchanges the ticket for the token."""
 
 
 class _Server(uvicorn.Server):
@@ -67,16 +68,16 @@ async def serve(
         listener: a listening socket, which is closed when the block exits.
     """
     host, port = listener.getsockname()[:2]
-    access = PageAccess(host)
+    access = PageAccess(host)  # creates the token and the ticket, and decides which requests are allowed
 
-    async def greet(request: Request) -> Response:
+    async def serve_hello(request: Request) -> Response:
         # Only a browser on this machine may change the cluster.
         is_local = request.client is not None and is_loopback(request.client.host)
         return JSONResponse({**page_settings, "token": access.token, "mayChange": is_local})
 
     files = Mount("/", StaticFiles(directory=STATIC_DIRECTORY, html=True))
     app = Starlette(
-        routes=[Route("/api/hello", greet), *routes, files], exception_handlers={HTTPException: _error_response}
+        routes=[Route("/api/hello", serve_hello), *routes, files], exception_handlers={HTTPException: _error_response}
     )
     config = uvicorn.Config(
         _with_access_check(app, access),
@@ -101,8 +102,8 @@ async def serve(
 def _with_access_check(app: ASGIApp, access: PageAccess) -> ASGIApp:
     async def checked_app(scope: Scope, receive: Receive, send: Send) -> None:
         client_ip, _ = scope["client"] or ("", 0)
-        refusal = access.refusal(scope["method"], scope["path"], Headers(scope=scope), client_ip)
-        await (JSONResponse({"error": refusal}, 403) if refusal else app)(scope, receive, send)
+        refusal_reason = access.refusal(scope["method"], scope["path"], Headers(scope=scope), client_ip)
+        await (JSONResponse({"error": refusal_reason}, 403) if refusal_reason else app)(scope, receive, send)
 
     return checked_app
 

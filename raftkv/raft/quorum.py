@@ -1,9 +1,10 @@
 """Quorum calculations for elections and for the commit index.
 
 A joint configuration needs a majority of the new voters (`ConfState.voters`) and a majority of the old voters
-(`ConfState.outgoing`). While a new cluster is forming, all founding members (`ConfState.founders`) must agree.
+(`ConfState.outgoing`). While a new cluster is forming, a majority is not enough: the quorum consists of all founding
+members (`ConfState.founders`).
 
-See: Ongaro 3.4, 3.6, 4.3.
+See sections 3.4, 3.6 and 4.3 of Ongaro's dissertation on Raft.
 """
 
 from __future__ import annotations

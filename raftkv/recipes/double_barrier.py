@@ -7,8 +7,8 @@ To enter, each party puts a key `<name>/.double-barrier/party/<lease id in hex>`
 `<name>/.double-barrier/ready`, which the other parties wait for.
 
 To leave, each party deletes its own key and waits until the oldest key is deleted. The party with the oldest key is the
-exception. It keeps watching the newest remaining key, and deletes its own key only when no other key is left. The
-number of wake-ups is therefore linear in the number of parties, not quadratic.
+exception: that party keeps watching the newest remaining key, and deletes its own key only when no other key is left.
+So only the last deletion wakes all parties, and the number of wake-ups is linear in the party count, not quadratic.
 
 The barrier can be reused, and each use is a *round*. The first party of the next round deletes the `ready` key, in the
 same transaction that puts its own key.
@@ -22,7 +22,7 @@ from typing import Final, Literal
 
 from raftkv.client import AsyncClient, ConditionFailed, Delete, Get, Key, Put, RangeResult
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.txn import Branches
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.waiting import is_delete, is_put, wait_for_event
@@ -66,11 +66,12 @@ class DoubleBarrier(RecipeLock):
         self._parties = check_count("parties", parties, PARTIES_MAX)
         self._parties_key = key_prefix + b"parties"  # stores the party count, on which all parties must agree
         self._ready_key = key_prefix + b"ready"
-        self._prefix = key_prefix + b"party/"
+        self._party_prefix = key_prefix + b"party/"
         self._ready_revision = 0  # the create revision of the `ready` key of our round
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Put our key, and wait until all parties have arrived. `acquisition` holds this party's lease and key."""
+        # Store the party count if it is not stored yet. Raise ConfigError if the stored count differs from ours.
         await store_or_check_setting(self._client, self._parties_key, self._parties, parameter="parties")
         count = await self._put_own_key(acquisition)
         if count > self._parties:
@@ -82,8 +83,8 @@ class DoubleBarrier(RecipeLock):
         if count == self._parties:
             # Check that our key still exists (`fence` is its create revision). If the key has expired, a new round may
             # have begun, and putting `ready` would start that round too early.
-            is_ours = Key(acquisition.key).create_revision == acquisition.fence
-            await acquisition.commit(Branches(when=(is_ours,), then=(Put(self._ready_key, acquisition.key),)))
+            our_key_exists = Key(acquisition.key).create_revision == acquisition.fence
+            await acquisition.commit(Branches(when=(our_key_exists,), then=(Put(self._ready_key, acquisition.key),)))
         ready_result = await self._client.range(self._ready_key, keys_only=True, serializable=False)
         while not ready_result.items:
             await acquisition.wait_for_key_event(self._ready_key, is_put, after_revision=ready_result.revision)
@@ -93,10 +94,10 @@ class DoubleBarrier(RecipeLock):
 
     async def _put_own_key(self, acquisition: RecipeAcquisition) -> int:
         """Put our key, and return the number of parties including us. The first party deletes the old `ready` key."""
-        acquisition.key = self._prefix + b"%x" % acquisition.lease.id
+        acquisition.key = self._party_prefix + b"%x" % acquisition.lease.id
         put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
-        reads = (Get(acquisition.key, keys_only=True), Get(self._prefix, prefix=True, count_only=True))
-        is_first = Key(self._prefix, prefix=True).create_revision == 0  # no party key exists
+        reads = (Get(acquisition.key, keys_only=True), Get(self._party_prefix, prefix=True, count_only=True))
+        is_first = Key(self._party_prefix, prefix=True).create_revision == 0  # no party key exists
         result = await acquisition.commit(
             Branches(when=(is_first,), then=(Delete(self._ready_key), put, *reads), otherwise=(put, *reads))
         )
@@ -116,7 +117,7 @@ class DoubleBarrier(RecipeLock):
         acquisition = self._current_acquisition()  # raises LockLost if this party has not entered
         self._acquisition = None
         try:
-            acquisition.check()  # raises LockLost if our place in the barrier may be lost
+            acquisition.check()  # raises LockLost unless our place in the barrier is certainly still held
             await self._leave(acquisition)
         except BaseException:
             self._abandon(acquisition)  # gives up our place in the background
@@ -141,7 +142,7 @@ class DoubleBarrier(RecipeLock):
             await wait_for_event(self._client.watch(oldest.items[0].key, start_revision=oldest.revision + 1), is_delete)
 
     async def _read_party(self, sort: Literal["create", "-create"]) -> RangeResult:
-        """Read the oldest ("create") or newest ("-create") party key."""
+        """Read the oldest ("create") or newest ("-create") party key. The result's `revision` is that of the read."""
         return await self._client.range(
-            self._prefix, prefix=True, sort=sort, limit=1, keys_only=True, serializable=False
+            self._party_prefix, prefix=True, sort=sort, limit=1, keys_only=True, serializable=False
         )

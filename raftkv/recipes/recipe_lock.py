@@ -38,6 +38,8 @@ from raftkv.recipes.waiting import is_delete, raise_on_timeout, wait_for_event
 class RecipeAcquisition(Acquisition):
     """One acquisition of a recipe's lock: a lease and a key. `RecipeLock._wait_until_acquired` chooses the key.
 
+    "Our lease" and "our key" are those of this acquisition. `ttl_s` is the lease's TTL, and `value` is the key's value.
+
     The service registry also uses this class, to hold the key of a registered instance.
     """
 
@@ -64,7 +66,7 @@ class RecipeAcquisition(Acquisition):
         put = Put(self.key, self.value, lease=self.lease.id)
         result = await self.commit(
             Branches(
-                when=(Key(self.key).create_revision == 0,),
+                when=(Key(self.key).create_revision == 0,),  # on a retry, our key may already exist
                 then=(put, get_own_key, count_keys),
                 otherwise=(get_own_key, count_keys),
             )
@@ -152,7 +154,7 @@ class RecipeAcquisition(Acquisition):
     # --- holding ----------------------------------------------------------------------------------------------------
 
     def _start_key_watch(self) -> None:
-        """Run the inherited `_watch_key` in a task. It marks the lock as lost when our key is deleted."""
+        """Start a task that marks the lock as lost when our key is deleted."""
         with no_deadline():  # the task must not inherit the caller's deadline
             task = asyncio.create_task(self._watch_key(), name=f"raftkv recipe {self.lease.id:x}")
         self._stop_key_watch = task.cancel
@@ -169,7 +171,10 @@ class RecipeAcquisition(Acquisition):
             raise
 
     async def _wait_until_deleted(self, key: bytes, revision: int) -> bool:
-        """Return True once `key` is deleted at `revision` or later, or False if the watch ends early."""
+        """Return True once `key` is deleted at `revision` or later.
+
+        Return False if the watch stops or its history is compacted, in which case a deletion may have been missed.
+        """
         return await wait_for_event(self._client.watch(key, start_revision=revision), is_delete)
 
 
@@ -177,7 +182,8 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
     """Base of the recipes' locks. Each call of `acquire` creates a new `RecipeAcquisition`."""
 
     def __init__(self, client: AsyncClient, name: Text, ttl_s: float, owner: Text, timeout: float | None) -> None:
-        super().__init__(name, ttl_s, owner)  # `owner` becomes the value of our key
+        # All users of one `name` share the lock. `ttl_s` is our lease's TTL, and `owner` becomes the value of our key.
+        super().__init__(name, ttl_s, owner)
         if timeout is not None:
             check_seconds("timeout", timeout)
         self._client = client
@@ -210,6 +216,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         return RecipeAcquisition(self._client, self._ttl_s, self._owner)
 
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
+        """Get a lease, put our key, and wait until the lock is held."""
         description = f"{self._noun_in_errors} {self._name!r}"  # for example "semaphore 'database'"
         try:
             async with raise_on_timeout(timeout_s, LockTimeout, f"{description} was not free", code="LOCK_TIMEOUT"):

@@ -7,7 +7,7 @@ import random
 from collections.abc import Sequence
 
 from raftkv.client import AsyncClient, Guard, KeyValue, OutcomeUnknown, RangeResult, TxnResult, Unavailable
-from raftkv.client.txn import Branches
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.names import WRITE_ATTEMPTS_MAX
 
 
@@ -16,8 +16,9 @@ async def commit_with_retries(client: AsyncClient, branches: Branches, guards: S
 
     The transaction takes effect only if all locks in `guards` are still held.
 
-    Unavailable is raised only if no attempt took effect. If an earlier attempt may have committed, its OutcomeUnknown
-    is raised instead.
+    Raises:
+        Unavailable: the cluster could not serve the first attempt, so the transaction has not taken effect.
+        OutcomeUnknown: an attempt may have committed, and the retries ran out or found the cluster unavailable.
     """
     unknown_outcome: OutcomeUnknown | None = None
     for _ in range(WRITE_ATTEMPTS_MAX):

@@ -4,7 +4,8 @@ A received message is either passed straight to a callback (`Call.set_message_ha
 `Call.send` writes as much as the peer's flow-control window and the socket allow. The remainder is buffered and written
 later. A call with buffered bytes is `blocked`.
 
-To *acknowledge* received bytes means to return them to the HTTP/2 flow-control window, so that the peer may send more.
+To *acknowledge* received bytes means to enlarge the HTTP/2 receive window by that amount, so that the peer may send
+more.
 """
 
 from __future__ import annotations
@@ -56,11 +57,11 @@ class CallTransport(Protocol):
     """The interface through which a call uses its HTTP/2 connection."""
 
     message_bytes_max: int  # the longest message that a call accepts
-    socket_read_count: int
+    socket_read_count: int  # how often the connection has read from its socket
     peer_address: str  # `host:port` of the other side
     common_name: str  # from the peer's verified certificate; empty if there is no such certificate
 
-    def send_pending(self, call: Call) -> None: ...
+    def send_pending(self, call: Call) -> None: ...  # sends as much of `call.unsent` as possible
     def send_response(self, call: Call, response: bytes) -> bool: ...
     def flush(self) -> None: ...
     def send_headers(self, call: Call) -> None: ...
@@ -98,6 +99,7 @@ class Call:
     def __init__(
         self, connection: CallTransport, stream_id: int, headers: Mapping[str, str], window_bytes: int
     ) -> None:
+        """`window_bytes` is the size of the stream's receive window."""
         self.headers = headers
         """The request's headers: metadata and `:path`."""
         self.on_unblocked: Callable[[], None] | None = None
@@ -210,7 +212,8 @@ class Call:
     def respond(self, response: bytes) -> None:
         """Send a unary response and the status OK. Server only; does nothing if the call has ended."""
         self.on_end = None
-        # `send_response` is a fast path that sends everything or nothing.
+        # `send_response` is a fast path that sends headers, message and status together. If it cannot, it sends nothing
+        # and returns False.
         if self.final_status is None and not self._connection.send_response(self, response):
             self.send_response_headers()
             self.send(response)

@@ -65,7 +65,7 @@ class Sender:
         if call.is_queued:
             return
         # If no other call is queued and the socket is writable, send the first part right away. Queue the call if
-        # bytes remain. A call that has exhausted its stream's window waits for `resume` instead.
+        # bytes remain. But if that part has exhausted the stream's window, leave it to `resume` to queue the call.
         if self._queued_calls or self.is_paused or (self._send_part(call) and call.unsent):
             call.is_queued = True
             self._queued_calls.append(call)
@@ -75,7 +75,8 @@ class Sender:
         """Try to queue a small unary response with its headers and trailers. Return False if nothing was queued."""
         if self._queued_calls or self.is_paused or len(response) > PART_BYTES:
             return False
-        # A *light stream* is a cheap stand-in for h2's stream object. `frames` is empty if h2 must send the response.
+        # A *light stream* is a cheap stand-in for h2's stream object. `close_light_stream` ends such a stream and
+        # returns the response's frames. It returns no frames if this shortcut does not apply.
         frames = self._h2.close_light_stream(stream_id, response)
         if not frames:
             return False
@@ -112,14 +113,14 @@ class Sender:
                     asyncio.get_running_loop().call_soon(self._next_round)
                 return
             call = queued_calls.popleft()
-            size = len(call.unsent)
-            if size and self._send_part(call) and call.unsent:
+            unsent_bytes = len(call.unsent)
+            if unsent_bytes and self._send_part(call) and call.unsent:
                 queued_calls.append(call)
                 remaining_bytes -= PART_BYTES
                 continue
             call.is_queued = False
-            remaining_bytes -= size
-            if size and not call.unsent:
+            remaining_bytes -= unsent_bytes
+            if unsent_bytes and not call.unsent:
                 self._on_sent(call)
 
     def _next_round(self) -> None:

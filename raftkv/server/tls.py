@@ -1,8 +1,11 @@
 """Loads the TLS certificates for a node's client and peer ports, and opens connections to other nodes.
 
 The files are reloaded when they change. New connections use the new certificate, and existing connections are
-unaffected. If the new files are unusable, the previous ones stay in effect. This happens briefly, for example, when the
-certificate file has been replaced but the key file has not been replaced yet.
+unaffected. If the new files are unusable, the previous ones stay in effect. For example, the files are briefly unusable
+when the certificate file has been replaced but the key file has not been replaced yet.
+
+The setting `allow_plaintext` is for migrating a cluster to TLS. With it, a node also accepts plaintext connections, and
+connects in plaintext to nodes that have no TLS yet.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ class PortCertificates:
         self._build_contexts(self._read_files())
 
     def reload(self) -> None:
-        """Reload the files if they have changed, and warn if they expire soon. This blocks, so call it in a thread."""
+        """Reload changed files, and warn if a certificate expires soon. This blocks, so call it in a thread."""
         log = structlog.get_logger()
         try:
             if (pems := self._read_files()) != self._pems:
@@ -95,6 +98,7 @@ class PortCertificates:
             raise ConfigError(setting, str(error)) from None
 
     def _build_contexts(self, pems: _Pems) -> None:
+        # The certificate file may hold a chain, which is valid only until its earliest expiry.
         expiries = {self._cert_setting: min(_expiry_dates(self._cert_setting, pems.certificate))}
         if pems.authorities:  # during a CA rotation the file also contains the old CA, so use the latest expiry
             expiries[self._ca_setting] = max(_expiry_dates(self._ca_setting, pems.authorities))
@@ -164,12 +168,13 @@ class NodeTls:
         self._client_certificates = PortCertificates(config, prefix="") if config.cert_file else None
         self._peer_certificates = PortCertificates(config, prefix="peer_") if config.peer_cert_file else None
         self.ports = [port for port in (self._client_certificates, self._peer_certificates) if port is not None]
+        """The certificates of each port that uses TLS."""
         # The TLS settings for accepting connections on each port; None for a plaintext port.
         self.client_port = self._server_tls(self._client_certificates, allowed_names="")
         self.peer_port = self._server_tls(self._peer_certificates, config.peer_cert_allowed_cn)
 
     def _server_tls(self, port: PortCertificates | None, allowed_names: str) -> ServerTls | None:
-        """Build a port's TLS settings. If `allowed_names` lists common names, only those may connect."""
+        """Build a port's TLS settings. Unless `allowed_names` is empty, a certificate's common name must be in it."""
         if port is None:
             return None
         return ServerTls(
@@ -177,7 +182,7 @@ class NodeTls:
         )
 
     async def reload_periodically(self) -> None:
-        """Reload changed files and warn of their expiry, until cancelled."""
+        """Reload changed files and warn of expiring certificates, until cancelled."""
         while self.ports:
             for port in self.ports:
                 await asyncio.to_thread(port.reload)

@@ -9,9 +9,9 @@ must not return an older revision.
 
 Each operation goes through these steps:
 
-1. A client calls it.
-2. It is applied from the log, at most once.
-3. It returns with an `Outcome`: OK, FAILED (never applied) or UNKNOWN (possibly applied).
+1. A client starts the operation. This is its *call*.
+2. If the operation is a write, it is applied from the log, at most once.
+3. The operation returns with an `Outcome`: OK, FAILED (never applied) or UNKNOWN (possibly applied).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class OperationKind(enum.Enum):
     """A read of all keys at one revision."""
     COMMAND = "command"
     """Opens a session, closes it, or makes a session call; `SimOperation.request` says which. A *session call* is a
-    write that is deduplicated if it is retried."""
+    write that is deduplicated if it is retried. For that, the cluster caches its answer in the client's *session*."""
     RENEW = "renew"
     """Renews a lease."""
 
@@ -101,7 +101,7 @@ class SimOperation:
     model_answer: Answer | None = None  # None until the model has executed the operation
     entry_index: int = 0  # the log entry that contains the operation; 0 until it is applied
     request: Request | None = None  # the details of a COMMAND or RENEW
-    on_return: Callable[[SimOperation], None] | None = None  # called once the outcome is known
+    on_return: Callable[[SimOperation], None] | None = None  # called when the operation returns, with any outcome
 
     def __str__(self) -> str:
         description = f"#{self.id} {self.kind.value} {self.key.decode()!r}"
@@ -124,7 +124,7 @@ class ReferenceModel:
         self._versions: dict[bytes, tuple[list[int], list[StoredItem | None]]] = {}
 
     def apply(self, operation: SimOperation, index: int) -> Answer:
-        """Execute a write from the log entry `index`. Return the correct answer."""
+        """Execute a write and return the correct answer. `index` is the write's log index, which subclasses need."""
         key, previous_item = operation.key, self._items.get(operation.key)
         if operation.kind is OperationKind.PUT:
             return Answer(self.put(key, operation.value), previous_item if operation.wants_previous else None)
@@ -189,7 +189,8 @@ class SimHistory:
 
     def record_call(self, operation: SimOperation) -> None:
         """Record the start of an operation."""
-        # A COMMAND gets no lower bound here, because a retry may receive the cached answer to an earlier attempt.
+        # Each attempt of a session call is a separate COMMAND operation, and a retry may receive the cached answer to
+        # an earlier attempt. A COMMAND therefore gets no lower bound here.
         # Instead, the client compares the answer with the highest revision seen before its first attempt.
         operation.min_revision = 0 if operation.kind is OperationKind.COMMAND else self.highest_seen_revision
         self.operations.append(operation)

@@ -1,8 +1,8 @@
 """The replicated authentication state: users, roles, and whether authentication is enabled.
 
 Each change increments the *auth revision*. A command in the Raft log carries the *identity* of its caller: the user id,
-and the auth revision at which the user logged in. Each replica looks up the user's rights when it applies the command.
-A change of rights therefore takes effect with the next command.
+and the *login revision*, which is the auth revision at which the user logged in. Each replica looks up the user's
+rights when it applies the command. A change of rights therefore takes effect with the next command.
 
 An identity becomes invalid when its user is deleted or gets a new password, or when authentication is disabled and
 enabled again. docs/invariants.md lists the authentication guarantees (A1 to A4).
@@ -31,10 +31,10 @@ from raftkv.state.store import KeyValueStore
 
 ROOT: Final = "root"
 """The role with all rights. While authentication is on, the user "root" must have this role."""
-IDENTITY: Final = struct.Struct("<QQ")  # user id, auth revision of the login
+IDENTITY: Final = struct.Struct("<QQ")  # user id, login revision
 WITHOUT_LOGIN: Final = (1 << 64) - 1
 """The login revision of a caller that presents a client certificate instead of logging in. It is higher than any real
-auth revision, so the identity stays valid until its user is deleted.
+auth revision, so the login never counts as outdated. The identity stays valid until its user is deleted.
 """
 NODE_IDENTITY: Final = IDENTITY.pack(0, 0)
 """The identity for writes that a node initiates itself. No user has the id 0."""
@@ -65,9 +65,10 @@ class AuthState:
         """Return the current rights of an identity, or None if the identity is no longer valid."""
         if not self.enabled or identity == NODE_IDENTITY:
             return ALL_RIGHTS
-        user_id, revision = IDENTITY.unpack(identity)
+        user_id, login_revision = IDENTITY.unpack(identity)
         user = self.users_by_id.get(user_id)
-        if user is None or revision < user.password_revision or revision < self._enabled_at:
+        # A login is outdated if it predates the user's current password or the latest enabling of authentication.
+        if user is None or login_revision < user.password_revision or login_revision < self._enabled_at:
             return None
         rights = self._rights.get(user_id)
         if rights is None:
@@ -90,12 +91,12 @@ class AuthState:
 
     def apply(self, overlay: Overlay, change: AuthChange) -> RefusalCode | None:
         """Apply one change. Each field of `AuthChange` is handled by a method below: `user_add` by `_user_add`, etc."""
-        name = change.WhichOneof("change")
-        if name is None:
+        field_name = change.WhichOneof("change")
+        if field_name is None:
             return RefusalCode.MALFORMED
-        if name == ("enable" if self.enabled else "disable"):
+        if field_name == ("enable" if self.enabled else "disable"):
             return None  # authentication is already in the requested state
-        refusal: RefusalCode | None = getattr(self, f"_{name}")(overlay, getattr(change, name))
+        refusal: RefusalCode | None = getattr(self, f"_{field_name}")(overlay, getattr(change, field_name))
         if refusal is None:
             self.revision += 1
             self._rights.clear()
@@ -125,7 +126,7 @@ class AuthState:
         user = self.users.get(request.name)
         if user is None:
             return RefusalCode.USER_NOT_FOUND
-        if not user.password_hash:  # this user can only authenticate with a certificate
+        if not user.password_hash:  # a user without a password is certificate-only, and must stay so
             return RefusalCode.INVALID_AUTH_MANAGEMENT
         self._set_password(overlay, user, request)
         return None

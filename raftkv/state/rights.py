@@ -22,7 +22,7 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from raftkv.state.keys import key_interval
 
 Span = tuple[bytes, bytes | None]
-"""A half-open interval of keys, (start, stop). A stop of None means that there is no upper bound."""
+"""A half-open range of keys, (start, stop). A stop of None means that there is no upper bound."""
 
 
 class KeyRanges:
@@ -36,7 +36,7 @@ class KeyRanges:
 
     def __init__(self, spans: Iterable[Span] = ()) -> None:
         merged: list[Span] = []
-        for start, stop in sorted(spans, key=lambda interval: interval[0]):
+        for start, stop in sorted(spans, key=lambda span: span[0]):
             previous_stop = merged[-1][1] if merged else b""
             if previous_stop is None:
                 break
@@ -76,7 +76,7 @@ LeaseIsWithin = Callable[[int, KeyRanges], bool]
 
 @dataclass(frozen=True, slots=True)
 class Rights:
-    """The combined rights of all of a user's roles."""
+    """The combined rights of all of a user's roles. Each `allow_*` method returns whether they permit a request."""
 
     user_id: int  # 0 if the rights do not belong to a user, as in ALL_RIGHTS
     read: KeyRanges
@@ -123,4 +123,4 @@ class Rights:
 
 
 ALL_RIGHTS: Final = Rights(user_id=0, read=ALL_KEYS, write=ALL_KEYS, is_root=True)
-"""The rights of a node, and of every caller while authentication is off."""
+"""The rights for requests that a node makes itself, and for every request while authentication is off."""

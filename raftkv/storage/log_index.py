@@ -10,7 +10,8 @@ Invariants:
 - Each run has a higher start index and a higher term than the run before it.
 - `_recent` is contiguous and ends at `last`.
 
-A background thread writes the log while the event loop reads it, so each public method takes a lock.
+A background thread writes the log while the event loop reads it, so each public method takes a lock. The property
+`last_term` does not.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from collections.abc import Sequence
 from raftkv.raft.types import Compacted, Entry
 
 RECENT_BYTES_MAX = 2 << 20
-"""Above this limit, the cache evicts its oldest entries until it is half full."""
+"""If `_recent` grows beyond this size, its oldest entries are evicted until it is down to half this size."""
 _ENTRY_OVERHEAD_BYTES = 128  # approximate memory use of an entry, excluding its data
 
 
@@ -84,9 +85,9 @@ class LogIndex:
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries. All existing entries from `entries[0].index` on are replaced."""
         with self._lock:
-            first = entries[0].index
-            if first <= self.last:
-                self._truncate(first)
+            first_new_index = entries[0].index
+            if first_new_index <= self.last:
+                self._truncate(first_new_index)
             terms = self._run_terms
             if entries[-1].term != terms[-1]:
                 for entry in entries:

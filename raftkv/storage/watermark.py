@@ -1,15 +1,15 @@
 """The watermark: a file outside LevelDB that records the last durable write to the Raft log.
 
-LevelDB opens a database without error even if its newest `.log` file was truncated or deleted. To detect such a loss,
-each write batch of the Raft log carries a sequence number. The watermark holds the number of the last synced batch.
-If the Raft log ends with a lower number, the node has lost writes that it acknowledged.
+LevelDB opens a database without error even if its own write-ahead file (the newest `.log` file) was truncated or
+deleted. To detect such a loss, the write batches of the Raft log are numbered. The watermark holds the number of the
+last synced batch. If the Raft log ends with a lower number, the node has lost writes that it acknowledged.
 
 The file has one slot for even batch numbers and one for odd numbers. The slots are in different sectors and have their
 own checksums, so a torn write damages only one slot.
 
-A slot is written after its batch is durable, so the watermark is never ahead of the log. The slot itself is not synced,
-because that would cost a second fdatasync per batch. So after a power loss, the watermark may lag behind the log by a
-few seconds. If the log also loses batches from those seconds, that loss goes undetected.
+A slot is written after its batch is durable, so the watermark is never ahead of the Raft log. The slot itself is not
+synced, because that would cost a second fdatasync per batch. So after a power loss, the watermark may lag behind the
+Raft log by a few seconds. If the Raft log also loses batches from those seconds, that loss goes undetected.
 
 The even slot is at offset 0, and the odd slot is at offset 4096. Each slot has this layout:
 

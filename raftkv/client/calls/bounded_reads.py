@@ -2,7 +2,8 @@
 
 The client sends a linearizable request with the bounds as extra fields. A node whose local state satisfies the bounds
 answers without contacting the leader. Otherwise the node performs a normal linearizable read. etcd and older raftkv
-nodes ignore the extra fields and always read linearizably. In every case the response satisfies the bounds.
+nodes ignore the extra fields and always read linearizably. So the response satisfies the bounds, unless the whole
+cluster has not reached `min_revision` yet. In that case, the client raises FutureRevision.
 """
 
 from __future__ import annotations
@@ -40,15 +41,19 @@ async def read_with_bounded_staleness(
     if serializable is not None:
         if max_staleness is not None or min_revision:
             raise ConfigError("serializable", "leave it out if you give max_staleness or min_revision")
+        # The read has no bounds, and the user's choice overrides the client's "read-your-writes" consistency.
+        # A routing *purpose* is the kind of request, by which the client picks a node.
         return await context.call(RANGE, request, context.read_purpose(serializable), timeout)
     if type(min_revision) is not int or not 0 <= min_revision <= REVISION_MAX:
         raise ConfigError("min_revision", f"{min_revision!r} is not a whole number from 0 to {REVISION_MAX}")
     if max_staleness is not None:
         check_seconds("max_staleness", max_staleness)
+        # Avoid 0, which means no bound, and `AGE_UNKNOWN_US`, which a node of unknown staleness would satisfy.
         request.max_staleness_us = max(1, int(min(max_staleness * 1e6, AGE_UNKNOWN_US - 1)))
     request.serializable = False
     request.min_revision = min_revision
     if context.consistency == "read-your-writes":
+        # The data must be at least as new as every response that this client has received.
         request.min_revision = max(min_revision, context.pool.highest_revision)
     response = await context.call(RANGE, request, RoutingPurpose.STALE_READ, timeout)
     # A node that is behind `min_revision` reads linearizably, and so returns the cluster's latest revision. If that

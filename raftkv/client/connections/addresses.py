@@ -74,7 +74,7 @@ def parse_endpoint(text: str, source: str = "endpoints", *, tls: bool = False) -
     if not isinstance(text, str):
         raise ConfigError(source, f"{text!r} is not a string")
     refuse_credentials(text, source)
-    address = unquoted(text).removesuffix("/")
+    address = unquoted(text).removesuffix("/")  # `unquoted` strips whitespace and enclosing quotation marks
     scheme, separator, after_scheme = address.partition("://")
     if separator:
         scheme = scheme.lower()
@@ -117,8 +117,8 @@ def proxy_variable(environment: Mapping[str, str] | None = None) -> str:
 def is_proxied(endpoint: str, environment: Mapping[str, str] | None = None) -> bool:
     """Return whether the environment makes gRPC use an HTTP proxy for `host:port`. Loopback is never proxied.
 
-    This function treats every `no_proxy` entry as a host suffix. It may therefore return True for an endpoint that gRPC
-    exempts from the proxy in another way.
+    This function treats every `no_proxy` entry as a host suffix. If gRPC exempts an endpoint by any other rule, this
+    function still returns True.
     """
     variables = os.environ if environment is None else environment
     if is_loopback(endpoint) or not proxy_variable(environment):
@@ -153,7 +153,7 @@ class ParsedUrl:
     """The parts of a `raftkv://` or `etcd://` URL."""
 
     endpoints: tuple[str, ...]
-    namespace: str
+    namespace: str  # the URL's path, which becomes the prefix of all the client's keys
     options: Mapping[str, str] = field(default_factory=dict)
     user: str | None = None
     password: str | None = field(default=None, repr=False)
@@ -178,7 +178,8 @@ def parse_url(url: str) -> ParsedUrl:
     if user_info is None:
         return parsed
     user, colon, password = user_info["info"].partition(":")
-    decode = partial(unquote, errors="surrogateescape")  # invalid UTF-8 is rejected when credentials are checked
+    # Let invalid UTF-8 pass here. The client rejects it later, when it validates the user name and password.
+    decode = partial(unquote, errors="surrogateescape")
     return replace(parsed, user=decode(user), password=decode(password) if colon else None)
 
 

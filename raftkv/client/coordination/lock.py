@@ -6,8 +6,8 @@
 A lock is a key attached to a lease. The lock is lost if the key is deleted or the lease expires, for example during a
 process pause or a network partition. The body of the `async with` is then cancelled, and the block raises LockLost.
 
-A paused process may resume and write before it notices the loss. To prevent this, pass `lock.guard()` with the write.
-The cluster then rejects the write unless the lock is still held.
+A paused process may resume and write before it notices the loss. To make such a write fail, pass `lock.guard()` with
+it. The cluster then rejects the write unless the lock is still held.
 
 For writes to an external system, send `lock.fence`, the fencing token. It increases with each new holder, so the
 external system can reject writes from earlier holders.
@@ -67,7 +67,7 @@ class LockCalls:
         The lock keeps its fencing token. The returned object can be acquired only once.
 
         Args:
-            token: the handover string that `Lock.hand_over` returned.
+            token: the string that `Lock.hand_over` returned. This is not the fencing token.
         Raises:
             ConfigError: `token` is malformed.
             LockLost: at the start of the `async with`, if the lock was lost since the handover.
@@ -104,13 +104,13 @@ class Lock(BaseLock[Contender]):
         Raises:
             LockTimeout: the lock did not become free in time. The caller is removed from the wait queue.
             LockLost: the lease expired while waiting.
-            Unavailable: the cluster did not respond in time. Both `timeout` and the client's timeout apply.
+            Unavailable: the cluster did not respond within `timeout`, or within the client's own timeout.
         """
         await self._acquire(self._timeout_s(self._timeout if timeout is DEFAULT else timeout))
         return self
 
     def hand_over(self) -> str:
-        """Return a token that lets another process take over the lock with `adopt_lock`.
+        """Return a handover string that lets another process take over the lock with `adopt_lock`.
 
         This process stops renewing the lock, but does not release it. The other process must adopt it within `ttl`.
 
@@ -118,16 +118,17 @@ class Lock(BaseLock[Contender]):
             LockLost: the lock is not held.
         """
         acquisition = self._current_acquisition()
-        acquisition.check()
+        acquisition.check()  # raises LockLost unless the lock is certainly held
         self._acquisition = None
         acquisition.let_run_out()  # stops renewing the lease, without revoking it
         key = quote_from_bytes(acquisition.key)
         return f"{acquisition.fence}:{self._lock_delay_s:g}:{key}"
 
     def _timeout_s(self, timeout: TimeoutArg) -> float | None:
+        """Convert a `timeout` argument, which may also be a `Timeout` object, to the total seconds to wait."""
         if isinstance(timeout, (int, float)) and not isinstance(timeout, bool) and timeout == 0:
             return 0.0  # `timeout_from` would reject 0
-        return timeout_from(timeout, self._context.timeout).total  # seconds, including all retries
+        return timeout_from(timeout, self._context.timeout).total
 
     def _new_acquisition(self) -> Contender:
         context = self._context
@@ -157,7 +158,7 @@ class AdoptedLock(Lock):
             lock_delay_s = float(lock_delay)
         except (ValueError, AttributeError):
             raise ConfigError("token", f"{token!r} was not returned by `Lock.hand_over`") from None
-        # The token's key already includes the namespace of the client that acquired the lock, so add no prefix.
+        # The key in `token` already includes the namespace of the client that acquired the lock, so add no prefix.
         context = replace(context, namespace=Namespace(b""))
         # `ttl_s` is a placeholder, because the existing lease keeps its own TTL.
         super().__init__(context, name, ttl_s=1.0, owner=b"", timeout=None, lock_delay_s=lock_delay_s)

@@ -43,7 +43,7 @@ class Unit:
 def _parse_offset(text: str) -> float | None:
     """Parse a signed duration, such as "+1h" or "-30s", into seconds."""
     seconds = parse_seconds(text[1:])
-    return seconds and (-seconds if text[0] == "-" else seconds)
+    return seconds and (-seconds if text[0] == "-" else seconds)  # None and 0 are returned unchanged
 
 
 def _parse_bytes(text: str) -> float | None:
@@ -95,6 +95,7 @@ class InjectedFaultKind:
     """The format string for `Fault.text`. `{where}` stands for the affected nodes and `{amount}` for the amount."""
     is_network: bool = False
     unit: Unit | None = None
+    """None if this kind takes no amount."""
     default: str = ""
     """The default amount."""
 
@@ -175,7 +176,7 @@ def parse_amount(kind: str, amount: str | float | None) -> tuple[float, Unit | N
 
 
 async def make_fault(kind: str, target: str, amount: str | float | None, resolve: ResolveTarget) -> Fault:
-    """Build a `Fault` from user input, with the placeholder id 0. Raise LocalClusterError for invalid input."""
+    """Build a `Fault` from user input. Its id is 0 until it is injected. Raise LocalClusterError for invalid input."""
     value, unit = parse_amount(kind, amount)
     links: list[tuple[str, str]] = []
     if INJECTED_FAULTS[kind].is_network:

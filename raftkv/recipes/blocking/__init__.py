@@ -4,8 +4,9 @@
     with Semaphore(client, "database", 5).permit() as permit:
         ...
 
-Arguments, results and errors are the same as in `raftkv.recipes`, with one difference: a thread cannot be cancelled. If
-a lock is lost, the body of its `with` block keeps running. The body can detect the loss in four ways:
+Arguments, results and errors are the same as in `raftkv.recipes`, with one difference: a thread cannot be cancelled. So
+if a lock, or a lock-like object such as the permit above, is lost, the body of its `with` block keeps running. The body
+can detect the loss in four ways:
 
 - `lock.check()` raises.
 - `lock.remaining()` returns 0 seconds.
@@ -15,6 +16,7 @@ a lock is lost, the body of its `with` block keeps running. The body can detect 
 Even without these checks, the block raises LockLost on exit.
 
 Most classes here wrap the asyncio class of the same name, and run it in the client's event-loop thread.
+`BlockingHolding` is the type of the lock-like objects, and `BlockingClaim` is its subclass for a claimed queue item.
 """
 
 from __future__ import annotations

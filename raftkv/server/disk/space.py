@@ -7,8 +7,8 @@ Space is reclaimed in three stages:
     3. Deleted and overwritten records remain on disk as *dead* space. Once it accumulates, a thread makes LevelDB
        rewrite its tables.
 
-A compaction is proposed when the state approaches its quota, when a write would exceed the quota, and on the schedule
-set by `--auto-compaction-retention`.
+A compaction is proposed in three cases: when the state approaches its quota (an *early compaction*), when a write would
+exceed the quota, and on the schedule set by `--auto-compaction-retention` (an *auto-compaction*).
 
 Without `--auto-compaction-retention`, all history is kept until the state approaches its quota. The older half of the
 history is then compacted repeatedly, until enough space is free.
@@ -93,9 +93,10 @@ class SpaceManager:
         self._next_table_check_at = 0.0  # monotonic time
         self._next_early_compaction_bytes = 0  # the state size at which the leader compacts early again
         self._dead_bytes_after_rewrite = 0  # the dead space that the last rewrite could not reclaim
-        self._measured_machine: StateMachine | None = None  # the last state for which a size measurement was started
+        # The state machine whose size measurement was started last. Installing a snapshot replaces `storage.machine`.
+        self._measured_machine: StateMachine | None = None
         self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-space")
-        self._is_compacting = self._is_rewriting = self._is_closing = False
+        self._is_auto_compacting = self._is_rewriting = self._is_closing = False
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
         self.disk_is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
@@ -121,7 +122,7 @@ class SpaceManager:
             self._start_measuring_size(machine)
         is_leader = self._is_leader()
         now = time.monotonic()
-        if self._auto_compaction is not None and not self._is_compacting:
+        if self._auto_compaction is not None and not self._is_auto_compacting:
             revision = self._auto_compaction.due_revision(now, machine.revision, is_leader=is_leader)
             if revision is not None:
                 self._start_auto_compaction(self._auto_compaction, revision)
@@ -158,7 +159,7 @@ class SpaceManager:
                 if not machine.size.known:
                     await asyncio.sleep(MEASURE_PAUSE_S * 10)
                     continue
-                revision = self._next_target(machine, keep)
+                revision = self._next_compaction_revision(machine, keep)
                 if machine.size.bytes < limit or revision <= max(machine.compact_revision, 0):
                     break
                 initial_bytes = initial_bytes or machine.size.bytes
@@ -176,9 +177,10 @@ class SpaceManager:
                 quota=self._quota_bytes,
             )
 
-    def _next_target(self, machine: StateMachine, keep: int) -> int:
+    def _next_compaction_revision(self, machine: StateMachine, keep: int) -> int:
         """Return the next revision to compact to. If there is none, the result is <= `machine.compact_revision`."""
         if self._auto_compaction is not None:
+            # `compactable` is the highest revision to which the retention setting allows compacting.
             return min(self._auto_compaction.compactable(time.monotonic(), machine.revision), machine.revision - keep)
         first, last = max(machine.compact_revision, 1), machine.revision - keep
         return (first + last + 1) // 2 if first < last else 0
@@ -204,10 +206,10 @@ class SpaceManager:
         request = CompactionRequest(revision=revision).SerializeToString()
         future = self._submit_as_leader(CommandKind.COMPACT, request)
         structlog.get_logger().info("auto_compaction", revision=revision)
-        self._is_compacting = True
+        self._is_auto_compacting = True
 
         def on_done(done: asyncio.Future[Result]) -> None:
-            self._is_compacting = False
+            self._is_auto_compacting = False
             if done.cancelled() or done.exception() is not None:
                 return
             result = done.result()
@@ -217,7 +219,7 @@ class SpaceManager:
         future.add_done_callback(on_done)
 
     def _start_measuring_size(self, machine: StateMachine) -> None:
-        """Measure the size of the state in a thread.
+        """Measure the size of the state in a thread, by counting its bytes.
 
         A state normally records its own size, but older raftkv versions did not maintain that record.
         """
@@ -226,6 +228,7 @@ class SpaceManager:
         set_counted_size = machine.size.begin_count()
 
         def count() -> int | None:
+            """Return the size, or None if the node closes or a snapshot replaces the state meanwhile."""
             try:
                 steps = count_steps(view)  # a generator that yields between steps and returns the size
                 while not self._is_closing and self._storage.machine is machine:
@@ -290,5 +293,6 @@ class SpaceManager:
         storage = self._storage
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
-        # `store_split_keys` divides the database into key ranges, which are rewritten one at a time.
+        # `store_split_keys` divides the database into key ranges, which are rewritten one at a time. `compact` is
+        # LevelDB's term for this rewrite, and drops no history.
         await asyncio.to_thread(storage.state.compact, storage.machine.store_split_keys())

@@ -11,7 +11,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftkv._pb import auth_pb2, cluster_pb2, election_pb2, kv_pb2, lease_pb2, lock_pb2, maintenance_pb2, watch_pb2
 
-PREFIXES: Final = ("/v3/", "/v3beta/")
+PREFIXES: Final = ("/v3/", "/v3beta/")  # every gateway path starts with one of these
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,11 +26,11 @@ class GatewayRoute:
     may_wait_forever: bool  # whether the method can block indefinitely, as Watch and Lock can
 
 
-def _routes(file: FileDescriptor, prefix: str, method_by_suffix: dict[str, str]) -> dict[str, GatewayRoute]:
-    """Return the routes of the service in `file`. Each key is `prefix` plus a key of `method_by_suffix`."""
-    (service,) = file.services_by_name.values()
+def _routes(proto_file: FileDescriptor, path_prefix: str, method_by_suffix: dict[str, str]) -> dict[str, GatewayRoute]:
+    """Return the routes of the service in `proto_file`. Each key is `path_prefix` plus a suffix."""
+    (service,) = proto_file.services_by_name.values()
     return {
-        prefix + suffix: GatewayRoute(
+        path_prefix + suffix: GatewayRoute(
             grpc_path=f"/{service.full_name}/{name}",
             request=GetMessageClass((method := service.methods_by_name[name]).input_type),
             response=GetMessageClass(method.output_type),
@@ -47,6 +47,7 @@ def _methods_by_suffix(method_prefix: str, *words: str) -> dict[str, str]:
     return {word.lower(): method_prefix + word for word in words}
 
 
+# The path suffixes of these user and role methods cannot be derived from the method names.
 _USER_METHODS: Final = {"changepw": "UserChangePassword", "grant": "UserGrantRole", "revoke": "UserRevokeRole"}
 _ROLE_METHODS: Final = {"grant": "RoleGrantPermission", "revoke": "RoleRevokePermission"}
 _MAINTENANCE_METHODS: Final = _methods_by_suffix(

@@ -1,8 +1,9 @@
 """Detects members whose data directory differs from the one that the cluster has recorded for them.
 
-A *store* is a data directory with a unique id. The Raft membership records each voter's store, and a voter is *on
-record* while it uses that store. A member whose disk was replaced or rolled back has a different store. It still
-replicates the log, but its votes are ignored until it is readmitted; see `raftkv.raft.stores`.
+A *store* is a data directory with a unique id. The Raft membership records each voter's store. That store is *on
+record*, and so is the voter while it uses that store. A replaced disk has a different store id, and a disk that was
+rolled back gets a new id when the loss is noticed. A member with such a disk still replicates the log, but its votes
+are ignored until it is readmitted; see `raftkv.raft.stores`.
 
 Nodes learn each other's stores from the *greeting*, the handshake that opens every peer stream. A store that is not on
 record is reported in log messages, the health service and the member list.
@@ -58,7 +59,7 @@ class StoreCheck:
         self._conflicting_store_id: StoreId = 0
         """The store id that a peer has recorded for this node, if it differs from this node's actual id; otherwise 0.
 
-        A node with an empty disk has no records of its own, so only a peer can tell it that it is not on record."""
+        A node with an empty disk has no records of its own, so it depends on a peer to notice the conflict."""
         self.reason = ""
         """The reason why this node's votes and acknowledgements are ignored, or "" if they count."""
         self.on_votes_ignored: Callable[[], object] = lambda: None
@@ -82,13 +83,15 @@ class StoreCheck:
         """Process the greeting of a new stream from `sender`. Return a reason to reject the stream, or "" to accept."""
         raft = self._raft
         self._peer_feature_levels[sender] = greeting.level
-        # *Restrictions* are users, roles and quotas. Once a cluster has had any, all nodes need `RESTRICTIONS_LEVEL`.
+        # *Restrictions* are users, roles and quotas. Once a cluster has had any of them, every node needs at least
+        # the feature level `RESTRICTIONS_LEVEL`.
         if greeting.level < RESTRICTIONS_LEVEL and self._storage.machine.has_had_restrictions:
             return (
                 "this cluster has users, roles or quotas, which this node's version would ignore: start the node with "
                 "the same version as the other members"
             )
-        if not greeting.version:  # the sender runs an old version that does not record stores
+        # `version` is the sender's raftkv release. It is empty for old releases, which do not record stores.
+        if not greeting.version:
             if raft.store_records:
                 return (
                     "this cluster records its members' stores, which this node's version does not support: "
@@ -97,13 +100,14 @@ class StoreCheck:
             return ""
         self._peer_stores[sender] = greeting.store
         self._refused_by.discard(sender)
-        lost_store_count = len(raft.lost_stores)  # a store is *lost* if it lacks entries that it acknowledged
+        # A store is *lost* if it lacks log entries that its node has acknowledged.
+        lost_store_count = len(raft.lost_stores)
         raft.peer_connected(sender, greeting.store, greeting.term, greeting.last, blank=greeting.blank)
         if len(raft.lost_stores) > lost_store_count:
             # The sender's store has lost entries. Reconnect, so that the sender learns this from a new greeting.
             self._peers.redial(sender)
         self._on_address(sender, greeting.address)
-        # The sender has recorded a store id for this node, and the last log index that it saw in that store. If this
+        # The sender has recorded a store id for this node, and an index that the store's log must reach. If this
         # node has the same store but a shorter log, then this node has lost entries.
         if greeting.recorded_store_id == raft.store.id and greeting.recorded_last_index > raft.log.durable:
             self._renew_store(sender)
@@ -111,7 +115,7 @@ class StoreCheck:
             self._conflicting_store_id = (
                 greeting.recorded_store_id if greeting.recorded_store_id != raft.store.id else 0
             )
-            raft.is_disk_replaced = self._conflicting_store_id != 0
+            raft.is_disk_replaced = self._conflicting_store_id != 0  # such a node must not form a new cluster
         self.update()
         return ""
 
@@ -124,6 +128,7 @@ class StoreCheck:
     def _renew_store(self, sender: NodeId) -> None:
         """Give this node's store a new id, because `sender` reports the store as lost."""
         raft = self._raft
+        # The field `has` is the last log index on this node's disk.
         structlog.get_logger().error("store_lost", peer=f"{sender:x}", has=raft.log.durable)
         raft.adopt_store(self._storage.renew_store())
         self._peers.redial()  # reconnect to all peers, so that they learn the new id

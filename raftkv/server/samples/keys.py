@@ -3,11 +3,13 @@
 A *page* is the part of the key list that the dashboard shows. A *sample* is the state of that page at one moment, plus
 a rate-limited *log* of the recent changes under the prefix.
 
-The sampler mirrors a small *window* of the store's live keys, starting at the page's first key. Scanning the store for
-each sample would be slow, because LevelDB steps over every overwritten or deleted entry that it has not compacted yet.
+The *store* is the state machine's LevelDB database. A key is *live* if it exists at the current revision. The sampler
+mirrors a small *window* of the live keys, starting at the page's first key. Scanning the store for each sample would be
+slow, because LevelDB steps over every overwritten or deleted entry that it has not compacted yet.
 
 In the store, `LIVE_KEY_PREFIX + key` holds a live key's *metadata*, which starts with the id of the latest change.
-`RECORD_PREFIX + change id` holds the *record* of that change: a fixed-size header, the key, and the value.
+`RECORD_PREFIX + change id` holds the *record* of that change: a fixed-size header, the key, and the value. A sample
+carries a record in decoded form, as a *version* of the key. The version's id is the change id.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ class KeySampler(Sampler):
         self._limit = request.limit
         self._prefix_start = LIVE_KEY_PREFIX + request.prefix
         self._prefix_end = prefix_end(self._prefix_start)
-        self._unlogged_key = LIVE_KEY_PREFIX + request.unlogged_key  # changes of this key are omitted from the log
+        # Changes of this key are omitted from the log. The dashboard passes the key that its test load writes.
+        self._unlogged_key = LIVE_KEY_PREFIX + request.unlogged_key
         self._window_start = self._window_end = max(self._prefix_start, LIVE_KEY_PREFIX + request.start)
         self._window: dict[bytes, bytes] = {}  # the metadata of every live key between these bounds, by store key
         self._window_size = 2 * request.limit + 1  # spare keys refill the page after deletions, without a new scan
@@ -58,18 +61,23 @@ class KeySampler(Sampler):
         return self._window_covers_page()
 
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
-        """Update the window and the log. `writes` maps store keys to their new values, or to None if deleted."""
+        """Update the window and the log. `writes` maps store keys to their new values, or to None if deleted.
+
+        This sampler ignores `lease_store_keys`, the part of `writes` that concerns leases.
+        """
         window, start, end = self._window, self._window_start, self._window_end
         # Most store keys sort after `end`, so that bound is tested first.
         store_keys = [store_key for store_key in writes if end > store_key >= start]
         for store_key in store_keys:
             if metadata := writes[store_key]:
                 window[store_key] = metadata
+                # With the record cached, the next sample need not read it from the store.
                 self._version_encoder.cache_record(metadata[:CHANGE_ID_BYTES], writes)
             else:
                 window.pop(store_key, None)  # the key was deleted
             self._has_changed = True
-        # With no tokens left, a change can only set `_has_skipped_changes`. If that flag is set too, skip the search.
+        # With no tokens left, the only effect of a change is to set `_has_skipped_changes`. So look for changes to log
+        # only if tokens are left or that flag is still unset.
         if self._change_tokens or not self._has_skipped_changes:
             window_has_all_keys = start == self._prefix_start and end == self._prefix_end
             if self._has_key_to_log(store_keys if window_has_all_keys else writes):
@@ -122,6 +130,7 @@ class KeySampler(Sampler):
         return len(self._window) > self._limit or self._window_end >= self._prefix_end
 
     def _extend_window(self) -> None:
+        # `scan_step` reads a limited number of entries, and also returns the store key at which to continue.
         entries, self._window_end = scan_step(self._machine, self._window_end, self._prefix_end, self._window_size + 1)
         self._window.update(entries)
         if len(self._window) > self._window_size:

@@ -3,7 +3,7 @@
 Every lock or election has a name. A client queues for it by creating the key `<name>/<lease id in hex>`, and the client
 with the oldest such key holds the lock. Acquiring a lock takes these steps:
 
-    1. Create the key. If it is the oldest, the lock is held. (raftkv's SDK does this step on the client side.)
+    1. Create the key. If it is the oldest, the lock is held. (raftkv's SDK creates the key itself, with a Txn.)
     2. Otherwise, wait until this key or its *predecessor*, the next older key, is deleted.
     3. Read both keys again, linearizably. If the key exists and has no predecessor, the lock is held.
 
@@ -12,8 +12,8 @@ dead client does not block the queue, and a waiter notices immediately when its 
 libraries implement the same algorithm with Txn and Watch and use the same key format, so they can share a queue with
 clients that call Lock or Campaign.
 
-A failed call has to remove its key, but the client may already have retried with the same key, possibly on another
-node. Three operations make this safe:
+A failed Lock or Campaign call has to remove its key, but the client may already have retried with the same key,
+possibly on another node. Three operations make this safe:
 
 - *Withdraw*: a call that fails or is cancelled deletes its key, but only if the key's mod_revision is unchanged since
   this node wrote it.
@@ -21,16 +21,18 @@ node. Three operations make this safe:
   the earlier call has no effect.
 - *Claim*: before a call reports success, it rewrites the key once more, so that a pending withdrawal by another node
   has no effect. The call skips the claim when no other node can withdraw the key. That is the case if this node wrote
-  the key last, or if the client created the key in its own transaction and the key has not been written since.
+  the key last, or if the client created the key itself with a Txn and the key has not been written since.
 
 A key is *held* while it is the oldest in its queue and is attached to the caller's lease. There are two invariants
-(docs/invariants.md lists them among its entries L6 to L9):
+(see also the lock guarantees L6 to L9 in docs/invariants.md):
 
 1. A call reports a key as held only if the key really was held at some revision after the call started.
 2. A withdrawal never deletes a key that another call has reported as held.
 
 A `Caller` represents the client behind a call: it checks the client's permissions and proposes commands on its behalf.
 The state machine rejects a command by returning a `Refusal`, which is then raised as the exception `Refused`.
+
+Every `deadline` is an absolute `loop.time()` value, or None if the client has set none.
 """
 
 from __future__ import annotations
@@ -136,14 +138,14 @@ class LockQueue:
     ) -> None:
         self._node = node
         self._access = access  # notifies waiting calls when permissions change
-        self._reads = reads
+        self._reads = reads  # runs large reads in a thread
         self._quota = quota  # rejects requests while a NOSPACE or CORRUPT alarm is active
         self._hub = hub  # notifies waiting calls when keys are deleted
         self._limits = request_limits(node.config)
         self._calls_by_key: dict[bytes, _KeyCalls] = {}
         self._withdrawal_tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
-        self.waiters = Inflight(WAITERS_MAX, WAITER_BYTES_MAX, "lock_waiters")
+        self.waiters = Inflight(WAITERS_MAX, WAITER_BYTES_MAX, kind="lock_waiters")  # errors name the limits by `kind`
         """Counts and limits the waiting calls. The Lock and Election services register their calls here."""
 
     async def acquire(
@@ -167,7 +169,7 @@ class LockQueue:
         request = _create_txn(name, lease or LEASE_ID_MAX, value)
         check_txn(request, self._limits)
         check_size(request.ByteSize(), self._limits)
-        # A failed permission check is repeated once this node has caught up with the leader.
+        # If the permission check fails, this node catches up with the leader and then checks again.
         await caller.check_with_catch_up(partial(caller.check_txn, request), deadline)
         await self._quota.check_space()
         has_written = False  # whether this call has created a lease or written a key
@@ -207,7 +209,7 @@ class LockQueue:
         if oldest_kv.create_revision == own_kv.create_revision and own_kv.lease == lease:
             return HeldKey(key, own_kv.create_revision, lease, revision, revision)
         held_key = await self._wait_until_oldest(caller, name, key, own_kv.create_revision, lease, deadline)
-        if held_key.mod_revision != key_calls.written_revision:
+        if held_key.mod_revision != key_calls.written_revision:  # another node may have written the key last
             held_key = await self._claim(caller, held_key, deadline)
         return held_key
 
@@ -228,6 +230,8 @@ class LockQueue:
         self, caller: Caller, key: bytes, create_revision: int, lease: int, value: bytes, deadline: float | None
     ) -> int:
         """Set the value of `key` if its create_revision matches, and return the revision of the change.
+
+        This implements the Election service's Proclaim, with which a leader publishes a new value.
 
         Raises:
             KeyGone: the key was deleted, and perhaps created again since.
@@ -341,7 +345,7 @@ class LockQueue:
         task = asyncio.ensure_future(create())
         key_calls.create_tasks.add(task)
         task.add_done_callback(key_calls.create_tasks.discard)
-        # The caller may have been cancelled. Retrieve the exception so that asyncio does not log it.
+        # If the call is cancelled, nothing awaits `task`. Retrieve its exception so that asyncio does not log it.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
         return await asyncio.shield(task)
 
