@@ -14,7 +14,7 @@ from raftkv.local.status import NodeRow
 
 POLL_S = 0.2
 LEADER_TIMEOUT_S = 10.0
-"""How long to wait for a leader. Progress is measured against the leader's commit index."""
+"""Progress is measured against the leader's commit index. If no leader appears within this time, the display ends."""
 
 # A node might never catch up. After this many seconds, a hint tells the user that Ctrl-C stops the wait.
 HINT_AFTER_S = 10.0
@@ -23,7 +23,7 @@ HINT_AFTER_S = 10.0
 def show_catch_up_progress(directory: Path, names: Sequence[str]) -> None:
     """Show a progress bar until the named nodes have applied every entry that has been committed so far.
 
-    `directory` is the local cluster's directory. Return immediately if stderr is not a terminal.
+    `directory` is the directory of a cluster that runs on this machine. Return immediately if stderr is not a terminal.
     """
     if not stderr_is_terminal():
         return
@@ -31,6 +31,7 @@ def show_catch_up_progress(directory: Path, names: Sequence[str]) -> None:
     target_index: int | None = None  # the leader's commit index at the beginning
     start_index: int | None = None  # the lowest applied index of the nodes at the beginning
     hint_shown = False
+    # `format_amount=str` shows plain counts instead of byte sizes. The callback is `show_progress(done, total)`.
     with progress(f"{', '.join(names)} catching up, log entries", format_amount=str) as show_progress:
         while True:
             rows = fetch_status(directory)  # one status row per node
@@ -51,6 +52,7 @@ def show_catch_up_progress(directory: Path, names: Sequence[str]) -> None:
                 start_index = min(applied_indexes) if start_index is None else start_index
                 show_progress(min(applied_indexes) - start_index, target_index - start_index)
             if not hint_shown and time.monotonic() - started_at > HINT_AFTER_S:
+                # `color=True` keeps click from stripping the escape sequence in CLEAR_LINE.
                 click.echo(f"{CLEAR_LINE}Press Ctrl-C to stop waiting; the nodes keep running", err=True, color=True)
                 hint_shown = True
             time.sleep(POLL_S)

@@ -2,9 +2,12 @@
 
 `@client_command` adds the shared options, such as --output and --hex, and passes their values as `settings`.
 
-The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
+`call_cluster` sends one request and returns the response. Its `RoutingPurpose` argument says whether the request reads
+or writes, which determines how it is routed and retried.
 
 A `Guard` (--guard) names a lock. A guarded write succeeds only while the lock is held.
+
+The SDK and protobuf are imported inside the functions, to keep --help fast.
 """
 
 from __future__ import annotations
@@ -97,7 +100,8 @@ def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
     if value is None and source.isatty():
         raise click.UsageError("VALUE is missing (a value can also come from stdin: raftkv put KEY < FILE)")
     content = source.read()
-    if value is None and not content:  # a script probably ran `put KEY $UNSET` with /dev/null as stdin
+    if value is None and not content:
+        # Probably a script ran `put KEY $VALUE` with the variable unset, and with /dev/null as stdin.
         raise click.UsageError(
             "VALUE is missing, and stdin is empty: nothing was written. To write an empty value: raftkv put KEY ''"
         )

@@ -20,7 +20,10 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 @contextlib.contextmanager
 def exit_on_signals() -> Iterator[None]:
-    """Within the `with` body, turn SIGTERM and SIGHUP into SystemExit(128 + signal number), so that cleanup runs."""
+    """Within the `with` body, turn SIGTERM and SIGHUP into SystemExit(128 + signal number), so that cleanup runs.
+
+    SIGINT needs no handler, because Python already turns it into KeyboardInterrupt.
+    """
 
     def raise_system_exit(signum: int, _: FrameType | None) -> NoReturn:
         raise SystemExit(128 + signum)
@@ -79,7 +82,7 @@ def _not_ignored(*signums: signal.Signals) -> list[signal.Signals]:
 
 
 class Interrupted(Exception):
-    """Raised when a signal interrupts a command. `exit_code` is 128 + the signal number."""
+    """A command raises this when `Signals` has caught a signal. `exit_code` is 128 + the signal number."""
 
     def __init__(self, signum: int) -> None:
         super().__init__(signum)
@@ -91,7 +94,7 @@ class Signals:
 
     def __init__(self) -> None:
         self.first_signal: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        """Resolves to the number of the first signal. Signals that go to the callback `on_signal` do not count."""
+        """Resolves to the number of the first signal that arrives while `on_signal` (below) is None."""
         self.on_signal: Callable[[int], None] | None = None
         """If set, this callback receives each signal's number, for example to forward the signal to a child process."""
 

@@ -97,21 +97,24 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     Args:
         endpoints: "h1:2379,h2:2379" or a sequence. If omitted, the endpoints come from the environment variable
-            RAFTKV_ENDPOINTS, or else ETCDCTL_ENDPOINTS, or else default to 127.0.0.1:2379. The following variables also
-            apply only if `endpoints` is omitted. RAFTKV_USER and RAFTKV_PASSWORD provide default credentials. If the
-            environment's endpoints use https://, `tls` defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY.
+            RAFTKV_ENDPOINTS, or else ETCDCTL_ENDPOINTS, or else default to 127.0.0.1:2379. Only if `endpoints` is
+            omitted does the environment provide two more defaults. First, `user` and `password` default to RAFTKV_USER
+            and RAFTKV_PASSWORD. Second, if the environment's endpoints use https://, `tls` defaults to RAFTKV_CACERT,
+            RAFTKV_CERT and RAFTKV_KEY.
         timeout: seconds for a call with all its retries, or a `Timeout`; None waits forever.
         retry: how long to wait between attempts; None makes only one attempt.
         namespace: a prefix that is added to all keys and removed again from responses.
         consistency: the default for reads: "linearizable"; "serializable" (fast, perhaps stale); or
             "read-your-writes" (fast, and never older than what this client has written or read).
         routing: "leader" sends all requests to the leader, and "any" sends each request to any member. "auto" sends
-            linearizable reads and retryable writes to the leader. A write is retryable if the cluster deduplicates it
-            and `retry` is not None. "auto" sends all other requests to a follower, which can report a write's outcome
-            even if the leader dies. An etcd follower cannot report that. So with etcd, "auto" sends all writes to the
-            leader, and delays them while there is no leader.
+            linearizable reads and retryable writes to the leader. A write is retryable if `retry` is not None and the
+            cluster can recognize a retry and skip it (*deduplication*). "auto" sends all other requests to a follower:
+            if the leader dies during a write, a raftkv follower still learns the outcome and reports it. An etcd
+            follower does not. So with etcd, "auto" sends all writes to the leader, and delays them while there is no
+            leader.
         breaker: the settings for each endpoint's circuit breaker.
-        event_hooks: callbacks by event: `attempt_failed`, `breaker`, `leader`, `connection`.
+        event_hooks: callbacks by event: `attempt_failed` (one attempt of a call failed), `breaker` (a circuit breaker
+            changed its state), `leader` (a new leader became known), `connection` (the client's `state` changed).
         channel_options: gRPC channel options; they override the SDK's.
         interceptors: interceptors of grpc.aio, for instance for tracing.
         lost_after_s: after this many seconds without any connection, the client's state is LOST.
@@ -154,7 +157,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
                 credentials = credentials_from(*env_credentials)
         self._credentials = credentials
         self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
-        self._close_delays: dict[asyncio.Task[Any], float] = {}  # the seconds that `close` waits for each task
+        self._close_delays: dict[asyncio.Task[Any], float] = {}  # task -> its timeout; see `delay_close`
         pool_options: dict[str, Any] = {
             "routing": routing,
             "breaker": breaker,
@@ -214,7 +217,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
         Args:
             timeout, retry, consistency: see the constructor. Omitted settings are inherited from this client.
-            namespace: replaces this client's namespace, and is not appended to it.
+            namespace: the clone's whole namespace. This client's namespace is not prepended to it.
         """
         context = self._context
         if timeout is not DEFAULT:
@@ -322,8 +325,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
     ) -> ResponseT:
         """Call an RPC of `raftkv.client.methods` with protobuf messages, with the same retries as any other call.
 
-        Meant for requests that the typed methods do not cover. Keys are sent as they are, without the client's
-        namespace.
+        Meant for requests that methods such as `get` and `put` do not cover. Keys are sent as they are, without the
+        client's namespace.
 
         Args:
             method: the RPC.
@@ -361,7 +364,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             return
         try:
             if self._context.pool.loop is asyncio.get_running_loop():
-                await asyncio.sleep(0)  # give newly cancelled tasks a chance to call `delay_close`
+                # A task that was just cancelled may call `delay_close` as it cleans up. Let such tasks run first.
+                await asyncio.sleep(0)
                 if self._close_delays:
                     await asyncio.wait(self._close_delays, timeout=max(self._close_delays.values()))
         finally:

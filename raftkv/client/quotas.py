@@ -13,7 +13,7 @@ from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import QUOTA_DELETE, QUOTA_LIST, QUOTA_SET
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 
-LIMIT_MAX: Final = (1 << 63) - 1
+LIMIT_MAX: Final = (1 << 63) - 1  # the largest valid `max_keys` or `max_bytes`
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,10 +45,13 @@ class Quotas:
     async def set(
         self, prefix: Text, *, max_keys: int | None = None, max_bytes: int | None = None, timeout: TimeoutArg = DEFAULT
     ) -> Quota:
-        """Set the quota of a prefix, replacing both of its previous limits. Existing keys are never deleted.
+        """Set the quota of a prefix, replacing both of its previous limits.
+
+        No keys are deleted, even if the prefix already exceeds the new limits.
 
         Raises:
-            ConfigError: the prefix is empty, no limit is given, or a limit is not a whole number above 0.
+            ConfigError: the prefix and the client's namespace are both empty, no limit is given, or a limit is not a
+                whole number above 0.
             OutcomeUnknown: the request was sent and no response arrived; it is safe to retry.
         """
         if max_keys is None and max_bytes is None:
@@ -67,7 +70,7 @@ class Quotas:
         return (await self._context.call(QUOTA_DELETE, request, RoutingPurpose.WRITE, timeout)).deleted
 
     async def list(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Quota, ...]:
-        """Return the quotas, sorted by prefix.
+        """Return the quotas within the client's namespace, sorted by prefix.
 
         A quota is only listed if the user may read or write all keys under its prefix.
         """

@@ -2,6 +2,8 @@
 
 A *recording* is a stretch of time that the page can play forwards and backwards: a real failover, or a run of the
 simulator. Times are in milliseconds. Nodes are identified by name.
+
+The simulator can also demonstrate single-decree Paxos. Those recordings use the same types.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ class NodeState(TypedDict, total=False):
 
     name: str
     process: str  # "up", "down", "paused", or "silent" (not responding, for an unknown reason)
-    role: str
+    role: str  # the Raft role, or "proposer" or "acceptor" in Paxos
     term: int
     last: int  # the index of the last log entry
     commit: int
@@ -35,7 +37,7 @@ class NodeState(TypedDict, total=False):
     lag: int  # the number of committed entries that the node has not applied
     log: list[int]  # the terms of the last entries, up to `last`
     notes: list[str]  # remarks to show with the node, such as why it is not serving requests
-    caption: str  # shown instead of the term, for Paxos
+    caption: str  # a label beside the node, such as "accepted nothing"; only for Paxos
     timer: tuple[float, float]  # when the election timer started, and when it expires
 
 
@@ -57,12 +59,12 @@ class Flight(TypedDict):
     kind: str  # a value of MESSAGE_KINDS, or "refusal" for a reply that rejects a request
     sent: float
     arrived: float
-    lost: NotRequired[bool]
+    lost: NotRequired[bool]  # the message never arrives; the page fades it out between `sent` and `arrived`
     text: NotRequired[str]  # a short label for the message
 
 
 class RecordedStep(TypedDict):
-    """A sentence that describes one event."""
+    """One step in the narration of a recording: a sentence that describes one event."""
 
     at: float
     node: str

@@ -1,6 +1,7 @@
 """Exceptions raised by local clusters. Each message is a single line and suggests a fix where possible.
 
-The "supervisor" is the process that starts and controls a local cluster's nodes.
+A *local cluster* runs all its nodes on this machine. Its *supervisor* is the process that starts and controls the
+nodes. An *upgrade* restarts the nodes one at a time with another version of raftkv.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ class NodeExited(LocalClusterError):
 
 
 class NotReady(LocalClusterError):
-    """A wait timed out. `wanted` is the expected cluster state. `seen` is the last observed state."""
+    """A wait timed out.
+
+    `wanted` describes the expected cluster state, such as "serving requests on n1". `seen` is the last observed state.
+    """
 
     def __init__(self, wanted: str, timeout_s: float, seen: str) -> None:
         self.wanted = wanted
@@ -48,7 +52,7 @@ class NotReady(LocalClusterError):
 
 
 class UnknownNode(LocalClusterError):
-    """A target, such as "n2" or "leader", does not match any node of the cluster."""
+    """No node matches `target`, the text with which the user chose a node, such as "n2" or "leader"."""
 
     def __init__(self, target: str, names: tuple[str, ...], reason: str = "no such node") -> None:
         self.target = target
@@ -80,7 +84,10 @@ class ClusterNotRunning(LocalClusterError):
 
 
 class ClusterUnreachable(LocalClusterError):
-    """The cluster's supervisor is running but is not accepting commands."""
+    """The cluster's supervisor is running but is not accepting commands.
+
+    Either the supervisor is starting or stopping, or it is part of a Python program and has no control socket.
+    """
 
     def __init__(self, directory: Path, pid: int | None) -> None:
         self.directory = directory

@@ -1,11 +1,12 @@
 """Creates and checks the record that identifies a local cluster's supervisor (the nodes' parent process).
 
-The record is stored in the cluster's state file and has these keys:
+A *local cluster* runs all its nodes on this machine. The record is stored in the cluster's state file.
+It has these keys:
 
 - "pid": the process id.
 - "born": the process start time. It distinguishes the supervisor from a later process that reuses the pid.
 - "socket": the path of the control socket, on which the supervisor accepts requests.
-- "successor": the record of the next supervisor. This key exists only during an upgrade.
+- "successor": the record of the supervisor that is taking over. This key exists only during an upgrade of raftkv.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def start_time(pid: int) -> str | None:
 
 
 def is_alive(supervisor: dict[str, Any]) -> bool:
-    """Return whether the recorded supervisor, or one of its successors, is still running."""
+    """Return whether the process in the record `supervisor`, or one of its successors, is still running."""
     if supervisor.get("successor") and is_alive(supervisor["successor"]):
         return True
     pid = int(supervisor["pid"])
@@ -54,8 +55,8 @@ def is_alive(supervisor: dict[str, Any]) -> bool:
         os.kill(pid, 0)  # signal 0 only checks that the process exists
         if supervisor.get("born"):
             return bool(start_time(pid) == supervisor["born"])
-        # A record without a start time is from an older version, or from a system without /proc. The pid may
-        # have been reused, so check the control socket too, if there is one.
+        # A record without a start time is from an older version of raftkv, or from a system without /proc. The pid
+        # may have been reused, so check the control socket too, if there is one.
         return not supervisor["socket"] or _accepts_connections(supervisor["socket"])
     return False
 

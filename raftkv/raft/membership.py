@@ -9,8 +9,9 @@ A leader has at most one unapplied change at a time. It must commit an entry in 
 `conf_changes` has the rules for *conf states* (the sets of voters and learners). `automatic_changes` has the changes
 that a leader proposes by itself.
 
-The conf state also records each voter's data directory, called its *store*. A voter is `on_record` while it still uses
-that directory (see `stores`).
+The conf state also records the id of each voter's data directory, called its *store*, in `conf.stores`. A voter is
+`on_record` while it uses the recorded store, and not a wiped or copied one. If a voter is not on record, its votes and
+acknowledgements do not count (see the module `stores`).
 
 See: Ongaro 4.2, 4.3; C2 in docs/invariants.md.
 """
@@ -38,11 +39,12 @@ def propose(raft: Raft, change: ConfChange) -> tuple[int, int]:
     """
     if raft.pending_conf_index > raft.log.applied:
         raise ConfChangePending(f"the change at index {raft.pending_conf_index} is not applied yet")
-    if raft.log.commit < raft.term_start_index:
+    if raft.log.commit < raft.term_start_index:  # the index of this term's first entry
         raise ConfChangePending("no entry has been committed in this term yet")
     if raft.conf.founders:  # the members that must agree to form a new cluster; empty once it is formed
         raise ConfChangePending("the cluster is still being formed")
     if raft.conf.stores and change.changes:
+        # The change adds or removes members. Attach up-to-date records of the voters' stores to it.
         change = replace(change, stores=stores.records_for_change(raft, change))
     new_conf = conf_changes.conf_after(raft.conf, change)
     if raft.config.strict_conf_change and change.changes:
@@ -68,15 +70,16 @@ def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
 
     Raises:
         InvalidConfChange: the healthy voters are not a majority, or fewer than `copies_needed` members are healthy.
-            (While a new cluster has a single voter, an entry commits only when `copies_needed` members have it.)
+            `copies_needed` is normally 0. While a new cluster has a single voter, it is the number of members,
+            including learners, that must have an entry before the entry commits.
     """
     is_healthy = {raft.node_id: True}
     for peer, progress in raft.progress.items():
-        active = raft.now - progress.last_reply_tick < raft.config.election_ticks
+        is_responsive = raft.now - progress.last_reply_tick < raft.config.election_ticks
         # A voter counts only if it is on record. A learner is exempt, because its store is not recorded until the
         # learner is promoted.
         vote_counts = progress.on_record or peer not in raft.conf.voters
-        is_healthy[peer] = active and vote_counts and progress.match >= raft.term_start_index
+        is_healthy[peer] = is_responsive and vote_counts and progress.match >= raft.term_start_index
     if not quorum.has_quorum(ConfState(new_conf.voters), is_healthy):
         unhealthy_ids = [voter for voter in new_conf.voters if not is_healthy.get(voter)]
         raise InvalidConfChange(
@@ -124,7 +127,7 @@ def context_of(raft: Raft, entry: Entry) -> bytes:
 
 def apply(raft: Raft, entry: Entry) -> ConfState:
     """Apply a CONF_CHANGE entry; return the conf state after it."""
-    if entry.index <= raft.conf_history.latest_index:
+    if entry.index <= raft.conf_history.latest_index:  # the index of the newest conf state
         return raft.conf  # a snapshot received meanwhile already includes the change
     new_conf = conf_changes.conf_after_entry(raft.conf, entry)
     if new_conf is None:
@@ -148,8 +151,8 @@ def switch_to_conf(raft: Raft, conf: ConfState) -> None:
     if raft.lead_transferee and not conf.is_voter(raft.lead_transferee):
         transfer.abort(raft)
     if not conf.is_voter(raft.node_id) or not (raft.on_record or raft.reunion):
-        # A leader must be a voter (Ongaro 4.2.2), and must be on record. A leader that won a *reunion* need not be on
-        # record. A reunion is a unanimous election after the whole cluster was copied to new disks.
+        # A leader must be a voter (Ongaro 4.2.2). It must also be on record, unless it won a *reunion*: a unanimous
+        # election after the whole cluster was copied to new disks.
         transfer.hand_over(raft, "removed from the voters")
         return
     replication.maybe_commit(raft)  # the new majority may be smaller
@@ -168,7 +171,7 @@ def sync_progress(raft: Raft) -> None:
         if member_progress is None:
             inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
             member_progress = Progress(raft.log.last + 1, raft.now, inflights)
-            # If the conf state records stores, ignore the member's acknowledgements until it has reported its store.
+            # If the conf state records stores, the member is not on record before it has reported its store.
             member_progress.on_record = not raft.conf.stores
         progress[member] = member_progress
     raft.progress = progress

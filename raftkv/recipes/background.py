@@ -12,7 +12,10 @@ T = TypeVar("T")
 
 
 class BackgroundTasks:
-    """A set of running tasks. The tasks do not inherit the caller's context variables, such as its deadline."""
+    """A set of running tasks, which all get `name` as their asyncio task name.
+
+    The tasks do not inherit the caller's context variables, so the caller's `deadline(...)` block does not limit them.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name

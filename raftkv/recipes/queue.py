@@ -5,10 +5,10 @@
     async with queue.take() as job:               # the item stays queued if the body raises or the process dies
         await client.put("done/17", work(job.value), guards=[job.guard()])
 
-The queue offers three guarantees:
+A consumer can choose among three guarantees:
 - At most once: `get` removes an item immediately.
-- At least once: `take` claims an item, and removes it only if the `async with` body succeeds. A write with
-  `job.guard()` is rejected if the claim was lost.
+- At least once: `take` claims an item, and removes it only if the `async with` body succeeds. `job.guard()`
+  returns a condition for a write: the cluster rejects the write if the claim was lost.
 - Exactly once: `job.done(...)` writes the results and removes the item in one transaction.
 
 An item id is `<priority>/<revision before the put><random suffix>`. The priority is always 0, except in the subclass
@@ -63,7 +63,7 @@ from raftkv.recipes.waiting import Deadline, wait_for_event
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
-PUT_BACK_WAIT_S: Final = 5.0  # an interrupted `get` may delay `client.close` this long to put its item back
+PUT_BACK_WAIT_S: Final = 5.0  # how long `client.close` waits for an interrupted `get` to put its item back
 LINE_LOCK_TTL_S: Final = 10.0
 INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
 RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock
@@ -126,12 +126,12 @@ class Queue:
         )
         return read_result.count
 
-    @cancel_on_caller_deadline
+    @cancel_on_caller_deadline  # the time limit of a surrounding `deadline(...)` block also applies
     async def get(self, *, timeout: float | None = None) -> Item:
         """Remove the first item and return it.
 
         If this call is interrupted after it removed an item, the item is put back in its old position. The item is lost
-        if the process dies first, or if the cluster is unreachable. `take` never loses items.
+        if the process dies before the item is back, or if the cluster is unreachable. `take` never loses items.
 
         Args:
             timeout: seconds to wait for an item. None waits forever.
@@ -215,8 +215,8 @@ class Queue:
         Args:
             attempt: tries to take the item. If it returns None, another consumer was faster, and the wait continues.
             deadline: the timeout of the wait.
-            place: for `take`, the lease and key of the `Claim` that is waiting for an item. If that lease is lost,
-                `obtain` raises LockLost. `get` passes None.
+            place: for `take`, the *acquisition* (the lease and key) of the `Claim` that is waiting for an item. If that
+                lease is lost, `obtain` raises LockLost. `get` passes None.
         """
         item, _ = await self._first_free_item()
         attempt_result = await attempt(item) if item is not None else None
@@ -251,7 +251,7 @@ class Queue:
         """Do the work of `obtain` while we hold the line lock. Return None if that lock was lost.
 
         Args:
-            acquisition: the lease and key of the waiting `Claim`, or None for `get`.
+            acquisition: the `place` argument of `obtain`.
             line_lost: set when the line lock is lost.
         """
         while not line_lost.is_set():
@@ -272,7 +272,7 @@ class Queue:
                         watch = self._client.watch(self._watch_prefix, prefix=True, start_revision=revision + 1)
                         await wait_for_event(watch, self._may_free_item)
             except TimeoutError as error:
-                if isinstance(error, RaftkvError):
+                if isinstance(error, RaftkvError):  # a call to the cluster timed out, rather than this wait
                     raise
                 raise self._no_item_error() from None
         return None
@@ -291,12 +291,12 @@ class Queue:
             get_claims = Get(self._claims_prefix, prefix=True, keys_only=True)
             get_items = Get(self._items_prefix, prefix=True, keys_only=True, limit=limit)
             result = await self._client.commit(Branches(then=(get_claims, get_items)))
-            claims_result, read_result = result.results
+            claims_result, items_result = result.results
             assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
-            assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
-            claim_keys = {item.key for item in claims_result}
-            free_item = next((item for item in read_result if self.claim_of(item.key) not in claim_keys), None)
-            if free_item is not None or not read_result.more:
+            assert isinstance(items_result, RangeResult), "a Get must return a RangeResult"
+            claim_keys = {claim.key for claim in claims_result}
+            free_item = next((item for item in items_result if self.claim_of(item.key) not in claim_keys), None)
+            if free_item is not None or not items_result.more:
                 return free_item, result.revision
             limit = max(limit * 2, len(claim_keys) + 1)
 
@@ -311,13 +311,13 @@ async def _release_line_lock(line_lock: Lock) -> None:
 class Claim(RecipeLock):
     """A claim on an item, created by `Queue.take`: while it is held, no other consumer gets the item.
 
-    If the block ends without an error, the item is removed. After an error, or if the claim is lost, the item is free
-    again.
+    If the `async with` body ends without an error, the item is removed. After an error, or if the claim is lost, the
+    item is free again.
 
     A claim works like a lock. The base class provides `acquire`, `guard` and `async with`.
     """
 
-    _noun_in_errors = "queue"
+    _noun_in_errors = "queue"  # as in "queue 'jobs' was not free"
 
     def __init__(
         self, client: AsyncClient, queue: Queue, name: Text, ttl_s: float, owner: Text, timeout: float | None
@@ -345,6 +345,7 @@ class Claim(RecipeLock):
         async def claim(item: KeyValue) -> RecipeAcquisition | None:
             return acquisition if await self._claim(acquisition, item) else None
 
+        # The base class enforces the timeout around this method.
         await self._queue.obtain(claim, Deadline(timeout_s=None), acquisition)
 
     async def _claim(self, acquisition: RecipeAcquisition, item: KeyValue) -> bool:
@@ -355,15 +356,15 @@ class Claim(RecipeLock):
         reads = (Get(acquisition.key), Get(item.key))
         put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
         result = await acquisition.commit(Branches(when=(exists, is_free), then=(put, *reads), otherwise=reads))
-        claim, read_result = result.results[-2:]
+        claim, item_result = result.results[-2:]
         assert isinstance(claim, RangeResult), "a Get must return a RangeResult"
-        assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+        assert isinstance(item_result, RangeResult), "a Get must return a RangeResult"
         # Check the claim's lease instead of `result.succeeded`. If the response to a successful commit is lost, the
         # commit is retried. The retry then finds our own claim, and reports failure.
-        if not claim.items or claim.items[0].lease != acquisition.lease.id or not read_result.items:
+        if not claim.items or claim.items[0].lease != acquisition.lease.id or not item_result.items:
             return False
         acquisition.record_fencing_token(claim)  # stores the claim key's create revision in `acquisition.fence`
-        self._item = self._queue.item(read_result.items[0])
+        self._item = self._queue.item(item_result.items[0])
         self._item_key = item.key
         return True
 
@@ -388,7 +389,8 @@ class Claim(RecipeLock):
 
     async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         acquisition.check()  # raises LockLost unless the claim is certainly held
-        # Ignore the caller's deadline. The work is done, and would be repeated if the item stayed in the queue.
+        # Ignore the caller's deadline: the item has been processed, and would be processed again if it stayed queued.
+        # Also stop watching the claim's key, so that deleting the key is not reported as a lost claim.
         with no_deadline(), acquisition.key_watch_suspended():
             await self._remove(acquisition, ops)
 
@@ -411,6 +413,7 @@ class Claim(RecipeLock):
         # An earlier attempt with an unknown outcome may have committed. While our lease is valid, no other consumer can
         # remove the item. So if the item is gone, that attempt succeeded.
         assert unknown_outcome is not None, "without an unknown outcome, the loop returns or raises"
-        if acquisition.lease.remaining() > 0 and await self._client.get(self._item_key, serializable=False) is None:
+        is_lease_valid = acquisition.lease.remaining() > 0
+        if is_lease_valid and await self._client.get(self._item_key, serializable=False) is None:
             return
         raise unknown_outcome

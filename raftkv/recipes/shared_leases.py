@@ -13,21 +13,25 @@ from raftkv.client.coordination.lease import check_ttl
 from raftkv.recipes.background import BackgroundTasks
 
 T = TypeVar("T")
-REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # applies to a `WorkerLease` without references
-RETENTION_SLACK_FRACTION: Final = 0.1  # the fraction by which a key may outlive its requested retention time
+REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # how long an unused `WorkerLease` is kept for reuse
+RETENTION_SLACK_FRACTION: Final = 0.1  # the fraction by which a key may outlive `keep_s`; see `RetentionLeases`
 
-_background: Final = BackgroundTasks("raftkv recipe")
+_background: Final = BackgroundTasks(name="raftkv recipe")
 
 
 def in_background(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Run `coroutine` in a task that may outlive the caller. An exception is dropped unless the task is awaited."""
     task = _background.start(coroutine)
+    # Retrieve the exception, so that asyncio does not log it as "never retrieved".
     task.add_done_callback(lambda done_task: done_task.cancelled() or done_task.exception())
     return task
 
 
 class WorkerLease:
-    """A reference-counted lease that is kept alive while this worker process runs."""
+    """A lease for keys that must disappear if this process (the *worker*) dies. The client renews the lease.
+
+    The lease is reference-counted: code that attaches a key to it holds a reference for as long as it needs the key.
+    """
 
     def __init__(self, client: AsyncClient, ttl_s: float) -> None:
         self.lease: Final[Lease] = client.lease(ttl_s)
@@ -93,7 +97,9 @@ _retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[float | N
 
 
 class RetentionLeases:
-    """Provides leases for keys that should expire after `keep_s` seconds, or never if `keep_s` is None.
+    """Provides leases for keys that should expire after `keep_s` seconds (the *retention time*).
+
+    If `keep_s` is None, the keys never expire.
 
     Keys that are written at about the same time share a lease. For example, with `keep_s=100`, a lease lasts 110
     seconds and accepts new keys during the first 10 seconds.
@@ -101,8 +107,8 @@ class RetentionLeases:
 
     def __init__(self, client: AsyncClient, keep_s: float | None) -> None:
         if keep_s is not None:
-            check_ttl(keep_s, "keep")
-            check_ttl(keep_s * (1 + RETENTION_SLACK_FRACTION), "keep")
+            check_ttl(keep_s, field="keep")  # `field` is the argument's name in the error message
+            check_ttl(keep_s * (1 + RETENTION_SLACK_FRACTION), field="keep")  # the leases' actual TTL
         self._client = client
         self._keep_s = keep_s
         self._shared_lease = _retention_leases.setdefault(client.root, {}).setdefault(keep_s, _RetentionLease())

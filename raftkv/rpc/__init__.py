@@ -1,4 +1,4 @@
-"""A gRPC client and server that run on the asyncio event loop, without threads.
+"""A gRPC client and server that run on the asyncio event loop. No message passes through another thread.
 
      Channel                            Server
         │                                  │
@@ -10,6 +10,8 @@
 The peer may be any gRPC implementation. The h2 library tracks the HTTP/2 protocol state. We avoid grpc.aio because it
 passes each message through three threads on each side. Those thread switches dominated the cost of a write when nodes
 and clients shared a machine (docs/architecture.md).
+
+The modules are:
 
     channel       a client channel with the interface of grpc.aio; reconnects automatically
     dialing       opens a client connection: DNS, TCP, TLS and the HTTP/2 handshake
@@ -24,7 +26,7 @@ and clients shared a machine (docs/architecture.md).
     header_codec  HPACK header compression with caches
     limits        the size limits and keepalive settings of a connection
     server        manages the listening sockets and connections, and runs a task for each call
-    methods       serves the handlers that grpc's generated code registers
+    methods       runs the RPC handlers that are registered by the generated *_pb2_grpc modules
     budget        limits the amount of work per event-loop iteration
     held_calls    delays new calls while the server is busy
     dropped       rate-limited logging of dropped connections

@@ -15,7 +15,8 @@ from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, common_name_of, tls_error_text
 SETUP_TIMEOUT_S: Final = 30.0
 """The timeout for a client to complete the TLS handshake and send its first bytes."""
 READS_AFTER_ALERT_MAX: Final = 4
-"""The limit on reads after a failed handshake. The client may keep sending until it sees our TLS alert."""
+"""After a failed handshake, the client may keep sending until it sees our TLS alert. Each read of such data causes
+another `do_handshake` call. After this many of those calls, the server gives up and drops the connection."""
 _HTTP2_PREFIX: Final = b"PRI "  # how the preface of HTTP/2 begins
 _USE_HTTPS_RESPONSE: Final = b"HTTP/1.0 400 Bad Request\r\n\r\nThis port speaks TLS: use https://\n"
 
@@ -32,7 +33,11 @@ class ServerTls:
 
 
 class OpeningFailed(Exception):
-    """The connection could not be set up. The message is empty if the client simply disconnected."""
+    """The connection could not be set up.
+
+    The message gives the reason, and refers to the client as "it". The message is empty if the client simply
+    disconnected.
+    """
 
 
 # Collects the errors of the current task's TLS handshake.
@@ -76,27 +81,27 @@ async def open_accepted(
         OpeningFailed: the setup failed, and the connection has been closed.
     """
     detector = _ProtocolDetector(protocol_for, tls.allowed_names if tls else frozenset())
-    failures: list[ssl.SSLError] = []
+    tls_errors: list[ssl.SSLError] = []
     try:
         async with asyncio.timeout(SETUP_TIMEOUT_S):
             tls_arguments: dict[str, Any] = {}
             if tls is not None and await _begins_tls(accepted, tls):
                 tls_arguments["ssl"] = context = tls.context()
-                _handshake_errors.set(failures)
+                _handshake_errors.set(tls_errors)
                 context.sslobject_class = _AlertingSSLObject
             await asyncio.get_running_loop().connect_accepted_socket(lambda: detector, accepted, **tls_arguments)
             await detector.decided.wait()
     except TimeoutError:
         detector.refusal_reason = f"it sent no request within {SETUP_TIMEOUT_S:g} s"
     except OSError:
-        detector.refusal_reason = ""  # the client has disconnected, or the handshake has failed
+        detector.refusal_reason = ""  # the client has disconnected, or `tls_errors` holds the reason
     finally:
         if detector.transport is None:
             accepted.close()
         elif not detector.is_handed_over:
             detector.transport.abort()
     if not detector.is_handed_over:
-        raise OpeningFailed(tls_error_text(failures[0]) if failures else detector.refusal_reason)
+        raise OpeningFailed(tls_error_text(tls_errors[0]) if tls_errors else detector.refusal_reason)
 
 
 async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
@@ -143,6 +148,7 @@ class _ProtocolDetector(asyncio.Protocol):
         if data.startswith(TLS_HANDSHAKE_BYTE):
             self._refuse("it speaks TLS, but this port does not")
         elif len(data) >= len(_HTTP2_PREFIX) or not _HTTP2_PREFIX.startswith(data):
+            # Enough bytes have arrived to tell HTTP/2 from HTTP/1.1.
             self.decided.set()
             self.is_handed_over = True
             protocol = self._protocol_for(data.startswith(_HTTP2_PREFIX))

@@ -9,8 +9,9 @@ A *session* deduplicates retried calls by caching their answers. A *guarded writ
 token, and must fail if that lock is no longer held.
 
 An `Answer` is a (revision, result) pair. The result is the response's payload, a `RefusalCode` if the command was
-rejected, or None if there is no payload. For a lock key, the result is True if the key was created or deleted as
-requested. Otherwise it is the key's current item.
+rejected, or None if there is no payload. A request to create or delete a lock's key has the result True if it
+succeeds. If the key is not in the expected state, the result is the key's current *item* (like etcd's `KeyValue`), or
+None if the key does not exist.
 """
 
 from __future__ import annotations
@@ -68,9 +69,9 @@ class CoordinationModel(ReferenceModel):
             return self._execute_call(request)
         if isinstance(request, OpenSession):
             previous_index, previous_count = self._last_opened_sessions
-            number = previous_count if previous_index == index else 0
-            self._last_opened_sessions = (index, number + 1)
-            session = index << _SESSION_BITS | number
+            counter = previous_count if previous_index == index else 0
+            self._last_opened_sessions = (index, counter + 1)
+            session = index << _SESSION_BITS | counter
             self.sessions[session] = _ModelSession()
             return Answer(revision=0, result=(session, request.ttl_ms))
         assert isinstance(request, CloseSession), f"{request} is not a log command"
@@ -80,7 +81,7 @@ class CoordinationModel(ReferenceModel):
     def apply_leader_command(self, kind: int, payload: bytes, term: int) -> Answer:
         """Execute a leader's internal command, such as a lease expiry, and return the correct answer.
 
-        `term` is the term of the command's log entry. A command that was proposed in another term has no effect.
+        `term` is the term of the log entry. A command has no effect if its `proposer_term` differs from `term`.
         """
         command: LeaseExpire | SessionExpire | LeaseCheckpoints
         if kind == CommandKind.LEASE_EXPIRE:
@@ -95,7 +96,7 @@ class CoordinationModel(ReferenceModel):
                     self.sessions.pop(session, None)
         else:
             assert kind == CommandKind.LEASE_CHECKPOINT, f"unexpected kind {kind} for a leader's internal command"
-            # A checkpoint saves the remaining TTLs of leases. The model does not track time, so it changes nothing.
+            # A checkpoint saves the remaining TTLs of leases. The model does not track time, and ignores the TTLs.
             command = LeaseCheckpoints.FromString(payload)
         return Answer(self.revision, None if command.proposer_term == term else RefusalCode.STALE_TERM)
 
@@ -190,7 +191,7 @@ class CoordinationChecker:
         self._held_locks: dict[bytes, list[HeldLock]] = {}  # lock name -> the locks that clients may believe they hold
         self._holder_tokens: dict[bytes, int] = {}  # lock name -> the token of the last holder
         self.counts: dict[str, int] = {}
-        """How often each kind of event has happened. The report prints these counts to show what the run has tested."""
+        """How often each kind of event has happened. The run's report shows these counts as a measure of coverage."""
 
     def count_event(self, event: str) -> None:
         """Count an event."""
@@ -199,7 +200,7 @@ class CoordinationChecker:
     # Sessions.
 
     def check_execution(self, request: Request, answer: Answer, alive: bool) -> None:
-        """Check a request's answer. Call this in log order, when the first node applies the request.
+        """Check a request's answer. Call this in log order, when the request is first applied on any node.
 
         Args:
             request: ignored unless it is a session call.
@@ -262,7 +263,10 @@ class CoordinationChecker:
         self._record_guarantee(lease, sent_s + ttl_s)
 
     def check_renewal(self, lease: int, sent_s: float, remaining_s: float, now_s: float) -> None:
-        """Check the answer to a renewal sent at `sent_s`. `remaining_s` is 0 if the lease was not found."""
+        """Check the answer to a renewal sent at `sent_s`.
+
+        `remaining_s` is the TTL in the answer, or 0 if the lease was not found.
+        """
         lease_end, valid_until_s = self._lease_ends.get(lease), self._valid_until_s[lease]
         if not remaining_s:
             if lease_end is None and now_s < valid_until_s:
@@ -284,7 +288,7 @@ class CoordinationChecker:
         self._check_not_early(lease)
 
     def record_lease_end(self, lease: int, expired: bool, now_s: float) -> None:
-        """Record that a lease has expired or was revoked. Call this when the first node applies that command."""
+        """Record a lease's expiry or revocation. Call this when the command is first applied on any node."""
         self.count_event("leases expired" if expired else "leases revoked")
         self._lease_ends[lease] = _LeaseEnd(now_s, expired)
         self._check_not_early(lease)

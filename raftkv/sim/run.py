@@ -2,10 +2,13 @@
 
 The first phase injects faults and checks safety after each step. The second phase heals all faults and checks that the
 cluster makes progress. Finally, all nodes must have the same state. Violation ids such as V1 refer to
-docs/invariants.md.
+docs/invariants.md. Simulated time is measured in Raft ticks.
 
-*Coordination* means sessions, leases and locks. A *session call* is a write that the client retries until it gets an
-answer, and that the cluster executes only once.
+*Coordination* means sessions, leases and locks. A *session* lets the cluster recognize a client's retries. A *session
+call* is a write in a session: the client retries it until it gets an answer, and the cluster executes it only once.
+
+`cluster.model` is a reference implementation of the state machine, which applies the same log as the nodes.
+`cluster.stable_members()` returns the members, or [] while there is no leader or the membership is changing.
 """
 
 from __future__ import annotations
@@ -51,9 +54,9 @@ class Report:
     acknowledged: int
     """Client operations with outcome OK."""
     unknown: int
-    """Client operations with outcome UNKNOWN."""
+    """Client operations with outcome UNKNOWN: they may or may not have been applied."""
     failed: int
-    """Client operations with outcome FAILED."""
+    """Client operations with outcome FAILED: they were certainly not applied."""
     terms: int
     """The highest term of any node."""
     faults: dict[str, int]
@@ -125,20 +128,20 @@ def run_phases(cluster: SimCluster, ticks: float) -> None:
     check_progress(cluster)
     check_agreement(cluster)
     if clients is not None:
-        # A *ledger* is a key that only one client writes. Its version counts the executed writes.
+        # A *ledger* is a key that only one client writes. The key's version counts the executed writes, so it reveals
+        # a write that was lost or executed twice.
         clients.check_ledgers(cluster.stable_members()[0].machine)
 
 
 def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> None:
     """Check after the last fault that every session call is answered and every lease expires."""
-    # A call may need several attempts: some nodes are no longer members, and some answers are lost.
+    # Allow ten attempts per call, because some nodes are no longer members, and some answers are lost.
     call_timeout_ticks = _recovery_ticks(cluster) + 10 * (clients.config.deadline_ticks + RETRY_TICKS_MAX)
     if not cluster.run_until(lambda: not clients.unanswered_calls, call_timeout_ticks):
         raise InvariantViolation(
             "V1", f"{clients.unanswered_calls} calls are still unanswered long after the last fault"
         )
     lease_timeout_s = LEASE_END_TTLS * max(clients.config.ttls_ms) / 1000
-    # `cluster.model` is the reference implementation of the state machine. It has applied the same log as the nodes.
     if not cluster.run_until(
         lambda: not cluster.model.leases, RECOVERY_TICKS + lease_timeout_s / clients.config.tick_s
     ):
@@ -158,6 +161,7 @@ def _recovery_ticks(cluster: SimCluster) -> float:
     unanswered_count = sum(len(node.unanswered_operations) for node in nodes)
     uncommitted_count = max(node.raft.log.last - node.raft.commit for node in nodes)
     backlog = unanswered_count + uncommitted_count
+    # `SNAPSHOT_TICKS` is the default limit on the duration of a snapshot transfer. This run may have a higher limit.
     extra_snapshot_ticks = cluster.config.faults.conditions.snapshot_ticks - SNAPSHOT_TICKS
     return RECOVERY_TICKS + backlog + 2 * extra_snapshot_ticks
 
@@ -183,8 +187,8 @@ def check_progress(cluster: SimCluster) -> None:
         return all_answered and len({node.machine.applied_index for node in nodes}) == 1
 
     if not cluster.run_until(all_answered_and_caught_up, remaining_ticks()):
-        calls = [str(operation) for node in cluster.stable_members() for operation in node.unanswered_operations]
-        raise InvariantViolation("V1", f"still not settled long after the last fault; unanswered: {calls}")
+        unanswered = [str(operation) for node in cluster.stable_members() for operation in node.unanswered_operations]
+        raise InvariantViolation("V1", f"still not settled long after the last fault; unanswered: {unanswered}")
 
 
 def _check_served(cluster: SimCluster, node_id: int, kind: OperationKind, remaining_ticks: Callable[[], float]) -> None:
@@ -206,8 +210,8 @@ def check_agreement(cluster: SimCluster) -> None:
     """Check that each member's state equals the result of replaying the log on a new state machine (S1)."""
     replayed_machine = StateMachine(MemoryStore())
     for entry in cluster.invariants.applied_entries:
-        groups = decode_batch(entry.data) if entry.kind is EntryKind.NORMAL else []
-        replayed_machine.apply(entry.index, entry.term, groups)
+        command_groups = decode_batch(entry.data) if entry.kind is EntryKind.NORMAL else []
+        replayed_machine.apply(entry.index, entry.term, command_groups)
     expected = list(replayed_machine.dump())
     for node in cluster.stable_members():
         if list(node.machine.dump()) != expected:

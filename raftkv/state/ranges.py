@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 _FIRST_ITEM = operator.itemgetter(0)
 _HEAP_SELECT_MAX = 1000
-"""Up to this `limit`, selecting the first keys with a heap is faster than a full sort."""
+"""If a request's `limit` is at most this, selecting the first keys with a heap is faster than a full sort."""
 _LIMIT_MAX = 1 << 62
 """A `limit` this large is treated as no limit. No range has that many keys, and a much larger number would overflow in
 `islice`.
@@ -87,7 +87,7 @@ def read_range(
     else:
         pairs, response.count = _collect(walk, collect_max, range_keys_max)
     if len(pairs) == response.count:
-        reader.cache_listing(start, stop, revision, pairs)  # these are all keys of the range
+        reader.cache_listing(start, stop, revision, pairs)  # `pairs` is the whole range, so later reads can reuse it
     if _has_filters(request):
         pairs = [(key, key_meta) for key, key_meta in pairs if _passes_filters(request, key_meta)]
     limit = request.limit
@@ -124,8 +124,8 @@ def _passes_filters(request: RangeRequest, key_meta: bytes) -> bool:
 def _keys_to_collect(request: RangeRequest) -> int:
     """Return how many keys to collect, or 0 for all. One key beyond `limit` is collected to determine `response.more`.
 
-    With sort_order NONE, the limit applies even if there is a sort_target. As in etcd, only the first `limit + 1` keys
-    are then sorted.
+    A request may have a sort_target although its sort_order is NONE. As in etcd, only the first `limit + 1` keys (in
+    key order) are then collected and sorted.
     """
     limit = request.limit
     if not 0 < limit < _LIMIT_MAX or request.sort_order != RangeRequest.NONE or _has_filters(request):
@@ -138,7 +138,7 @@ def _collect(
 ) -> tuple[list[tuple[bytes, bytes]], int]:
     """Return the first `collect_max` pairs of `walk` (all if 0) and the total number of pairs.
 
-    May raise RangeTooLong.
+    If `range_keys_max` is None, `collect_max` must be 0. May raise RangeTooLong.
     """
     if range_keys_max is None:
         pairs = list(walk)
@@ -181,7 +181,8 @@ def _sort_pairs(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, 
 
 
 def _sort_up_to_limit(items: Iterable[T], key: Callable[[T], Any], request: RangeRequest) -> list[T]:
-    # Prefer a heap where possible. `sorted` holds the GIL, so sorting a million keys would block all other threads.
+    # Prefer a heap where possible, because its loop is Python code and lets other threads run. `sorted` holds the GIL
+    # while it compares, so sorting a million keys would block all other threads.
     descending = request.sort_order == RangeRequest.DESCEND
     if 0 < request.limit <= _HEAP_SELECT_MAX:
         return (heapq.nlargest if descending else heapq.nsmallest)(request.limit, items, key=key)

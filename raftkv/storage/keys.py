@@ -8,13 +8,14 @@
     "x" <index>               entry: term of the entry before it, its own term, kind, data
     "x" <last index> "t"      tail (see below): batch number, term, vote, commit, last index, last term
 
-An index in a key is an 8-byte big-endian integer.
+An index in a key is an 8-byte big-endian integer. The *conf state* is the cluster's membership.
 
 Every value ends with a CRC32C of the key and the rest of the value, so a value under the wrong key is detected too. If
-a record is intact, the CRC32C of its key and its whole value is always `CRC_RESIDUE`, so verification takes one pass.
+a record is intact, the CRC32C of its key and its whole value is always `CRC_RESIDUE`. So a reader need not split off
+the checksum to verify a record.
 
 An entry contains its index (in the key) and the term of its predecessor. This chains the entries together, so a
-missing, duplicate or foreign entry is detected.
+missing or duplicate entry, or an entry from another log, is detected.
 
 A *tail* is a record with the hard state and the position of the last entry. Every write batch includes a tail, unless
 the batch only deletes compacted entries. The tail's key sorts directly after the last entry's key. Only the tail with
@@ -22,7 +23,8 @@ the greatest key is valid, and older tails are deleted along with their entries.
 
 With this layout, a growing log writes its keys in ascending order, so its SSTables never overlap and LevelDB does not
 need to merge them. If the tail had a fixed key, every SSTable would contain that key and overlap all others. The
-resulting merges would rewrite each entry twice. Any key that sorts after the entries would also cause merges.
+resulting merges would rewrite each entry twice. The other keys must sort before the entries: a key that sorted after
+them would cause merges too.
 """
 
 from __future__ import annotations
@@ -76,7 +78,8 @@ _IDENTITY = struct.Struct(">IQQQ")  # format version, cluster id, node id, time 
 _TAIL = struct.Struct(">QQQQQQ")  # the fields of `Tail`
 _META = struct.Struct(">QQ?HHHH")  # index, term, auto_leave; lengths of voters, outgoing, learners, learners_next
 _META_EXTENSION = struct.Struct(">HHHH")  # format 3 only: lengths of joining, stores, founders; copies_needed
-_STORE_RECORD = struct.Struct(">QQQ")  # an item of `stores`: voter, id of its data directory, last log index
+# An item of `stores`: the voter, the id of its data directory, and its last log index when the item was recorded.
+_STORE_RECORD = struct.Struct(">QQQ")
 
 
 class BadRecord(ValueError):
@@ -91,7 +94,7 @@ class Identity:
     node_id: NodeId
     name: str
     created_unix_s: int = 0  # informational only; never compared
-    format_version: int = PREVIOUS_FORMAT_VERSION
+    format_version: int = PREVIOUS_FORMAT_VERSION  # a log is upgraded only once it must store a newer field
 
 
 @dataclass(frozen=True, slots=True)

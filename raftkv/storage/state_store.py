@@ -13,15 +13,15 @@ during the sync only holds later writes.
 
 After a power loss, an older log may be truncated while a newer log is complete. LevelDB would replay both, leaving a
 gap in the history. To prevent this, `StateStore.open` first discards all writes after the first missing or damaged
-record. Those writes cannot have been synced, because a sync would have covered the missing record first. Every batch
+batch. Those writes cannot have been synced, because a sync would have covered the missing batch first. Every batch
 includes the applied index, so the node can replay the discarded writes from the Raft log.
 
 Assumptions about the file system: fsync makes a file's content and size durable, and reports a failure to do so; a
 rename is atomic; after a sync of the directory, its names are durable. ext4, XFS and Btrfs do this with their default
 options.
 
-Every value ends with a CRC32C of key and value. If a record is intact, the CRC32C of its key and its whole value,
-including that checksum, is always `CRC_RESIDUE`.
+A *record* is a key with its value. Every value ends with a CRC32C of key and value. If a record is intact, the CRC32C
+of its key and its whole value, including that checksum, is always `CRC_RESIDUE`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ PAUSE_S = 0.0001
 """A `StateView` reader sleeps this long after each batch of records, to release the GIL.
 
 A batch has READ_BATCH_SIZE records, or COUNT_BATCH_SIZE when counting, and takes about 0.2 ms. Without the pauses, the
-event loop would wait 5 ms whenever it needs the GIL, which would delay every client.
+event loop would wait 5 ms (Python's switch interval) whenever it needs the GIL, which would delay every client.
 """
 FILTER_KEYS_AT_OPEN = 50_000
 """How many keys `open` loads into `KeyFilter`, an in-memory Bloom filter that is separate from LevelDB's filters.
@@ -148,9 +148,9 @@ class StateStore:
         self._filter = KeyFilter(_keys(engine, filter_prefix) if filter_prefix else iter(()))
         self._may_have = self._filter.may_have
         self.path = engine.path
-        # This lock keeps `sync` from running during `compact`. For a while, `compact` can leave an empty log file that
-        # is followed by a newer log. After a crash, `open` would mistake the empty file for lost writes and discard the
-        # newer log. So no write in that newer log may be reported as durable.
+        # This lock keeps `sync` from running during `compact`. While `compact` runs, there can be an empty log file
+        # that is followed by a newer log. After a crash, `open` would mistake the empty file for lost writes and
+        # discard the newer log. A `sync` at that time would wrongly report the writes in the newer log as durable.
         self._maintenance_lock = threading.Lock()
         self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
         self._open_view_count = 0  # open `StateView`s and `HeldTables`; `retire` waits for them
@@ -231,7 +231,7 @@ class StateStore:
         """Write all puts and deletes as one atomic batch, without a sync. No key may be in both.
 
         Raises:
-            NodeFatal: this write or an earlier write failed.
+            NodeFatal: this write or an earlier write failed, so the node must stop.
         """
         batch = self._engine.batch(sync=False)
         put = batch.put
@@ -254,7 +254,7 @@ class StateStore:
         return StateView(self.path, self._engine.view(), self._view_closed)
 
     def hold_tables(self) -> HeldTables:
-        """Keep the current tables on disk until the returned object is closed, even after `retire`."""
+        """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that."""
         with self._views_changed:
             self._open_view_count += 1
         while True:  # retry if LevelDB's background thread changes the tables in between
@@ -279,7 +279,8 @@ class StateStore:
 
         Args:
             split_keys: ascending keys that divide the work into parts. `sync` and `close` can run between two parts.
-                For each split key, the compaction deletes `split_key + bytes([0])`, so those keys must be unused.
+                The key `split_key + bytes([0])` must be unused for each split key. The compaction deletes that key,
+                because the tombstone forces LevelDB to rewrite the part.
         """
         for start, stop in itertools.pairwise((b"", *split_keys, AFTER_EVERY_KEY)):
             with self._maintenance_lock:
@@ -311,7 +312,9 @@ class StateStore:
         return self._engine.poisoned
 
     def close(self) -> None:
-        """Close the state without a sync. After a failed write, this does nothing.
+        """Close the state without a sync.
+
+        After a failed write, the database is left open on purpose, because closing it would flush its buffers.
 
         This waits for a running `sync` or `compact`. No other method may be running in another thread.
         """

@@ -51,7 +51,11 @@ class LostEvent(threading.Event):
 
 
 def lost_event_of(acquisition: Acquisition) -> LostEvent:
-    """Return an event that is set if the acquired lock is lost. A normal release does not set it."""
+    """Return an event that is set if the acquired lock is lost. A normal release does not set it.
+
+    `acquisition` holds the lock's key and lease. Its `state` reads the clock, so it becomes LOST as soon as the lease's
+    time is up.
+    """
 
     def remaining() -> float:
         is_held = acquisition.state in (LockState.HELD, LockState.AT_RISK)  # AT_RISK: held, but a renewal is overdue

@@ -2,7 +2,7 @@
 
     election = client.election("scheduler", ttl=10)
     async with election.campaign("host-1") as leadership:
-        ...  # if leadership is lost, this block is cancelled and raises NotLeading
+        ...  # if leadership is lost, this body is cancelled, and `async with` raises NotLeading
 
 Candidates wait in a queue of keys, like the waiters for a lock. The candidate with the oldest key is the leader, and
 that key holds the published value. `etcdctl elect` uses the same queue.
@@ -93,9 +93,9 @@ class Election:
         Raises:
             Unavailable: after a change, the leader could not be read within the client's `timeout`.
         """
-        watcher = WatchCalls()  # this mixin needs only a context, not a whole client
-        watcher._context = self._context
-        name = to_bytes(self._name, "name") + b"/"
+        watch_calls = WatchCalls()  # this mixin of the client provides `watch`, and needs only a context
+        watch_calls._context = self._context
+        queue_prefix = to_bytes(self._name, "name") + b"/"  # unlike `_prefix()`, without the namespace: `watch` adds it
         last_seen: tuple[bytes, int] | None = None  # the (key, mod_revision) that was yielded last
         while True:
             leader_kv, revision = await self._read_leader(DEFAULT)
@@ -103,7 +103,7 @@ class Election:
                 last_seen = (leader_kv.key, leader_kv.mod_revision)
                 yield leader_kv
             try:
-                async with watcher.watch(name, prefix=True, start_revision=revision + 1) as watch:
+                async with watch_calls.watch(queue_prefix, prefix=True, start_revision=revision + 1) as watch:
                     async for batch in watch.batches():
                         if not batch.events:
                             continue
@@ -138,7 +138,7 @@ class Leadership(Lock):
         """
         contender = self._leading_contender()
         put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
-        # The guard's comparison holds only while the key that won the election still exists.
+        # `guard().compare()` is a comparison that holds only while the key that won the election still exists.
         request = kv_pb2.TxnRequest(compare=[contender.guard().compare()], success=[kv_pb2.RequestOp(request_put=put)])
         response = await self._context.call(TXN, request, RoutingPurpose.WRITE, timeout)
         if not response.succeeded:

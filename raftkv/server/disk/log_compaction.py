@@ -1,11 +1,11 @@
-"""Compacts the Raft log: removes entries that the state on disk already contains.
+"""Compacts the Raft log: removes entries that the *state* (the state machine's database) already contains.
 
 A compaction starts after every `snapshot_entries` entries or `snapshot_log_bytes` bytes. It syncs the state to disk and
 then removes the applied entries from the log, with two exceptions.
 
 First, the most recent entries are kept, so that a slightly lagging follower can catch up without a snapshot. Second,
 while a follower is receiving a snapshot, the entries after that snapshot are kept, because the follower will need them
-next. Those entries are removed anyway once they are so large that sending a newer snapshot would be cheaper.
+next. But if their total size grows so large that sending a newer snapshot would be cheaper, they are removed anyway.
 
 The disk space of removed entries is reclaimed a few megabytes at a time.
 """
@@ -64,9 +64,9 @@ class LogCompaction:
             config: provides the compaction thresholds.
             storage: provides `log` (the Raft log), `machine` (the state machine) and `state` (the machine's database).
             raft: is notified of each compaction.
-            compactable_to: takes the desired compaction index. It returns the highest index that is safe to remove
-                while followers are receiving a snapshot, or None if no follower is receiving one.
-            write_log: runs a function between two writes of the log.
+            compactable_to: takes the planned compaction index. If any followers are receiving a snapshot or catching up
+                after one, it returns the index after which they still need the log. Otherwise it returns None.
+            write_log: runs a function on the thread that writes the log, between two of that thread's writes.
             spawn: starts a background task.
         """
         self._config = config
@@ -85,13 +85,14 @@ class LogCompaction:
         """How many bytes of entries had been removed when disk space was last reclaimed. None if unknown."""
 
     def applied(self, applies: Sequence[Apply]) -> None:
-        """Count newly applied entries (one per `Apply`), and start a compaction if one is due."""
+        """Count newly applied entries, and start a compaction if one is due. Each `Apply` holds one entry."""
         for apply in applies:
             self._applied_bytes += len(apply.entry.data)
         last_index = applies[-1].entry.index
         if self._applied_bytes - self._marks[-1].applied_bytes >= MARK_INTERVAL_BYTES:
             self._marks.append(_Mark(last_index, self._applied_bytes))
         config = self._config
+        # A compaction keeps the last `snapshot_catchup_entries` entries, so those do not count as new.
         is_due = (
             last_index - self._target_index >= config.snapshot_entries + config.snapshot_catchup_entries
             or self._applied_bytes - self._target_bytes >= config.snapshot_log_bytes
@@ -119,13 +120,14 @@ class LogCompaction:
             self._target_index = target = max(
                 applied_index - config.snapshot_catchup_entries, min(mark_index, applied_index)
             )
-            compactable_to = self._compactable_to(target)
-            if compactable_to is None:
+            followers_need_after = self._compactable_to(target)
+            if followers_need_after is None:
                 index = target
             else:
                 kept_bytes = max(KEPT_LOG_FACTOR * config.snapshot_log_bytes, state_bytes)
-                index = min(target, max(compactable_to, self._oldest_mark_within(kept_bytes).log_index))
+                index = min(target, max(followers_need_after, self._oldest_mark_within(kept_bytes).log_index))
             if index >= storage.log.first_index():
+                # `conf_at` returns the cluster membership as of that index.
                 meta = SnapshotMeta(index, storage.log.term(index), self._raft.conf_at(index))
                 await self._write_log(lambda: storage.log.compact(meta))
                 self._raft.compacted(index)
@@ -148,6 +150,7 @@ class LogCompaction:
             or removed_bytes - self._removed_bytes_at_last_reclaim >= self._config.snapshot_log_bytes // 4
         ):
             self._removed_bytes_at_last_reclaim = removed_bytes
+            # Each call of `reclaim_space` does one step, and returns whether there is more to reclaim.
             while await to_thread_uncancellable(self._storage.log.reclaim_space):  # noqa: ASYNC110 - this paces work; it does not poll
                 await asyncio.sleep(RECLAIM_PAUSE_S)
 

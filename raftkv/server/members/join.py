@@ -45,8 +45,8 @@ _MEMBER_LIST_PATH, _MEMBER_ADD_PATH = "/raftkv.v1.Cluster/MemberList", "/raftkv.
 CALL_TIMEOUT_S = 15.0
 """The timeout for one call to another node."""
 READ_BARRIER_TIMEOUT_S = 2.0
-"""A member performs a linearizable read before it returns the member list. If the read takes longer than this, the
-joining node gets an error and tries the next member."""
+"""A member that serves `MEMBERS_PATH` performs a linearizable read before it returns the member list. If the read takes
+longer than this, the joining node gets an error and tries the next member."""
 RETRY_S = 0.5
 """The pause before retrying after all addresses have failed."""
 # Retrying a call that failed with one of these codes would not help.
@@ -75,7 +75,7 @@ async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
             "there, or use --join"
         )
     # Logs the failed attempts, rate-limited for each address and reason.
-    failures = RateLimitedLog(log, "waiting_for_cluster", distinct_by=("address", "reason"))
+    failure_log = RateLimitedLog(log, "waiting_for_cluster", distinct_by=("address", "reason"))
     while True:
         for address in _contact_addresses(config):
             try:
@@ -85,7 +85,7 @@ async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
             except CallStatus as status:  # the call ended with a gRPC error
                 if status.code is grpc.StatusCode.UNIMPLEMENTED and config.join:
                     raise JoinRefused(f"{address} is not a node's client address; is it the peer port?") from status
-                # The cluster returns one of these errors if the caller has not authenticated as root.
+                # `ERROR_TRAILER` names the error. These two names mean that the caller has not authenticated as root.
                 if dict(status.trailers).get(ERROR_TRAILER) in ("USER_NAME_EMPTY", "PERMISSION_DENIED"):
                     raise JoinRefused(
                         f"the cluster at {address} has authentication enabled, so root must add this node: "
@@ -94,9 +94,9 @@ async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
                     ) from status
                 if status.code in _PERMANENT_ERROR_CODES:
                     raise JoinRefused(f"{address} refused to let this node join: {status.reason}") from status
-                failures.add(address=address, reason=status.reason)
+                failure_log.add(address=address, reason=status.reason)
             except OSError as error:  # includes timeouts and failed DNS lookups
-                failures.add(address=address, reason=describe_connection_error(error))
+                failure_log.add(address=address, reason=describe_connection_error(error))
         await asyncio.sleep(RETRY_S)
 
 
@@ -144,7 +144,7 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
     """
     for member in members:
         if config.advertise_peer in map(address_of, member.peerURLs):
-            if member.name in ("", config.name):
+            if member.name in ("", config.name):  # a member may have been added without a name
                 return member
             raise JoinRefused(f"the address {config.advertise_peer} already belongs to member {member.name}")
     for member in members:
@@ -175,7 +175,8 @@ class MemberListService:
         """Handle a call to `MEMBERS_PATH`."""
         request_bytes = await call.read()
         node = self._node
-        # `conf.founders` is non-empty only during bootstrap.
+        # `node.conf` is the Raft membership. Its `founders` are the members that must agree to form a new cluster.
+        # `founders` is empty once the cluster is formed.
         if not node.conf.members() or node.conf.founders:
             raise CallStatus(grpc.StatusCode.UNAVAILABLE, "the cluster is still being formed")
         try:

@@ -1,7 +1,7 @@
 """Recovers the state of a cluster that has lost its majority. A *survivor* is the data directory of one of its nodes.
 
 A survivor's Raft log (`log/`) and state (`state-<n>/`) are copied, and the log is replayed onto the copy of the state.
-The result becomes `state-1/` in the new data directory.
+The result becomes the first state directory of a new data directory.
 
 Recovery picks the most up-to-date log, as a Raft election does: it compares the last term, and then the last index.
 That log contains every committed entry that any survivor has.
@@ -66,15 +66,18 @@ class OldClusterSummary:
     last_written_at: float
     """The Unix time at which the log was last written."""
     leases: int
+    """How many leases exist."""
     sessions: int
+    """How many sessions exist. A session deduplicates a client's retried writes."""
     alarms: int
-    """How many leases, sessions and alarms exist. A session deduplicates a client's retried writes."""
+    """How many alarms are active."""
     members: Mapping[str, MemberAttributes]
-    """The last published attributes of each member, by name."""
+    """By member name: the attributes that the member last announced to the cluster."""
     cluster_size: int
     """How many members the old cluster had, according to the state."""
     has_majority: bool
-    """Whether the directories belong to a majority of the voters. If so, no acknowledged write is missing."""
+    """Whether the directories belong to a majority of the voters, nothing is damaged, and no replayed entry changed the
+    membership. If so, no acknowledged write is missing."""
     others: Sequence[LogPosition]
     """The directories that were not used."""
     damage: Sequence[str]
@@ -84,8 +87,8 @@ class OldClusterSummary:
 
 
 @dataclass(slots=True)
-class _Candidate:
-    """One surviving directory, with its log if that can be read."""
+class _OpenedSurvivor:
+    """A candidate for the recovery: one surviving directory, with its log if that can be read."""
 
     survivor: Survivor
     log: LogStore | None
@@ -119,7 +122,7 @@ def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: st
         survivors = [stack.enter_context(lock_survivor(path)) for path in directories]
         _check_disk_space(survivors, staging_dir)
         candidates = [
-            _open_candidate(survivor, scratch_dir / str(number), stack) for number, survivor in enumerate(survivors)
+            _open_survivor(survivor, scratch_dir / str(number), stack) for number, survivor in enumerate(survivors)
         ]
         _check_comparable(candidates)
         best = max(candidates, key=lambda candidate: (candidate.position.last_term, candidate.position.last_index))
@@ -140,10 +143,10 @@ def _check_disk_space(survivors: Sequence[Survivor], staging_dir: Path) -> None:
         )
 
 
-def _open_candidate(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> _Candidate:
+def _open_survivor(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> _OpenedSurvivor:
     """Open a survivor's log, or as much of it as can be read."""
-    candidate = _Candidate(survivor, log=None)
-    # The first attempt requires a provably complete log. The second attempt accepts a truncated log.
+    candidate = _OpenedSurvivor(survivor, log=None)
+    # The first attempt rejects a log that has lost its newest writes. The second attempt accepts such a log.
     for must_be_complete in (True, False):
         try:
             candidate.log = survivor.open_log(scratch_dir, require_complete=must_be_complete)
@@ -157,7 +160,7 @@ def _open_candidate(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> 
     return candidate
 
 
-def _check_comparable(candidates: Sequence[_Candidate]) -> None:
+def _check_comparable(candidates: Sequence[_OpenedSurvivor]) -> None:
     if len(candidates) == 1:
         return
     path_by_cluster_id: dict[int, Path] = {}
@@ -178,7 +181,7 @@ def _check_comparable(candidates: Sequence[_Candidate]) -> None:
             raise StoreForeign(path, problem, "specify directories from a single cluster")
 
 
-def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: Path) -> OldClusterSummary:
+def _rebuild_state(best: _OpenedSurvivor, candidates: Sequence[_OpenedSurvivor], target: Path) -> OldClusterSummary:
     """Copy the state of `best` to `target`, and apply the log of `best` to it.
 
     If the state is damaged but the log was never compacted, the state is rebuilt from the log alone.
@@ -207,7 +210,7 @@ def _rebuild_state(best: _Candidate, candidates: Sequence[_Candidate], target: P
 
 
 def _replay(
-    best: _Candidate, candidates: Sequence[_Candidate], target: Path, source_path: Path, notes: Sequence[str]
+    best: _OpenedSurvivor, candidates: Sequence[_OpenedSurvivor], target: Path, source_path: Path, notes: Sequence[str]
 ) -> OldClusterSummary:
     """Apply the log to the state in `target`, then read the whole state for the report.
 
@@ -217,21 +220,23 @@ def _replay(
     log, damage = best.log, list(best.damage)
     with _opened_state(target, source_path) as state:
         machine = StateMachine(state)
-        commit_index = machine.applied_index
+        known_commit_index = machine.applied_index
         conf_changed = False
         if log is not None:
             first, last = log.first_index(), log.last_index()
             if first - 1 <= machine.applied_index <= last:
-                commit_index = max(commit_index, log.hard_state.commit)
+                known_commit_index = max(known_commit_index, log.hard_state.commit)
                 conf_changed = _apply_missing_entries(log, machine)
-            # Otherwise the applied index is outside the log. If it is before the log's start, always report that. If it
-            # is past the log's end, report that only for an intact log. A damaged log is already listed in `damage`.
             elif machine.applied_index < first or not damage:
+                # The state and the log do not fit together. A state that ends before the log's start is always
+                # reported. A state that is ahead of the log is reported only if the log is intact, because a damaged
+                # log is already listed in `damage`.
                 problem = (
                     f"the state is at log index {machine.applied_index}, but the log has entries {first} to {last}"
                 )
                 damage.append(f"{source_path}: {problem}")
-        summary = summarize(state.iterate(b"", None))  # reads all records; `summary.head` is the state's header
+        # This reads all records. `summary.head` is the state's header, with its revision and its last applied entry.
+        summary = summarize(state.iterate(b"", None))
         conf = _membership(machine, log)
         surviving_node_ids = {candidate.log.identity.node_id for candidate in candidates if candidate.log is not None}
         identity = None if log is None else log.identity
@@ -243,7 +248,7 @@ def _replay(
             keys=summary.keys,
             last_index=summary.head.applied_index,
             last_term=summary.head.applied_term,
-            uncommitted=summary.head.applied_index - commit_index,
+            uncommitted=summary.head.applied_index - known_commit_index,
             last_written_at=best.survivor.written_s(),
             leases=len(machine.leases),
             sessions=len(machine.sessions),

@@ -43,7 +43,7 @@ SWEEP_POLL_S = 0.02
 _RESPONSES = (PutResponse, TxnResponse, DeleteRangeResponse, CompactionResponse)
 """The possible results of a KV command, besides `Refusal` (an error) and `PutDone` (a put without `prev_kv`).
 
-The tuple is built only once, because building it would cost more than all the rest of `KVService.encode_result`.
+`KVService.encode_result` uses this tuple. Building it in each call would cost more than all the rest of that method.
 """
 
 
@@ -54,13 +54,14 @@ class KVService:
         self._node = node
         self._access = access
         self._reads = reads  # reads this node's state, in a thread if necessary
-        self._quota = quota  # refuses requests if there is no space left or the nodes disagree about the data
+        self._quota = quota  # refuses requests if space runs out, or if the nodes' data differs ("corrupt")
         self._limits = request_limits(node.config)
         self._put_response = PutResponse()  # reused for each put without `prev_kv`, to save an allocation
 
     def service(self) -> Service:
         """Return the service for registration with the gRPC server."""
-        # While authentication is enabled, a method without `login` is restricted to root.
+        # `login` says who may call a method while authentication is enabled. The default is root only.
+        # `mutates` marks a method that may change the replicated state.
         return Service(
             ("raftkv.v1.KV", "etcdserverpb.KV"),
             (
@@ -84,7 +85,8 @@ class KVService:
         if not request.serializable:
             await self._node.read_barrier(deadline_of(context))
         else:
-            self._node.local_readers.on_read()  # asks the leader to announce each commit to this node at once
+            # Ask the leader to announce each commit to this node at once, so that such local reads stay fresh.
+            self._node.local_readers.on_read()
         caller.check_read(request.key, request.range_end)
 
     async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
@@ -134,11 +136,14 @@ class KVService:
         result = await self._access.caller(context).propose(CommandKind.COMPACT, raw, deadline)
         return await self.finish_compact(raw, result, deadline)
 
-    # `SessionService` also uses the following methods.
-    # After `validate_put` and `parse_txn`, the calling code must check for free space with `StorageQuota`.
+    # `SessionService`, which serves the batched requests of raftkv's SDK, also uses the following methods.
+    # `validate_put` and `parse_txn` leave it to the calling code to check for free space with `StorageQuota`.
 
     def parse_range(self, raw: bytes) -> RangeRequest:
-        """Parse and validate a range request. If it has a staleness bound, decide whether a local read satisfies it.
+        """Parse and validate a range request.
+
+        A request may limit how stale its result can be, with `max_staleness_us` or `min_revision`. In that case, this
+        method also decides whether a local read is fresh enough.
 
         Raises:
             InvalidRequest, Corrupt, DecodeError

@@ -48,8 +48,8 @@ class WorkerProcess:
 
         Args:
             copy: the copy to read.
-            version_record: the key and value of a record that changes with every database write. Read the value at the
-                moment of the copy: the worker verifies the copy by checking that it contains this value.
+            version_record: the key and value of a record that changes with every database write. The caller must read
+                the value at the moment when the copy is made. The worker checks that the copy contains this value.
             path: the file to write.
             meta: the index, term and membership of the state.
         Raises:
@@ -62,30 +62,33 @@ class WorkerProcess:
             copy=str(copy.directory),
             source=str(copy.source),  # the directory of the live database
             content=asdict(copy.content),  # lists the database files that belong to the copy
-            mark=[part.hex() for part in version_record],
+            mark=[part.hex() for part in version_record],  # `mark` is the worker's name for `version_record`
             path=str(path),
             meta=pack_meta(meta).hex(),
         )
         return result["size"], bytes.fromhex(result["digest"])
 
     def build(self, snapshot_path: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
-        """Build a state directory from a received snapshot. Return the snapshot's metadata and digest.
+        """Build a state machine database from a received snapshot. Return the snapshot's metadata and digest.
 
         If no worker can be started, do the work in the current process.
 
         Args:
             snapshot_path: the received snapshot file.
-            directory: where to build the state.
+            directory: where to build the database.
         Raises:
             SnapshotFailed: the snapshot is invalid, the worker failed, or `cancel` was called.
-            NodeFatal: the disk failed.
+            NodeFatal: the disk failed, so the node must stop.
         """
         try:
+            # `part` is the worker's name for the received file, whose name ends in ".part".
             result = self._run("build", part=str(snapshot_path), directory=str(directory))
         except WorkerFailed as error:
             if self._process is not None:
-                # The worker has run, and may already have destroyed part of the file, so do not retry here.
+                # The worker did start. It frees the file's disk space as it reads, so the file may be unusable by now.
+                # Do not retry in this process.
                 raise SnapshotFailed(str(error)) from error
+            # The worker could not be started, so build "here", in the node's own process.
             structlog.get_logger().warning("snapshot_built_here", reason=str(error))
             return build_state(snapshot_path, directory)
         return unpack_meta(bytes.fromhex(result["meta"])), bytes.fromhex(result["digest"])
@@ -97,6 +100,7 @@ class WorkerProcess:
             self._process.kill()
 
     def _run(self, task: str, **arguments: object) -> dict[str, Any]:
+        """Run `task` ("write" or "build") in a new worker, and return its result. Both directions use JSON."""
         # Give the worker our import path. `-P` stops Python from adding the working directory to that path.
         import_path = os.pathsep.join(path or str(Path.cwd()) for path in sys.path)
         try:
@@ -117,7 +121,9 @@ class WorkerProcess:
             with contextlib.suppress(BrokenPipeError):  # the worker has already exited; its output gives the reason
                 process.stdin.write(json.dumps(arguments).encode() + b"\n")
                 process.stdin.flush()
-            output = process.stdout.read()  # the worker closes stdout only after its last file write
+            # Keep stdin open while the worker runs, because the worker exits when its stdin is closed.
+            # Once this read returns, the worker writes no more files: it closes stdout only after its last write.
+            output = process.stdout.read()
             with contextlib.suppress(BrokenPipeError):
                 process.stdin.close()
         process.wait()
@@ -127,7 +133,7 @@ class WorkerProcess:
             result: dict[str, Any] = json.loads(output)
         except ValueError:
             raise WorkerFailed(f"the worker process exited with code {process.returncode}") from None
-        if "fault" in result:
+        if "fault" in result:  # the worker raised an exception: "fault" is its type name, and "text" its message
             error_type = _ERROR_TYPES_BY_NAME.get(result["fault"])
             raise (
                 error_type(result["text"])
