@@ -48,13 +48,17 @@ class ClusterAccess:
     """
 
     endpoints: Sequence[str]
-    connect: Callable[[Sequence[str]], AsyncClient]
+    connect: Callable[[Sequence[str]], AsyncClient]  # creates a client for the given endpoints
     driver: drivers.Driver | None
     is_local: bool = False  # whether raftkv started the cluster on this machine
 
 
 class Run:
-    """A single-use run. It calls `on_event(seconds, text)` for each new timeline entry."""
+    """One run of a scenario. Call `play` only once.
+
+    The run keeps a timeline of faults and leader changes. It calls `on_event(seconds since the start, text)` for each
+    new entry.
+    """
 
     def __init__(
         self,
@@ -72,7 +76,7 @@ class Run:
         self._started_at = time.monotonic()
         self._history = History(clock=self._now)
         self._observer = Observer(self._now, self._on_leader)  # polls each node for its Raft role
-        self._prefix = f"raftkv-chaos/{uuid.uuid4().hex[:8]}/"
+        self._prefix = f"raftkv-chaos/{uuid.uuid4().hex[:8]}/"  # all keys of this run have this prefix
         self._node_names: list[str] = []
         self._episodes: list[Episode] = []  # one for each fault that was injected and healed
         self._timeline: list[tuple[float, str]] = []
@@ -90,20 +94,23 @@ class Run:
         """
         async with self._exit_stack:
             control_client = await self._connect(self._cluster.endpoints)  # for setup, the last check and cleanup
-            nodes = await self._find_nodes(control_client)
+            node_clients = await self._connect_to_each_node(control_client)
             await self._check_steps()
             await self._insert_proxies()
-            revision = (await control_client.put("begun", "", timeout=RECOVERY_S)).revision
+            # This put checks that the cluster accepts writes. The watches start after its revision.
+            initial_revision = (await control_client.put("begun", "", timeout=RECOVERY_S)).revision
             self._exit_stack.push_async_callback(self._remove_keys, control_client)
             workers = await self._connect_workers()
             self._exit_stack.push_async_callback(self._cancel_tasks)
             self._started_at = time.monotonic()
-            for name, client in nodes.items():
+            for name, client in node_clients.items():
                 self._spawn(self._observer.poll_role(name, client))
-            watches = {worker.name: self._spawn(worker.watch(revision + 1)) for worker in workers[:_WATCHER_COUNT]}
+            watches = {
+                worker.name: self._spawn(worker.watch(initial_revision + 1)) for worker in workers[:_WATCHER_COUNT]
+            }
             worker_tasks = [self._spawn(worker.work(self._stop)) for worker in workers]
             await self._play_steps()
-            final_worker = Worker("last", control_client, self._history, self._seed)
+            final_worker = Worker(name="last", client=control_client, history=self._history, seed=self._seed)
             recovery = await self._check_recovery(final_worker, worker_tasks, watches)
         verdict = Verdict((*check(self._history).results, recovery))
         return ChaosReport(
@@ -123,7 +130,7 @@ class Run:
         await client.connect()
         return client.with_options(namespace=self._prefix, timeout=CALL_TIMEOUT_S)
 
-    async def _find_nodes(self, control_client: AsyncClient) -> dict[str, AsyncClient]:
+    async def _connect_to_each_node(self, control_client: AsyncClient) -> dict[str, AsyncClient]:
         """Return a client for each endpoint, by the name of the endpoint's node."""
         members = {
             member.id: member.name or f"{member.id:x}"
@@ -144,6 +151,7 @@ class Run:
     async def _check_steps(self) -> None:
         for step in self._scenario.steps:
             if step.target != CLIENTS_TARGET and self._cluster.driver is None:
+                # A hook is a user's program that injects faults. "bad-connections" and "calm" are built-in scenarios.
                 raise ChaosError(
                     f"{self._scenario.name} injects `{step.kind}` faults into nodes; pass a --hook program to do that, "
                     "or run bad-connections or calm, which need no hook"
@@ -206,6 +214,7 @@ class Run:
             self._log_event("no fault was injected; try a longer --duration")
 
     async def _play_step(self, step: ScenarioStep, driver: drivers.Driver, rng: random.Random) -> None:
+        # The fault is due at `step.first_s`. If `step.every_s` is set, the fault then repeats at that interval.
         due_at, repetitions = step.first_s, itertools.count()
         try:
             while due_at < self._scenario.duration_s and await self._wait_until(due_at):
@@ -219,14 +228,14 @@ class Run:
     async def _inject_and_heal(
         self, step: ScenarioStep, driver: drivers.Driver, repetition: int, rng: random.Random
     ) -> None:
-        while not self._observer.leader:
+        while not self._observer.leader:  # the step's target may refer to the leader
             if not await self._wait_until(self._now() + POLL_S):
                 return
         target, amount, text = await self._draw_fault(step, repetition, rng)
         requested_at = self._now()
         async with driver(step.kind, target, amount):
             started_at = self._log_event(text)
-            await self._wait_until(started_at + rng.uniform(*step.lasts_s))
+            await self._wait_until(started_at + rng.uniform(*step.lasts_s))  # (shortest, longest) duration
         process_fault = PROCESS_FAULTS.get(step.kind)
         ended_at = self._log_event(
             f"{process_fault.end_text} {target}" if process_fault else f"healed {step.kind} {target}"
@@ -244,7 +253,7 @@ class Run:
                 break
 
     async def _draw_fault(self, step: ScenarioStep, repetition: int, rng: random.Random) -> tuple[str, str | None, str]:
-        """Return the target, the amount and the timeline text for one repetition of a step."""
+        """Make the random choices for one repetition of a step. Return the target, the amount and the timeline text."""
         amount = step.draw_amount(rng)
         if step.target == CLIENTS_TARGET:
             return CLIENTS_TARGET, amount, (await drivers.make_client_fault(step.kind, amount)).text
@@ -265,6 +274,7 @@ class Run:
         healed_at, problems = self._now(), []
         try:
             async with asyncio.timeout(RECOVERY_S):
+                # Before each wait, set the problem to report if the time runs out during that wait.
                 timeout_message = "a client call has not returned"
                 await asyncio.gather(*worker_tasks)
                 newest_revision = max(operation.revision for operation in self._history)
@@ -286,12 +296,14 @@ class Run:
                 for name, watch in watches.items():
                     timeout_message = f"the watch of {name} has not caught up"
                     try:
-                        await watch
+                        await watch  # a watch ends when it delivers the write of `final_worker`
                     except RaftkvError as error:
                         problems.append(f"the watch of {name} has failed: {error}")
         except TimeoutError:
             problems.append(f"{timeout_message}, {RECOVERY_S:g} s after the last fault")
-        return CheckResult("recovery", len(self._node_names), "nodes", tuple(map(Violation, problems)))
+        return CheckResult(
+            "recovery", checked=len(self._node_names), unit="nodes", violations=tuple(map(Violation, problems))
+        )
 
     async def _cancel_tasks(self) -> None:
         self._stop.set()
@@ -329,4 +341,5 @@ class Run:
         return now
 
     def _on_leader(self, node: str, role: ObservedRole) -> None:
+        """Add a timeline entry for a new leader that the observer has seen."""
         self._log_event(f"{node} leads in term {role.term}")

@@ -1,6 +1,7 @@
 """The command `raftkv dashboard`, which serves a web page.
 
 Commands that start a local cluster serve the same page when given `--open`. A `LiveCluster` supplies the page's data.
+A `Page` holds the URLs of a page that is being served.
 """
 
 from __future__ import annotations
@@ -82,6 +83,7 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     async def show() -> None:
         async with connect(endpoints) as client:
             await client.cluster.members(linearizable=False)  # fail early on a wrong address or certificate
+        # The directory lets the page's buttons find a local cluster.
         live = LiveCluster(connect, endpoints, directory or default_directory())
         await serve_until_cancelled(_serve_live(live, listen), no_open)
 
@@ -103,8 +105,10 @@ async def open_dashboard(
 ) -> AsyncIterator[str]:
     """Serve and open the page of a local cluster, with a light test load. Yield a line that shows the URL.
 
-    If `enabled` is false, do nothing and yield "". The page has buttons that inject faults. They work only while
-    `allows_faults()` is true. They also need the cluster's control socket, so the caller must run a `ControlServer`.
+    If `enabled` is false, do nothing and yield "".
+
+    The page has buttons that inject faults, which work only while `allows_faults()` is true. The buttons send commands
+    to the cluster's control socket. The caller must therefore serve that socket with a `ControlServer`.
     """
     if not enabled:
         yield ""
@@ -134,7 +138,8 @@ async def _serve_live(live: LiveCluster, listen: str) -> AsyncIterator[Page]:
     # Avoid a task group: a failure of `live.run()` must not cancel the caller, which may be running the nodes.
     live_task = asyncio.create_task(live.run())
     try:
-        async with serve(live_routes(live), {"endpoints": live.client.endpoints}, listener) as page:
+        page_settings = {"endpoints": live.client.endpoints}
+        async with serve(live_routes(live), page_settings, listener) as page:
             yield page
     finally:
         live_task.cancel()
@@ -156,7 +161,9 @@ def listen_on(address: str) -> socket.socket:
 
 
 def _open_browser(page: Page) -> None:
-    # Without a desktop, `webbrowser` would start a text browser, which takes over the terminal.
+    # On Linux, open a browser only if there is a desktop or the user has chosen a browser. `webbrowser` could otherwise
+    # start a text browser, which takes over the terminal.
     if sys.platform != "linux" or any(os.environ.get(name) for name in ("DISPLAY", "WAYLAND_DISPLAY", "BROWSER")):
-        # Other users can read the browser's arguments. That is safe, because `ticket_url` grants access only once.
+        # Other users can read the browser's arguments. So pass `ticket_url`, which grants access only once, and not
+        # `url`, which contains the reusable access token.
         threading.Thread(target=webbrowser.open, args=(page.ticket_url,), daemon=True).start()  # `open` may block

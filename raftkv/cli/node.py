@@ -22,15 +22,15 @@ from raftkv.server.errors import ConfigError
 from raftkv.user_text import read_toml
 
 _ENVIRONMENT_PREFIX = environment.PREFIX
-# The names of all settings that a user can set.
+# The names of all settings that a user can set. A "hidden" field has only a flag, which --help omits.
 _SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field.metadata.get("hidden")))
 
 
 class _AliasedOption(click.Option):
     """An option that accepts etcd's flag names as aliases. --help omits the aliases."""
 
-    def __init__(self, declarations: list[str], *, aliases: tuple[str, ...] = (), **settings: Any) -> None:
-        super().__init__([*declarations, *aliases], **settings)
+    def __init__(self, declarations: list[str], *, aliases: tuple[str, ...] = (), **kwargs: Any) -> None:
+        super().__init__([*declarations, *aliases], **kwargs)
         self._aliases = aliases
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
@@ -64,7 +64,7 @@ def _option_for_field(field: Field[Any]) -> click.Option:
         help_text += f" In {metadata['unit']}."
     return _AliasedOption(
         [f"--{field.name.replace('_', '-')}", field.name],
-        aliases=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),
+        aliases=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),  # etcd's name for the flag
         type=value_type,
         is_flag=value_type is bool,
         **({"required": True} if required else {"default": default}),
@@ -113,21 +113,22 @@ def _node_config(values: dict[str, Any]) -> NodeConfig:
     members = values.pop("initial_cluster") or ""
     config = NodeConfig(initial_cluster=parse_initial_cluster(members), **values)
     # Reject https:// member addresses unless --peer-cert-file is set.
-    check_https(config, "initial_cluster", members, "peer_cert_file")
+    check_https(config, field_name="initial_cluster", text=members, certificate="peer_cert_file")
     return config
 
 
-def _check_environment(ctx: click.Context, settings: NodeConfig) -> list[str]:
+def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]:
     """Return warnings about *suspects*: environment variables that look like settings but have no effect.
 
     Raises:
-        click.UsageError: the node has no data yet, and a suspect was probably meant to supply a missing setting.
+        click.UsageError: the node has no data yet, and a suspect was probably meant to supply a setting that the user
+            has not set in any other way (`blocks_first_start`).
     """
     explicit_settings = [
         name for name in _SETTINGS if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT)
     ]
-    suspects = environment.find_suspects(_SETTINGS, explicit_settings, settings.name, os.environ)
-    if not (settings.data_dir / "log").exists():  # the node has no data yet
+    suspects = environment.find_suspects(_SETTINGS, explicit_settings, node_config.name, os.environ)
+    if not (node_config.data_dir / "log").exists():  # the node has no data yet
         for suspect in suspects:
             if suspect.blocks_first_start:
                 raise click.UsageError(f"{suspect.text} (unset it if it is not meant for raftkv)", ctx)
@@ -147,7 +148,8 @@ class _NodeCommand(click.Command):
             missing_setting = (error.param and error.param.name) or ""
             # The user may have set the ETCD_* variable instead of the RAFTKV_* variable.
             hints = [environment.etcd_hint(missing_setting, os.environ)]
-            # Report only variables with unknown names. Passing every setting as `given` disables the other checks.
+            # Report only variables with unknown names. `find_suspects` also looks for variables that were meant to
+            # supply an unset setting, but `given=_SETTINGS` disables that. It then needs no node name.
             suspects = environment.find_suspects(_SETTINGS, given=_SETTINGS, node="", environment=os.environ)
             hints += [suspect.text for suspect in suspects]
             text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))
@@ -156,15 +158,16 @@ class _NodeCommand(click.Command):
 
 @click.pass_context
 def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
+    # `config` is the path from --config. `_read_config_file` has already merged that file into `values`.
     if not __debug__:
         # Safety depends on assertions: they stop a node with corrupt state before that state reaches other nodes.
         raise click.ClickException("a node does not run under python -O or PYTHONOPTIMIZE, which disable assertions")
     try:
-        settings = _node_config(values)
-        warnings = _check_environment(ctx, settings)
+        node_config = _node_config(values)
+        warnings = _check_environment(ctx, node_config)
         with explain_missing_package("running a node"):
             from raftkv.server import node
-        ctx.exit(node.run(settings, warnings))
+        ctx.exit(node.run(node_config, warnings))
     except ConfigError as error:
         flag = "--" + error.field.replace("_", "-")
         raise click.UsageError(f"{flag}: {error.problem}", ctx) from error

@@ -38,7 +38,8 @@ class WatchCommand(ClientCommand):
         if "--" not in args:
             return args, []
         separator = args.index("--")
-        if not self._has_key(ctx, args[:separator]):
+        if not self._has_key_argument(ctx, args[:separator]):
+            # The first `--` only introduces KEY. A child command needs a second `--`.
             if "--" not in args[separator + 1 :]:
                 return args, []
             separator = args.index("--", separator + 1)
@@ -46,10 +47,10 @@ class WatchCommand(ClientCommand):
             raise click.UsageError("COMMAND is missing: nothing follows --", ctx)
         return args[:separator], args[separator + 1 :]
 
-    def _has_key(self, ctx: click.Context, args: list[str]) -> bool:
+    def _has_key_argument(self, ctx: click.Context, args: list[str]) -> bool:
         """Return whether `args` contains the positional KEY argument."""
-        values, _, _ = self.make_parser(ctx).parse_args(list(args))
-        return isinstance(values.get("key"), str)
+        values_by_name, _, _ = self.make_parser(ctx).parse_args(list(args))
+        return isinstance(values_by_name.get("key"), str)
 
 
 @click.command(cls=WatchCommand)
@@ -99,7 +100,7 @@ def watch(
     if command:
         from raftkv.cli.child import check_command
 
-        # If the command is not executable, `check_command` prints an error and returns 126 or 127.
+        # If the command is not executable, `check_command` prints an error and returns 126 or 127, like a shell.
         exit_code = check_command(command[0])
         if exit_code:
             return exit_code

@@ -1,9 +1,11 @@
-"""Makes SDK calls honour the enclosing `raftkv.recipes.deadline` blocks.
+"""Makes the calls of the raftkv client (the SDK) honour the enclosing `raftkv.recipes.deadline` blocks.
 
 A `with deadline(..., interrupt=True)` block sets one deadline for all SDK calls inside it. Blocks can be nested. The
 context variable `current_scope` points to the innermost block, and each block points to the block around it.
 
-The blocking client runs each call in a copy of the calling thread's context, so this works for threads too.
+An `async with deadline(...)` block cancels its own body, so the SDK calls in that body need not enforce its deadline.
+
+Deadlines also apply to the synchronous `Client`, because it runs each call in a copy of the calling thread's context.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from raftkv.client.errors import RaftkvError
 
 AsyncFunctionT = TypeVar("AsyncFunctionT", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-# A call is cancelled this long after the deadline, so that the call's own timeout can fire first. The error from that
-# timeout is more useful than TimeIsUp, because it states whether the request may have been executed.
+# A call is cancelled this long after the deadline, so that the call's own timeout can fire first. That timeout is more
+# useful than TimeIsUp, because it raises different errors depending on whether the request may have been executed.
 GRACE_S: Final = 0.05
 
 
@@ -129,9 +131,9 @@ async def next_within_deadline(iterator: AsyncIterator[Any]) -> Any:
 def _remaining_s(scope: DeadlineScope | None, loop: asyncio.AbstractEventLoop) -> float:
     """Return the seconds until the earliest deadline that the SDK call must enforce itself.
 
-    The search goes outwards from `scope`. It skips blocks until it reaches one that has `interrupts` set. It stops at
-    the first `async with` block that runs in `loop`, because that block already enforces its own deadline and all outer
-    deadlines.
+    The search goes outwards from `scope`. The first block that has `interrupts` set counts, and so do the blocks around
+    it. The search stops before the first `async with` block that runs in `loop`, because that block already enforces
+    its own deadline and all outer deadlines.
     """
     end, interrupts = math.inf, False
     while scope is not None and scope.cancelling_loop is not loop:

@@ -1,4 +1,4 @@
-"""Turns consensus events into sentences for the dashboard page. Its readers may not know Raft."""
+"""Turns consensus events into sentences for the dashboard page. The page's viewers may not know Raft."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from raftkv.dashboard.recording import RecordedStep
 MAJOR_KINDS = frozenset({"fault", "became_leader", "quorum_lost", "last_write", "first_write"})
 """The kinds of events that the page highlights."""
 
+# The sentence for each kind of event. The placeholders are fields of `NodeEvent`.
 _SENTENCES = {
-    "fault": "{detail}",
-    "repair": "{detail}",
+    "fault": "{detail}",  # a fault was injected into a local cluster, as in "n1 is killed"
+    "repair": "{detail}",  # such a fault was undone, as in "n1 is restarted"
     "unreachable": "{node} no longer answers this page",
     "leader_gone": "{node} notices that {peer} is gone: its port refuses connections",
     "leader_silent": "{node} notices that {peer} is silent: no heartbeat came in time",
@@ -28,7 +29,7 @@ _SENTENCES = {
     "transfer_aborted": "{node} gives up handing leadership to {peer}",
     "snapshot_needed": "{peer} is so far behind that {node} sends it a snapshot",
     "snapshot_accepted": "{node} has received a snapshot",
-    "store_lost": "{peer} has lost entries, so its votes no longer count",
+    "store_lost": "{peer} has lost entries, so its votes no longer count",  # a "store" is a data directory
     "last_write": "Last write under the old leader: revision {revision}",
     "first_write": "First write under the new leader: revision {revision}",
 }
@@ -44,8 +45,8 @@ class NodeEvent:
     term: int = 0
     leader: str = ""  # the leader according to `node`
     peer: str = ""  # the other node involved, if any
-    detail: str = ""
-    revision: int = 0
+    detail: str = ""  # free text; for "fault" and "repair", the whole sentence
+    revision: int = 0  # for "last_write" and "first_write", the revision of that write
 
 
 def describe_event(event: NodeEvent) -> str:

@@ -8,7 +8,7 @@ socket. Only local clusters pass such a socket. The package opens no network por
 
 The supervisor sends one JSON object per line (see `raftkv.local.faults.channel`). Each object replaces all fault
 settings, and omitted settings revert to their defaults. Unknown settings are ignored, because the supervisor may run a
-different raftkv version. The node applies each line and then replies with one byte.
+different raftkv version. The node applies each object and then replies with one byte.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ def attach(descriptor: int) -> None:
         from raftkv.injected.routes import Routes
     except ImportError:
         return  # the optional `raftkv[server]` dependencies are not installed; `raftkv node` will report that
+    # These constructors install the patches. `Routes` redirects this node's connections to its peers.
     clock, disk, routes = Clock(), Disk(), Routes()
     ballast = b""  # memory allocated only to simulate memory pressure
     channel = socket.socket(fileno=descriptor)

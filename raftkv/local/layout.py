@@ -6,7 +6,7 @@ A cluster directory DIR contains:
 
 DIR/cluster.json    the state file: the node list, plus the running supervisor's pid and control socket
 DIR/cluster.lock    locked by the supervisor
-DIR/upgrade.lock    locked by a new supervisor while it takes over the nodes during an upgrade
+DIR/upgrade.lock    locked by a new supervisor while it takes over the nodes from the old one, to upgrade raftkv
 DIR/supervisor.log  stdout and stderr of a supervisor that runs in the background
 DIR/code/           a copy of the code that the nodes run (see node_code.py)
 DIR/cluster-tls/    with TLS: the certificates of the nodes and of a client (see certificates.py)
@@ -32,7 +32,7 @@ from raftkv.user_text import read_env_variable, read_toml
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
-# This folder is deleted with the cluster. It is not named "tls", because a user may have a folder of that name.
+# This folder is deleted with the cluster. With the name "tls", that could delete a user's own folder.
 TLS_FOLDER = "cluster-tls"
 STATE_FILE = "cluster.json"
 LOCK_FILE = "cluster.lock"
@@ -56,7 +56,7 @@ class NodeSpec:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Layout:
-    """The directory, host and nodes of a cluster. The layout is saved for restarts."""
+    """The directory, host and nodes of a cluster. The state file keeps the layout for the next start."""
 
     directory: Path
     host: str
@@ -102,11 +102,14 @@ class Layout:
             return []
         from raftkv.local.certificates import cluster_certificates
 
-        node_files, _ = cluster_certificates(self.directory / TLS_FOLDER, self.host)
+        node_files, _client_files = cluster_certificates(self.directory / TLS_FOLDER, self.host)
         return node_files.node_arguments()
 
     def client_files(self) -> dict[str, str]:
-        """Return the client's TLS file paths, keyed by "cacert", "cert" and "key". Return {} without TLS."""
+        """Return the client's TLS file paths, keyed by "cacert", "cert" and "key". Return {} without TLS.
+
+        "root" in the file names is the user that the certificate identifies.
+        """
         names = {"cacert": "ca.pem", "cert": "root.pem", "key": "root-key.pem"} if self.tls else {}
         return {option: str(self.directory / TLS_FOLDER / name) for option, name in names.items()}
 
@@ -144,9 +147,8 @@ class Layout:
         }
         target = self.directory / STATE_FILE
         temporary = target.with_suffix(".json.new")
-        with open(
-            temporary, "w", opener=owner_only_opener
-        ) as file:  # `owner_only_opener` restricts the file to its owner
+        # `owner_only_opener` restricts the file to its owner.
+        with open(temporary, "w", opener=owner_only_opener) as file:
             file.write(json.dumps(content, indent=2) + "\n")
             file.flush()
             os.fsync(file.fileno())  # otherwise a power failure could leave an empty file

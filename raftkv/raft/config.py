@@ -12,7 +12,7 @@ _MAY_BE_ZERO = ("campaign_jitter_ticks", "campaign_stagger_ticks", "cache_bytes_
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """Raft settings. Times are in ticks, whose length the caller chooses (10 ms in `raftkv node`)."""
+    """Raft settings. Times are in ticks, whose length the code that drives Raft chooses (10 ms in `raftkv node`)."""
 
     heartbeat_ticks: int = 5
     """Interval of the leader's heartbeats. It should be several times shorter than `election_ticks`, so that one lost
@@ -21,8 +21,8 @@ class RaftConfig:
     election_ticks: int = 40
     """The base election timeout, n. A follower campaigns after receiving nothing from a leader for a random time in
     [n, 2n). Each attempt picks a new random time, so that two followers rarely campaign simultaneously (Ongaro 3.4).
-    Once a follower has measured the usual gaps between its leader's messages, it uses an adaptive timeout instead (see
-    `raftkv.raft.election_timeout`).
+    Once a follower has measured the usual intervals between its leader's messages, it uses an adaptive timeout instead
+    (see `raftkv.raft.election_timeout`).
 
     A leader steps down after n ticks without a quorum. It also aborts a leadership transfer after n ticks.
     """
@@ -36,8 +36,8 @@ class RaftConfig:
     they have a live leader (Ongaro 6.2, 4.2.3)."""
 
     campaign_stagger_ticks: int = 1
-    """The delay between one voter's campaign and the next voter's, after the leader has crashed. A refused connection
-    to the leader proves a crash. The voters then skip the election timeout and campaign one after another, in a fixed
+    """The delay between two voters' campaigns after a proven crash of the leader. A crash is proven if the leader's
+    port refuses connections. The voters then skip the election timeout and campaign one after another, in a fixed
     order. The default is about the duration of one election on a local network."""
 
     campaign_jitter_ticks: int = 1
@@ -51,7 +51,7 @@ class RaftConfig:
     split_vote_ticks: int = 8
     """How soon a candidate retries an election that it has neither won nor lost. The candidate waits for a random time
     in [n, 2n), where n starts at this value and doubles with each attempt, up to `election_ticks`. The first wait is
-    short because a split vote elects no leader, so waiting only prolongs the outage."""
+    short, because after a split vote there is no leader to wait for."""
 
     append_bytes_max: int = 1 << 20
     """Maximum size of the entries in one append; a single entry may exceed it. The default, 1 MiB as in etcd, is large
@@ -69,12 +69,12 @@ class RaftConfig:
     overshoot the limit."""
 
     committed_bytes_max: int = 256 << 10
-    """Maximum size of the committed entries in one `Ready` (a batch of work for the caller). A long backlog is spread
-    over several Readys, so that applying it does not block the event loop for long."""
+    """Maximum size of the committed entries in one `Ready` (a batch of work that Raft hands out). A long backlog is
+    spread over several Readys, so that applying it does not block the event loop for long."""
 
     thrifty_bytes_max: int = 0
-    """Maximum entry size for *thrifty replication*; 0 disables it. If only one entry is uncommitted, the leader sends
-    it to just enough followers for a majority. The other followers get the entry a tick or two later."""
+    """Maximum entry size for *thrifty replication*; 0 disables it. If only one entry is uncommitted and it is within
+    this size, the leader sends it to just enough followers for a majority. The others get it a tick or two later."""
 
     cache_bytes_max: int = 8 << 20
     """Maximum size of the in-memory cache of recent entries. Older entries are read from disk if a follower needs
@@ -82,7 +82,7 @@ class RaftConfig:
 
     disk_stall_ticks: int = 40
     """If the leader's disk completes no write for this long, the leader transfers leadership to a voter with a faster
-    disk, if any (see `raftkv.raft.disk_latencies`)."""
+    disk, if there is such a voter (see `raftkv.raft.disk_latencies`)."""
 
     read_rounds_max: int = 4
     """Maximum number of in-flight heartbeat rounds that confirm reads. Further reads wait and share the next round."""
@@ -91,11 +91,12 @@ class RaftConfig:
     """A follower resends a forwarded read request that the leader has not answered for this long."""
 
     reads_max: int = 4096
-    """Maximum number of forwarded read requests queued at a leader. Excess requests are dropped, and followers
-    retry."""
+    """Maximum number of forwarded read requests queued at a leader. The leader drops any further requests, and the
+    followers resend them."""
 
     founding_ticks: int = 100
-    """How long the first leader of a new cluster waits for missing members before it forms the cluster without them."""
+    """How long the first leader of a new cluster waits for all initial members to respond. After that, the missing
+    members become learners, to be promoted later."""
 
     store_record_interval_entries: int = 10_000
     """Each time this many entries have been committed, the leader writes a record of every voter's *store* (its data
@@ -104,7 +105,7 @@ class RaftConfig:
 
     strict_conf_change: bool = True
     """Reject a conf change if the currently responsive voters would not form a majority after the change. A new node
-    that is not running yet can be added as a learner first."""
+    that is not running yet counts as unresponsive. If adding it as a voter is rejected, add it as a learner first."""
 
     def __post_init__(self) -> None:
         for field in fields(self):

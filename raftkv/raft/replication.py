@@ -1,12 +1,14 @@
 """Log replication: appends, heartbeats, and the commit index.
 
-Appends are built only when the caller fetches its next batch of work (a Ready). So all proposals since the previous
-Ready travel in one message, and all followers with the same `next` index share one message object.
+Appends are built only when the code that drives Raft fetches its next batch of work (a Ready). Until then,
+`raft.append_due` only notes that there is something to send. So all proposals since the previous Ready travel in one
+message, and all followers with the same `next` index share one message object.
 
 To save work, the leader may send an entry to a minimal majority first and skip the other followers for a tick. This is
 *thrifty replication*, and `raft.thrifty` selects the followers.
 
-The `stores` module ignores acknowledgements from a follower whose data directory (its *store*) was replaced.
+A follower whose data directory (its *store*) was replaced may lack entries that it has acknowledged. The `stores`
+module therefore ignores the acknowledgements of such a follower.
 
 Each heartbeat round has a sequence number, its *token*. A heartbeat with token 0 is a *commit notice*, which only
 announces the commit index and needs no reply.
@@ -43,16 +45,16 @@ This many in a row mean that the follower has lost the entries."""
 def broadcast_append(raft: Raft) -> None:
     """Send followers the entries they lack, within the in-flight limits. `raft.thrifty` may skip some followers."""
     raft.append_due = False
-    shared: _AppendCache = {}
+    append_cache: _AppendCache = {}
     log = raft.log
     target_peers = raft.thrifty.append_targets()
     for peer, progress in raft.progress.items():
         may_skip = target_peers is not None and peer not in target_peers  # None means all followers
         if may_skip and progress.next > raft.thrifty.last_index_sent_to_all:
-            continue  # the follower lacks only the newest entries, so it can wait for the next tick
+            continue  # the follower was sent everything up to the last full broadcast, so it can wait for the next tick
         while progress.next <= log.last and not progress.paused:
-            is_cached = log.in_memory(progress.next)
-            if not send_append(raft, peer, progress, shared=shared) or not is_cached:
+            is_in_memory = log.in_memory(progress.next)
+            if not send_append(raft, peer, progress, shared=append_cache) or not is_in_memory:
                 # Old entries are read from disk. Send only one such append per acknowledgement, or a lagging follower
                 # would block the event loop.
                 break
@@ -73,7 +75,8 @@ def send_append(
     if progress.paused or progress.state is ProgressState.SNAPSHOT:
         return False
     if progress.next == 1 and progress.store.id in raft.stores_needing_snapshot:
-        return _send_snapshot(raft, peer, progress)  # the peer lacks the initial membership, which is not in the log
+        # The peer's store lacks the cluster's initial membership. No log entry holds it, so only a snapshot can.
+        return _send_snapshot(raft, peer, progress)
     log, config, inflights = raft.log, raft.config, progress.inflights
     assert progress.match < progress.next <= log.last + 1  # R15
     if inflights.full:
@@ -114,7 +117,7 @@ def _send_snapshot(raft: Raft, peer: NodeId, progress: Progress) -> bool:
 
 
 def broadcast_heartbeat(raft: Raft, *, to_all: bool) -> None:
-    """Start a heartbeat round with a new token. The round also confirms the waiting reads.
+    """Start a heartbeat round with a new token. The replies also confirm the waiting linearizable reads.
 
     Args:
         to_all: send to all followers, to keep them from campaigning. If False, the round only confirms reads, so it
@@ -138,12 +141,12 @@ def notify_commit(raft: Raft, peers: Iterable[NodeId]) -> None:
     for peer in peers:
         progress = raft.progress.get(peer)
         if progress is not None:
-            progress.commit_to_announce = raft.log.commit  # reset to 0 once announced
+            progress.commit_to_announce = raft.log.commit  # a notice is pending until this is reset to 0
             _send_commit_notice(raft, peer, progress)
 
 
 def _send_commit_notice(raft: Raft, peer: NodeId, progress: Progress) -> None:
-    """Send a commit notice to a follower, capped at the last entry sent to that follower."""
+    """Send a commit notice to a follower. The announced index is capped at the last entry sent to that follower."""
     # The announced index may cover entries that are still in flight. Those entries normally arrive before this notice,
     # because they were sent earlier. If they were lost, the follower rejects the notice (see `on_heartbeat`).
     last_sent_index = progress.next - 1 if progress.state is ProgressState.REPLICATE else progress.match
@@ -161,8 +164,8 @@ def maybe_commit(raft: Raft) -> bool:
     matches = {peer: progress.match for peer, progress in raft.progress.items()}
     # The leader's own match index is `log.stable`, the last entry that is durable on its disk.
     index = stores.value_reached_by_quorum(raft, log.stable, matches)
-    # `copies_needed` is set only in a new cluster that has a single voter so far. An entry then commits only when that
-    # many nodes have it. Learners count too.
+    # `copies_needed` is set only in a new cluster that has a single voter so far. So that an entry does not depend
+    # on one disk, it then commits only when `copies_needed` nodes have it. Learners count too.
     if raft.conf.copies_needed:
         highest_matches = sorted([log.stable, *matches.values()], reverse=True)[: raft.conf.copies_needed]
         index = min(index, highest_matches[-1]) if len(highest_matches) == raft.conf.copies_needed else 0
@@ -229,7 +232,8 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
     progress.last_reply_tick = raft.now
     progress.wants_commit_notice = message.wants_commit_notice
     if message.wants_commit_notice and not message.token:
-        # An unsolicited reply: a client of the follower has just started waiting for commits.
+        # Without a token, the message answers no heartbeat. The follower sent it because one of its clients, such as a
+        # watcher, has just started waiting for commits.
         raft.thrifty.include_in_next_append(sender)
         notify_commit(raft, (sender,))
         return

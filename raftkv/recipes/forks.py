@@ -18,7 +18,7 @@ _recipes: Final[weakref.WeakSet[_Recipe]] = weakref.WeakSet()
 
 
 def register_for_fork(recipe: _Recipe) -> None:
-    """Call the recipe's `_after_fork` in each child of this process."""
+    """Arrange for the recipe's `_after_fork` to be called in the child after each future fork of this process."""
     _recipes.add(recipe)
 
 

@@ -3,18 +3,18 @@
 A *replica* is one node's Raft logic, which does no I/O itself. It describes each disk write as a `Persist`, and each
 committed entry as an `Apply`.
 
-Only this module orders the effects, so the simulator tests the same order that the server uses. The server and the
-simulator each implement `DriverHost`.
+The driver runs both in the server and in the simulator that tests the replica. Each of the two implements `DriverHost`.
+Only this module orders the effects, so the simulator tests the same order that the server uses.
 
 For each `Effects`, the driver
 
-    1. starts the write in a background thread, unless a small write is cheaper to do synchronously;
+    1. starts the disk write, if any, in a background thread, unless a small write is cheaper to do synchronously;
     2. sends the messages, in parallel with the background write;
     3. performs the write synchronously if step 1 did not start it;
     4. buffers the committed entries, and answers the reads that can already be served.
 
 When the replica has no more effects, the driver applies the buffered entries in one batch, and answers their callers.
-Meanwhile, the other nodes are already processing the messages.
+While it applies them, the other nodes are already processing the messages from step 2.
 
 This order is chosen for speed. It is safe to send messages before the write is done, because the replica holds back
 every message that depends on a write. Such a message appears in `Effects.send` only after the write is durable.
@@ -34,7 +34,8 @@ from raftkv.replica.replica import Replica
 UNAPPLIED_BYTES_MAX = 256 << 10
 """Buffered committed entries are applied immediately once they reach this size."""
 APPLY_WAIT_TICKS = 2
-"""How long committed entries may wait for an in-flight write. The limit keeps a slow disk from delaying watchers."""
+"""How long `Driver._should_defer_apply` may postpone applying committed entries while a disk write is in flight. The
+limit keeps a slow disk from delaying watchers."""
 
 
 class DriverHost(Protocol):
@@ -57,7 +58,10 @@ class DriverHost(Protocol):
         ...
 
     def flush(self) -> None:
-        """Flush all buffered messages. This includes lease messages, which the host buffers without a `send` call."""
+        """Transmit all buffered messages.
+
+        This includes the messages of the `LeaseManager`, which reach the host's buffer without a `send` call.
+        """
         ...
 
     def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
@@ -82,7 +86,7 @@ class DriverHost(Protocol):
         ...
 
     def send_snapshot(self, peer: NodeId, index: int) -> None:
-        """Start sending a snapshot that includes at least `index`."""
+        """Start sending `peer` a snapshot that covers the log at least up to `index`."""
         ...
 
     def report(self, event: RaftEvent) -> None:
@@ -103,7 +107,10 @@ class DriverHost(Protocol):
 
 
 class Driver:
-    """Runs one replica and its leases on a host. Call `run` after each event that was reported to the replica."""
+    """Runs one replica and its leases on a host.
+
+    Call `run` after each input to the replica, such as a message, a proposal or a tick.
+    """
 
     def __init__(
         self,
@@ -143,7 +150,7 @@ class Driver:
             self._unapplied_ticks += 1
 
     def persisted(self, number: int) -> None:
-        """Record that all writes up to and including `number` are durable."""
+        """Record that all writes with a `Persist.number` of at most `number` are durable."""
         if number >= self._pending_write_number:
             self._pending_write_number = 0
         for write_number in [write for write in self._installing if write <= number]:
@@ -162,7 +169,7 @@ class Driver:
                 if host.must_pause():
                     host.flush()
                     return
-                if not (replica_changed or effects.has_more):
+                if not (replica_changed or effects.has_more):  # `has_more`: the replica has further effects ready
                     break
             host.flush()
             if not self._unapplied or self._should_defer_apply():
@@ -203,7 +210,7 @@ class Driver:
                 self._apply_buffered()
                 replica_changed = True
         if self._replica.has_answers:
-            # With no entries, `applied` only collects the answers that are already available.
+            # With no entries, `Replica.applied` only collects the answers that are already available.
             host.answer(self._replica.applied(applies=(), results=()))
             replica_changed = True
         for peer, index in effects.send_snapshots:
@@ -216,6 +223,6 @@ class Driver:
         applies, self._unapplied, self._unapplied_bytes, self._unapplied_ticks = self._unapplied, [], 0, 0
         if applies:
             results = self._host.apply(applies)
-            self._leases.applied()
+            self._leases.applied()  # picks up the changes to leases and sessions
             self._host.answer(self._replica.applied(applies, results))
             self._host.applied()

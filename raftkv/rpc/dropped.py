@@ -1,8 +1,8 @@
 """Logs failed or dropped client connections, with rate limiting.
 
 A misconfigured client or a port scanner may reconnect constantly. Each (host, reason) pair is therefore logged only
-once every `PERIOD_S` seconds. Each period has at most `LINES_MAX` lines in total. A line also reports how many lines
-were suppressed just before it.
+once every `PERIOD_S` seconds. At most `LINES_MAX` log lines are written per period, for all pairs together. A line also
+reports how many lines were suppressed just before it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Records what a node does in consensus, for `ActivityService` to report.
+"""Records what a node does in consensus, for the gRPC `ActivityService` to report to clients such as dashboards.
 
-Events are always kept, so a dashboard that is opened after a failover can still show the failover. Messages are counted
-only while a client is subscribed. The `on_*` hooks run once per batch of messages or entries, never per request.
+The latest events are kept even if no client is subscribed, so a dashboard that is opened after a failover can still
+show the failover. Messages are counted only while a client is subscribed.
+
+The `on_*` hooks run once per batch of messages or entries, never per request.
 Times come from `time.perf_counter`, which all processes of a machine share.
 
 The Raft core emits most events (see `raft.ready.EVENT_KINDS`). This module adds the following kinds:
@@ -48,9 +50,9 @@ class Activity:
         self.raft = raft
         self.incarnation = incarnation  # identifies this start of the node
         self.leader_since = time.perf_counter()  # when the known leader last changed
-        self.last_write_at = 0.0
-        self._revision = revision
-        self._leader: NodeId = 0
+        self.last_write_at = 0.0  # when this node last applied a write; 0 if it has not yet
+        self._revision = revision  # the current revision of this node's state
+        self._leader: NodeId = 0  # the current leader; 0 if none is known
         self._leader_term = 0  # the term of the last leader that this node knew
         self._first_write_term = 0  # the term of the latest `first_write` event
         self._last_vote = (0, 0.0)  # (term, arrival time) of the last vote received while no leader was known
@@ -78,6 +80,7 @@ class Activity:
             if isinstance(message, PreVoteReply | VoteReply) and not message.granted:
                 self._add_event("vote_refused", self.raft.term, peer=sender)
             elif isinstance(message, PreVoteReply) and message.term > self.raft.term:
+                # A granted pre-vote carries the term of the planned election. It is stale unless that term lies ahead.
                 self._add_event("pre_vote_won", self.raft.term, peer=sender)
             elif isinstance(message, VoteReply):
                 self._last_vote = (message.term, time.perf_counter())
@@ -86,6 +89,7 @@ class Activity:
         """Record applied entries, given the state's new revision and the term of the last entry."""
         if revision == self._revision:
             return
+        # Record only one `first_write` per term, and only for the term of the latest leader.
         if self._first_write_term < term == self._leader_term:
             self._first_write_term = term
             self._add_event("first_write", term, revision=self._revision + 1)
@@ -105,7 +109,8 @@ class Activity:
             if event.leader:
                 self._leader_term = event.term
         # Backdate an election victory to the deciding vote. Raft's event arrives only after this node has done its
-        # I/O. By then other nodes may already follow this node, so the timeline would be out of order.
+        # I/O, such as sending its first messages as leader. By then other nodes may already follow this node, so the
+        # timeline would be out of order.
         has_won = event.kind in ("leader_changed", "became_leader") and event.leader == self.raft.node_id
         term, voted_at = self._last_vote
         at = voted_at if has_won and term == event.term else 0.0

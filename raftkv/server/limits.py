@@ -1,8 +1,8 @@
 """Limits the number and the total size of a node's in-flight requests.
 
-A request beyond the limit is rejected immediately with RESOURCE_EXHAUSTED and a retry delay. This bounds the latency of
-the admitted requests and the node's memory. Operator requests (Cluster, Maintenance) and keepalives are not counted,
-because an overloaded node must still report its status and renew leases.
+A request beyond the limit is rejected immediately with RESOURCE_EXHAUSTED and a retry delay. This bounds the node's
+memory use and the latency of the admitted requests. Keepalives and the requests of the Cluster and Maintenance services
+are not counted, because an overloaded node must still renew leases and report its status to operators.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ RETRY_GROUP = 50
 # SPREAD_S_MAX to a caller's delay.
 RETRIES_PER_S = 1_000
 SPREAD_S_MAX = 4.0
-# Unary gRPC calls must retry more slowly than the requests on a shared stream. Each attempt opens its own HTTP/2
-# stream, which makes a rejection more expensive.
+# A client either sends many requests over one long-lived gRPC stream, or makes a unary gRPC call for each request. Each
+# attempt of a unary call opens its own HTTP/2 stream, so rejecting it costs more. Unary calls must retry more slowly.
 UNARY_RETRIES_PER_S = 250
 UNARY_SPREAD_S_MAX = 30.0
 
@@ -73,7 +73,7 @@ class Inflight:
         """
         self._requests_limit_name = f"{kind}_max" if kind else "inflight_requests_max"
         self._bytes_limit_name = f"{kind}_bytes_max" if kind else "inflight_bytes_max"
-        self._retries = RetrySchedule(RETRIES_PER_S, SPREAD_S_MAX)
+        self._stream_retries = RetrySchedule(RETRIES_PER_S, SPREAD_S_MAX)
         self._unary_retries = RetrySchedule(UNARY_RETRIES_PER_S, UNARY_SPREAD_S_MAX)
         self.requests = 0
         self.requests_max = requests_max
@@ -98,7 +98,8 @@ class Inflight:
     def rejection_if_full(self, unstarted_count: int) -> tuple[str, float] | None:
         """Return (limit name, retry delay) if a new unary call would exceed `requests_max`, and otherwise None.
 
-        The call is not counted. If it is rejected, it takes a place in the retry schedule.
+        Unlike `enter`, this method never counts the call as in flight. It does add a rejected call to the retry
+        schedule.
 
         Args:
             unstarted_count: the number of earlier calls that have arrived but have not called `enter` yet.
@@ -108,7 +109,7 @@ class Inflight:
         return self._requests_limit_name, self._unary_retries.next_delay_s()
 
     def _rejection(self, limit_name: str, is_unary: bool) -> TooManyRequests:
-        schedule = self._unary_retries if is_unary else self._retries
+        schedule = self._unary_retries if is_unary else self._stream_retries
         return TooManyRequests(limit_name, schedule.next_delay_s())
 
     @contextlib.contextmanager
@@ -128,7 +129,7 @@ class Inflight:
 
 
 class InflightShare(Inflight):
-    """Limits one kind of request to three quarters of `parent`'s limit. The requests count against `parent` too."""
+    """Limits the requests of one kind to 3/4 of `parent.requests_max`. They also count against `parent`."""
 
     def __init__(self, parent: Inflight, kind: str) -> None:
         super().__init__(parent.requests_max - parent.requests_max // 4, parent.bytes_max, kind)

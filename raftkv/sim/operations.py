@@ -1,7 +1,9 @@
 """Encodes simulated client operations as commands, and converts their results to comparable `Answer` tuples.
 
-An `Answer` is a (revision, result) pair. The revision comes from the response's header. The result is the rest of the
-response in a simplified form, or None if there is nothing else to compare.
+A *command* is a write as it appears in the Raft log: a kind and a serialized request, the *payload*.
+
+An `Answer` has two fields. `revision` comes from the response's header. `result` is the rest of the response in a
+simplified form, or None if there is nothing else to compare.
 """
 
 from __future__ import annotations
@@ -40,7 +42,8 @@ def encode_command(operation: SimOperation) -> tuple[CommandKind, bytes]:
     The operation's id is appended as an extra protobuf field, so that the simulator can tell from a payload in the log
     which operation it belongs to. The state machine ignores that field.
     """
-    if operation.request is not None:  # opens or closes a session, or writes within a session
+    # `request` is set if the operation opens or closes a Raft client session, or writes within such a session.
+    if operation.request is not None:
         kind, data = encode(operation.request)
     else:
         kind, data = _COMMAND_KINDS[operation.kind], _encode_payload(operation)
@@ -89,14 +92,15 @@ def to_answer(result: object) -> Answer:
         assert result.deleted == len(result.prev_kvs), "each deleted key must be returned with its previous value"
         return Answer(result.header.revision, _to_item(result.prev_kvs[0]) if result.prev_kvs else None)
     if not isinstance(result, TxnResponse):
-        return _to_lease_or_session_answer(result)
+        return _to_non_kv_answer(result)
     if result.succeeded:  # the compare-and-swap matched
         return Answer(result.header.revision, True)
     kvs = result.responses[0].response_range.kvs
     return Answer(result.header.revision, _to_item(kvs[0]) if kvs else None)
 
 
-def _to_lease_or_session_answer(result: object) -> Answer:
+def _to_non_kv_answer(result: object) -> Answer:
+    """Convert a refusal, or the result of a lease or session command."""
     if isinstance(result, Refusal):  # the state machine rejected the command
         return Answer(result.revision, result.code)
     if isinstance(result, SessionOpened):

@@ -1,38 +1,42 @@
 """The layout of the state in the underlying key-value store: its keys and the encoding of their values.
 
-Users' keys are not indexed in memory, so a node starts quickly even with a million keys. Comments refer to the
-store's keys by their prefixes, such as `c` and `h`.
+<key> is a *user's key*: a key that a client has written. These keys are not indexed in memory, so a node starts quickly
+even with a million of them. Comments refer to the store's own keys by their prefixes, such as `c` and `h`.
+
+A *change* is a put or a deletion of one key. A *change id* is a revision and the change's position in that revision:
+12 bytes, big-endian, so change ids sort in the order of the changes. *Key metadata* is 36 bytes: the id of the change
+that set the key, create revision, version, and lease. The value is in the *record* of that change (see `r`).
+
+A *session* is a Raft client session. It stores the results of its calls, the *answers*, so that a retried call is
+executed only once.
 
     c <key>                            a live key: its current metadata
-    e/i<id>                            a session for exactly-once calls: its time to live in ms
-    e/a<id>                            a session's small *answers* (results of calls, stored for retries), and the
-                                       sequence number of the first answer that its client has not acknowledged
+    e/i<id>                            a session: its time to live in ms
+    e/a<id>                            a session's small answers, and the sequence number of the first answer that its
+                                       client has not acknowledged
     e/o<id>                            the id of the user that owns the session
     e/r<id><seq>                       one large stored answer of a session
     h <escaped key> 00 01 <change id>  history: the key metadata that this change replaced, for historical reads
-    l/i<id>                            a lease: its time to live, and the remaining time that was last saved, in ms
+    l/i<id>                            a lease: its time to live, and its remaining time at the last checkpoint, in ms
     l/k<id><key>                       this key is attached to this lease; no value
     m/state                            applied index and term, revision, compact revision, rolling hash
     m/sweep                            the change id at which deletion of compacted data resumes; absent when finished
-    m/size                             applied index, and the total size of `c`, `h` and `r`; see `size`
-    m/conf                             the membership as of the applied index; see `StateMachine.conf`
-    m/member/<id>                      what a member has published about itself
-    m/alarm/<id><type>                 an active alarm of a member; the value is 01 if its replica has diverged
+    m/size                             applied index, and the total size of `c`, `h` and `r`; see size.py
+    m/conf                             the membership as of the applied index; see `conf` in machine.py
+    m/member/<id>                      a member's name and URLs, as published by that member
+    m/alarm/<id><type>                 an active alarm of a member; the value is 01 if that member's state has diverged
     m/auth/head                        the *auth revision* (the number of changes to the authentication state), and
                                        the auth revision that enabled authentication (or 0)
     m/auth/u<name>, m/auth/r<name>     a user, a role
     m/quota/<prefix>                   limits and usage of a prefix
     r <change id>                      a record: one change, with the whole key and value
 
-A *change id* is a revision and the change's position in that revision: 12 bytes, big-endian, so change ids sort in
-the order of the changes. *Key metadata* is 36 bytes: the id of the change that set the key, create revision, version,
-and lease. The value is in the record of that change.
-
 To find key K as of revision R:
 
 1. Look in `h` for the first change of K after R, and take the metadata that this change replaced. If `h` has no such
    change, take the current metadata from `c`.
-2. If this metadata was set at R or before, it is the result. Otherwise K did not exist at R.
+2. If this metadata was set at R or before, it is the result. If it was set after R, or if there is no metadata, K did
+   not exist at R.
 
 Each change writes one record. It also writes one entry of `h`, unless it creates a key.
 
@@ -109,8 +113,8 @@ LARGE_ANSWER_ID = struct.Struct(">QQ")  # session id, sequence number of the cal
 
 STATE_FORMAT = 2  # the first byte of `m/state`; a node refuses to open a store with an unknown format
 RESTRICTED_FORMAT = 3
-"""Replaces STATE_FORMAT once a user, role or quota has been created. The layout is the same. The different number only
-keeps older raftkv versions from opening the store, because they would ignore permissions and quotas.
+"""Replaces STATE_FORMAT once a user, role or quota has been created. Both formats have the same layout. Older raftkv
+versions would ignore permissions and quotas, so the different number keeps them from opening the store.
 """
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36
@@ -168,14 +172,14 @@ def history_prefix(key: bytes) -> bytes:
 
 
 def history_bound(key: bytes | None) -> bytes:
-    """Return the position at which the `h` entries for `key` begin, or the end of `h` if `key` is None."""
+    """Return the store key at which the `h` entries for `key` begin, or the end of `h` if `key` is None."""
     if key is None:
         return HISTORY_END
     return b"h" + key.replace(b"\0", b"\0\xff")
 
 
 def history_prefix_end(prefix: bytes) -> bytes:
-    """Return the position after all `h` entries for one key. `prefix` is the `history_prefix` of that key."""
+    """Return the exclusive end of the `h` entries for one key. `prefix` is the `history_prefix` of that key."""
     return prefix[:-2] + _AFTER_KEY
 
 
@@ -185,7 +189,7 @@ def key_from_history_prefix(prefix: bytes) -> bytes:
 
 
 def live_key_bound(key: bytes | None) -> bytes:
-    """Return the position of `key` in `c`, or the end of `c` if `key` is None."""
+    """Return the store key of `key` in `c`, or the end of `c` if `key` is None."""
     return LIVE_KEY_END if key is None else b"c" + key
 
 

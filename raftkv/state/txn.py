@@ -5,10 +5,16 @@ As in etcd, a transaction has three phases:
 2. Check whether any operation in the chosen branches must be refused. Puts are checked before range reads.
 3. Run the operations. Each operation sees the writes of earlier operations.
 
-A refused transaction therefore has no effect. Writes go to an `Overlay`, which buffers changes to the store.
+A refused transaction has no effect: in the rare case of a refusal in phase 3, its writes are rolled back.
 A `Refusal` is a result that says why a request was refused. `Refused` is the exception that carries one.
 
-A `Reader` is a view of all keys at one moment. A `key_meta` packs a key's revisions, version and lease.
+Writes go to an `Overlay`, which buffers changes to the store. All writes of a request belong to one *open* revision,
+`overlay.revision + 1`. `overlay.close_revision` ends that revision and advances `overlay.revision`.
+
+A `Reader` is a view of all keys at one moment. A `key_meta` packs a key's revisions, version and lease. The current
+`key_meta` of a key is stored under `LIVE_KEY_PREFIX + key`.
+
+`PrefixQuotas` limits how much may be stored under certain key prefixes, which its attribute `prefixes` lists.
 
 A request may also have *guards*. A guard names a lock's key and fencing token (the key's create revision). The request
 is refused unless that lock is still held.
@@ -100,7 +106,10 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
 def apply_put(
     overlay: Overlay, request: PutRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
 ) -> PutDone | PutResponse | Refusal:
-    """Apply a put outside of a transaction. The caller must then call `overlay.close_revision`."""
+    """Apply a put outside of a transaction. The caller must then call `overlay.close_revision`.
+
+    A successful put without `prev_kv` returns `PutDone`, which holds only the revision and is cheaper to create.
+    """
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     if request.lease and not lease_exists(request.lease):
@@ -186,12 +195,12 @@ def _evaluate_compare(reader: Reader, compare: Compare) -> bool:
     key = compare.key
     if compare.range_end:
         start, stop = key_interval(key, compare.range_end)  # stop is exclusive, or None if unbounded
-        pairs = reader.walk(start, stop, reader.revision)
+        keys_with_meta = reader.walk(start, stop, reader.revision)
     else:
         key_meta = reader.find_key_meta(key, reader.revision)
-        pairs = iter(() if key_meta is None else ((key, key_meta),))
+        keys_with_meta = iter(() if key_meta is None else ((key, key_meta),))
     is_range_empty = True
-    for key, key_meta in pairs:
+    for key, key_meta in keys_with_meta:
         is_range_empty = False
         if compare.target == Compare.VALUE:
             passed = _compare(compare, reader.value(key, key_meta), compare.value)
@@ -310,16 +319,16 @@ def _delete(
     reader = overlay.reader(compact_revision)
     if request.range_end:
         start, stop = key_interval(request.key, request.range_end)
-        pairs = list(reader.walk(start, stop, reader.revision))
+        keys_with_meta = list(reader.walk(start, stop, reader.revision))
     else:
         key_meta = reader.find_key_meta(request.key, reader.revision)
-        pairs = [] if key_meta is None else [(request.key, key_meta)]
+        keys_with_meta = [] if key_meta is None else [(request.key, key_meta)]
     if request.prev_kv:
-        for (key, key_meta), value in zip(pairs, reader.values(pairs), strict=True):
+        for (key, key_meta), value in zip(keys_with_meta, reader.values(keys_with_meta), strict=True):
             reader.fill_key_value(response.prev_kvs.add(), key, key_meta, value)
-    for key, key_meta in pairs:
+    for key, key_meta in keys_with_meta:
         overlay.delete(key, key_meta)
-    response.deleted = len(pairs)
+    response.deleted = len(keys_with_meta)
     response.header.revision = overlay.read_revision
 
 

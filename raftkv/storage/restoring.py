@@ -1,12 +1,14 @@
 """Creates a node's data directory DIR from an old cluster's *state* (state machine data).
 
+The files are first assembled in a *staging directory*, DIR.restoring-…:
+
     1. Copy the state of a backup, or of an old data directory, to DIR.restoring-…/state-1 (`FIRST_STATE_NAME`).
-    2. Convert it for the new cluster, with the caller's `convert_state` function.
+    2. Convert the copied state for the new cluster, with the caller's `convert_state` function.
     3. Create the Raft log DIR.restoring-…/log, which begins after the converted state's applied index.
     4. Sync everything, then rename DIR.restoring-… to DIR.
 
-DIR is therefore either complete and durable, or absent. A complete DIR looks as if a node had installed a snapshot and
-then stopped, so the node needs no special handling to open it.
+DIR is therefore either complete and durable, or still absent or empty. A complete DIR looks as if a node had installed
+a snapshot and then stopped, so the node needs no special handling to open it.
 """
 
 from __future__ import annotations
@@ -50,8 +52,8 @@ def restore_data_dir(
     """
     with new_data_dir(data_dir) as staging_dir:
         with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
-            for records in backup:
-                state.write(records, deletes=())
+            for key_value_pairs in backup:  # one block of the backup at a time
+                state.write(key_value_pairs, deletes=())
         create_log(staging_dir, identity, conf, convert_state)
 
 
@@ -64,6 +66,7 @@ def create_log(staging_dir: Path, identity: Identity, conf: ConfState, convert_s
         index, term = convert_state(state)
         state.sync()  # the state must be durable before the log refers to it
     with closing(LogStore.open(staging_dir / "log", identity, create=True)) as log:
+        # `vote=0` means that the node has not voted in this term.
         log.install(SnapshotMeta(index, term, conf), HardState(term, vote=0, commit=index), FIRST_STATE_NAME)
 
 
@@ -78,7 +81,7 @@ def copy_owner(staging_dir: Path, original: Path) -> None:
 
 @contextlib.contextmanager
 def new_data_dir(target: Path) -> Iterator[Path]:
-    """Create a directory beside `target` for the caller to fill.
+    """Create a staging directory beside `target` for the caller to fill.
 
     If the `with` block succeeds, sync the directory and rename it to `target`. Otherwise remove the directory.
 
@@ -100,7 +103,7 @@ def new_data_dir(target: Path) -> Iterator[Path]:
             for path in (target, *missing_parents):
                 sync_directory(path.parent)
         except BaseException:
-            target.rename(staging_dir)
+            target.rename(staging_dir)  # undo the rename, so that the cleanup below removes the files
             raise
     except BaseException:
         if staging_dir is not None:

@@ -1,7 +1,7 @@
 """Limits the number of concurrent calls in a pipeline, and enforces their deadlines.
 
-A *pipeline* sends the calls of one client over one gRPC stream (see `pipeline.py`). Each running call occupies a slot.
-When all slots are occupied, further calls wait in FIFO order.
+A *pipeline* sends the calls of one client over one gRPC stream (see `pipeline.py`), and opens a new stream if that one
+breaks. Each running call occupies a slot. When all slots are occupied, further calls wait in FIFO order.
 
 All calls share one timer, which is set to the earliest deadline. Almost all calls complete long before their deadline,
 so a timer per call would be wasted work.
@@ -23,7 +23,7 @@ from raftkv.client.methods import RANGE, Method
 
 
 class PendingCall:
-    """One mutation or read whose caller is waiting for the response."""
+    """One write (*mutation*) or read whose caller is waiting for the response. Each send of it is an *attempt*."""
 
     __slots__ = (
         "attempts", "backoff_count", "deadline", "fault", "future", "id", "is_in_flight", "is_read", "method",
@@ -44,7 +44,8 @@ class PendingCall:
         self.deadline = deadline  # in `loop.time()`; None: no deadline
         self.retry = retry  # the backoff settings
         self.future = future
-        self.traceparent = traceparent.get()  # the W3C trace header; read now, because another task sends the call
+        # The W3C trace header. It is taken from the caller's context here, because another task sends the call.
+        self.traceparent = traceparent.get()
         self.id = 0  # the request id of the latest attempt
         # The cluster recognizes a retried mutation by its Raft client session and its sequence number in that session.
         # Both are assigned when the mutation is first sent.
@@ -54,7 +55,7 @@ class PendingCall:
         self.perhaps_done = False  # an earlier attempt of this mutation may have been applied
         self.attempts = 0
         self.unanswered_attempts = 0  # the number of attempts whose stream closed before the response
-        self.backoff_count = 0
+        self.backoff_count = 0  # how often the call has backed off before a retry; the delay grows with this count
         self.fault: Fault | None = None  # why the last attempt failed
 
     @property

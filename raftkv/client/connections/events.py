@@ -19,7 +19,7 @@ LOG: Final = logging.getLogger("raftkv")
 
 @dataclass(frozen=True, slots=True)
 class AttemptFailed:
-    """Event `attempt_failed`: one attempt of a call failed."""
+    """Event `attempt_failed`: one attempt of a call failed. The client may retry the call."""
 
     method: str
     """The gRPC method's name without its service, such as Range."""
@@ -66,7 +66,10 @@ Hook = Callable[[Any], object]  # called with an instance of an event class; its
 
 
 class Hooks:
-    """The user's callbacks by event name. They run in the event loop and must not block. Exceptions are logged."""
+    """The user's callbacks by event name, from the client's `event_hooks` argument.
+
+    The callbacks run in the client's asyncio loop and must not block. Their exceptions are logged and not propagated.
+    """
 
     __slots__ = ("_by_event",)
 

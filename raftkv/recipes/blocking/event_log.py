@@ -1,6 +1,6 @@
 """Blocking wrapper for `raftkv.recipes.EventLog`, which documents the methods in full.
 
-The client's event-loop thread fetches events a page at a time.
+The client runs the wrapped methods in its asyncio thread. That thread fetches the log's events a page at a time.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
 
-from raftkv.client import Client, Guard  # a `Guard` makes a write depend on a lock
-from raftkv.client.keys import Text
+from raftkv.client import Client, Guard
+from raftkv.client.keys import Text  # str or bytes
 from raftkv.recipes import event_log
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec  # anything with `dumps` and `loads`
@@ -24,19 +24,28 @@ StateT = TypeVar("StateT")
 
 
 class EventLog:
-    """An append-only sequence of numbered events. An event's number is its *version*."""
+    """An append-only sequence of numbered events. An event's number is its *version*.
+
+    All instances with the same `name` share one log. A *snapshot* is a saved result of `rebuild`: a `LogState`, which
+    holds a state and the version of the last event that was applied to it.
+    """
 
     def __init__(self, client: Client, name: Text, *, codec: Codec = json) -> None:
-        check_client(client, Client)
+        check_client(client, expected_class=Client)
         self._loop_thread = client.loop_thread
         self._wrapped = event_log.EventLog(client.async_client, name, codec=codec)
 
     def append(self, *events: object, expected_version: int | None = None, guards: Sequence[Guard] = ()) -> int:
-        """Atomically append events, and return the version of the last event."""
+        """Atomically append events, and return the version of the last event.
+
+        Args:
+            expected_version: append only if the log's last event has this version (0: the log is empty).
+            guards: values of `lock.guard()`. The events are appended only if all those locks are still held.
+        """
         return self._loop_thread.run(self._wrapped.append(*events, expected_version=expected_version, guards=guards))
 
     def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
-        """Append events exactly once, from a step of a `Saga` or from a function decorated with `@once`.
+        """Append events exactly once, from a step of a `Saga` or from a `@once` function (both in `raftkv.recipes`).
 
         `attempt` represents the current run of that step or function. The events commit together with the run's result.
         """
@@ -71,7 +80,7 @@ class EventLog:
             apply: takes a state and an event, and returns the next state. It runs in the calling thread.
             snapshots: start from a state that `save_snapshot` stored under this name.
         """
-        check_synchronous("apply", apply)
+        check_synchronous("apply", apply)  # rejects an `async def`
         # `start` is a snapshot or the initial state. `end` is the version of the last event to apply.
         start, end = self._loop_thread.run(self._wrapped._plan_rebuild(initial, until, at, snapshots))
         return LogState(end, functools.reduce(apply, self.read(after=start.version, until=end), start.state))
@@ -81,5 +90,5 @@ class EventLog:
         self._loop_thread.run(self._wrapped.save_snapshot(name, state))
 
     def delete_snapshots(self, name: str, *, before: int = VERSION_MAX) -> None:
-        """Delete the snapshots of this name whose version is below `before`."""
+        """Delete the snapshots of this name whose version is below `before`. By default, delete all of them."""
         self._loop_thread.run(self._wrapped.delete_snapshots(name, before=before))

@@ -1,4 +1,6 @@
-"""The saga recipe.
+"""Sagas: sequences of steps that are either completed or undone, even if the process that runs them crashes.
+
+A *worker* is a process that runs sagas.
 
 The modules are:
 

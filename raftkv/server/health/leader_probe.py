@@ -1,7 +1,9 @@
-"""Detects that the leader's process has exited, so that an election can start without waiting for the timeout.
+"""Detects that the leader's process has exited, so that an election can start before the election timeout.
 
-When a stream to or from the leader breaks, this node tries to connect to the leader's peer port. A refused connection
-shows that the process has exited. If the process were merely frozen, the kernel would still accept the connection.
+Nodes send each other messages over long-lived streams. When a stream to or from the leader breaks, this node *probes*
+the leader: it tries to connect to the leader's peer port. A refused connection shows that the process has exited. If
+the process were merely frozen, the kernel would still accept the connection. A process that is just exiting may reset
+the connection, so the probe then tries again.
 """
 
 from __future__ import annotations
@@ -21,8 +23,7 @@ from raftkv.server.tasks import Spawn
 
 RETRY_PAUSES_S = (0.0, 0.005, 0.01, 0.0)
 """The pause after each connection attempt that ends in a reset. A reset usually means that the listening socket has
-just closed, so the first retry is immediate.
-The last pause is 0 because no attempt follows it."""
+just closed, so the first retry is immediate. The last pause is 0 because no attempt follows it."""
 CONNECTIONS_MAX = len(RETRY_PAUSES_S)
 """A probe opens at most this many connections, one after another."""
 PROBE_MAX_S = 0.1
@@ -68,10 +69,11 @@ class LeaderProbe:
 
         Call this when a stream to or from `peer` breaks, or when another node has lost contact with `peer`.
 
-        While this node's own stream to the leader is connected, a probe is unnecessary and is skipped. It could even do
-        harm: a firewall that rate-limits new connections might refuse it, which would make a live leader appear dead.
+        While this node's own stream to the leader is connected, a probe is unnecessary and is skipped. A probe could
+        even do harm: a firewall that rate-limits new connections might refuse the probe's connection, which would make
+        a live leader appear dead.
         """
-        leader = self._raft.leader
+        leader = self._raft.leader  # 0 if no leader is known
         if peer != leader or leader in (0, self._raft.node_id) or self._peers.is_connected(leader):
             return
         if not self._is_probing and not self._is_stopping():
@@ -94,8 +96,8 @@ class LeaderProbe:
 async def is_process_gone(address: str, has_stream: Callable[[], bool]) -> bool:
     """Return True if the process at `address` has exited: its port refuses connections and its stream is closed.
 
-    One connection is usually enough. A live process keeps the connection open until the probe times out. A process that
-    is exiting resets the connection, and a later attempt is then refused.
+    One connection is usually enough. If the process is alive, the connection stays open, and this function returns
+    False after `PROBE_MAX_S`. A process that is exiting resets the connection, and a later attempt is then refused.
 
     Args:
         address: where the process listened for peers.

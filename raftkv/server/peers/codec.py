@@ -95,8 +95,8 @@ def _encode_pre_vote_reply(out: pb.PeerMessage, message: raft_messages.PreVoteRe
         pb.RaftPreVoteReply(
             term=message.term,
             granted=message.granted,
-            commit=message.commit,
-            commit_term=message.commit_term,
+            commit=message.commit,  # in a rejection: the voter's commit index
+            commit_term=message.commit_term,  # the term of the entry at that index
             disk_ticks=message.disk_ticks,
         )
     )
@@ -126,6 +126,7 @@ def _encode_timeout_now(out: pb.PeerMessage, message: raft_messages.TimeoutNow) 
 
 
 def _encode_read_index(out: pb.PeerMessage, message: raft_messages.ReadIndex) -> None:
+    # `context` is a request id, which the reply echoes.
     out.read_index.CopyFrom(pb.RaftReadIndex(term=message.term, context=message.context))
 
 
@@ -136,7 +137,10 @@ def _encode_read_index_reply(out: pb.PeerMessage, message: raft_messages.ReadInd
 
 
 def _encode_forward(out: pb.PeerMessage, message: Forward) -> None:
-    """Encode the client commands that a follower forwards to the leader."""
+    """Encode the client commands that a follower forwards to the leader.
+
+    The follower uses a command's `seq` number to find the caller that waits for the result.
+    """
     forward = out.forward
     forward.term = message.term
     forward.incarnation = message.incarnation  # this id changes whenever the sender restarts
@@ -152,7 +156,7 @@ def _encode_lease_request(out: pb.PeerMessage, message: LeaseRequest) -> None:
     request = out.lease_ask
     request.term = message.term
     request.context = message.context  # a request id, which the reply echoes
-    request.renew.extend(message.renew)
+    request.renew.extend(message.renew)  # the ids of the leases to renew
     request.look.extend(message.query)
 
 
@@ -169,7 +173,7 @@ def _encode_lease_reply(out: pb.PeerMessage, message: LeaseReply) -> None:
 
 
 def _encode_hash_request(out: pb.PeerMessage, message: StateHashRequest) -> None:
-    """Encode a request for the hash of a member's state. Members compare hashes to detect corruption.
+    """Encode a request for the hash of a member's state as of log `index`. Members compare hashes to detect corruption.
 
     `round` is the id of the comparison, and `format` is the version of the hash format.
     """
@@ -192,7 +196,10 @@ def _encode_hash_verdict(out: pb.PeerMessage, message: StateHashVerdict) -> None
 
 
 def _encode_trace_request(out: pb.PeerMessage, message: TraceRequest) -> None:
-    """Encode a request for the leader's timings of a forwarded command. `checksum` identifies the command."""
+    """Encode a request for the times at which the leader proposed, synced and committed a forwarded command.
+
+    `checksum` identifies the command.
+    """
     out.trace_ask.CopyFrom(pb.TraceAsk(checksum=message.checksum))
 
 
@@ -352,7 +359,8 @@ def size_hint(message: PeerMessage) -> int:
 def conf_to_wire(conf: ConfState) -> pb.ConfState:
     # raftkv adds to etcd's fields:
     # - `joining` lists the learners that will be promoted automatically.
-    # - `stores` has a record of each voter's data directory: its id (`store`) and its last log index (`last`).
+    # - `stores` has a record of each voter's data directory: its id (`store`), and its last log index when the record
+    #   was made (`last`).
     # - `founders` lists the members that must take part in forming a new cluster.
     return pb.ConfState(
         voters=conf.voters,

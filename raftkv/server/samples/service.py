@@ -26,7 +26,7 @@ INTERVAL_S = 0.1  # the time between two samples
 LIMIT_MAX = 100  # the largest number of items per page that a client may request
 STREAMS_MAX = 32
 """Each stream inspects every applied batch, so an unlimited number of streams could slow down writes."""
-RETRY_AFTER_S = 1.0
+RETRY_AFTER_S = 1.0  # the retry delay for a client that finds all slots occupied
 STALL_TIMEOUT_S = 5.0
 """If sending a sample blocks for this long, the stream releases its sampler and its slot."""
 
@@ -37,7 +37,7 @@ class SampleService:
     def __init__(self, node: NodeApi, access: Access, expiry_times: ExpiryTimes) -> None:
         self._node = node
         self._access = access
-        self._expiry_times = expiry_times
+        self._expiry_times = expiry_times  # a function that returns when the given leases expire
         self._stream_count = 0  # the number of slots in use
 
     def service(self) -> Service:
@@ -55,7 +55,7 @@ class SampleService:
             raise InvalidField("limit", f"must be from 1 to {LIMIT_MAX}")
         loop, has_restarted = asyncio.get_running_loop(), False
         while True:
-            # Restart the sampler whenever it stops. Each restart checks the stream limit and the caller's rights again.
+            # Start a new sampler whenever `steps` ends. This checks the stream limit and the caller's rights again.
             with contextlib.closing(self._run_sampler(request, caller)) as steps:
                 for step in steps:
                     if not isinstance(step, Sample):
@@ -78,22 +78,25 @@ class SampleService:
         The generator finishes when a snapshot replaces the state, or when users or roles change.
         """
         if self._stream_count >= STREAMS_MAX:
-            raise TooManyRequests("sample_streams", RETRY_AFTER_S)
+            raise TooManyRequests("sample_streams", RETRY_AFTER_S)  # the string names the limit that was reached
+        # `machine` is the state machine. Its `auth.revision` grows whenever users or roles change.
         machine, auth_revision = self._node.machine, self._node.machine.auth.revision
         sampler = self._create_sampler(request, caller)
         machine.write_observers.append(sampler.observe)
         self._stream_count += 1
         try:
             while self._node.machine is machine and machine.auth.revision == auth_revision:
-                # `corrupt` means that a cluster-wide CORRUPT alarm is active.
+                # `is_diverged`: this node's state differs from the majority's.
+                # `corrupt`: a cluster-wide CORRUPT alarm is active.
                 if machine.is_diverged or (machine.alarms and machine.corrupt):
                     raise Corrupt
-                if not sampler.load_step():  # the sample needs more loading
+                # `load_step` loads a small part of the sample's data. It returns False while parts are missing.
+                if not sampler.load_step():
                     yield 0.0  # let other tasks run
                     continue
-                if (sample := sampler.sample()) is not None:
+                if (sample := sampler.sample()) is not None:  # None means that the page has not changed
                     yield sample
-                yield seconds_to_next_multiple(INTERVAL_S)
+                yield seconds_to_next_multiple(INTERVAL_S)  # aligns the samples with the wall clock
         finally:
             self._stream_count -= 1
             machine.write_observers.remove(sampler.observe)
@@ -103,6 +106,7 @@ class SampleService:
         if request.subject == SampleRequest.KEYS:
             caller.check_read(request.prefix, prefix_end(request.prefix))
             return KeySampler(machine, request)
+        # `rights().read` describes the keys that the caller may read.
         if request.subject == SampleRequest.LOCKS:
             return LockSampler(machine, request, caller.rights().read, self._expiry_times)
         if request.subject == SampleRequest.LEASES:

@@ -1,11 +1,11 @@
 """Enforces the storage quota and the NOSPACE and CORRUPT alarms before a write is proposed.
 
-The *expected size* of the state is its current size plus the size of this node's in-flight requests. A write *fits* if
-the expected size is below the quota and the disk is not full. A write that fits is proposed immediately. Other writes
-wait, in arrival order, while old revisions are compacted.
+A write *fits* if the disk is not full, and the state and this node's in-flight requests together are smaller than the
+quota. A write that fits is proposed immediately. Other writes wait, in arrival order, while old revisions are
+compacted.
 
-If a write still does not fit after that, the node activates the NOSPACE alarm. Every node then rejects writes that need
-space, until an operator deactivates the alarm.
+If a write still does not fit after the compaction, the node activates the NOSPACE alarm. Every node then rejects writes
+that need space, until an operator deactivates the alarm.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from raftkv.state.commands import CommandKind
 OVERHEAD_BYTES = 128
 """The approximate space that a put needs in addition to its request size, for metadata and a second copy of the key."""
 IGNORED_INFLIGHT_BYTES = 64 << 10
-"""`_fits` ignores this many bytes of in-flight requests. They may belong to long-running calls that write nothing, and
-a write should not wait for such calls to finish."""
+"""`_fits` ignores this many bytes of in-flight requests. These bytes may belong to long-running calls that write
+nothing, and a write should not wait for such calls to finish."""
 APPLIED_POLL_S = 0.005
 """How often `_fits` checks whether earlier writes have been applied."""
 
@@ -44,7 +44,7 @@ class StorageQuota:
         Raises:
             Corrupt: a cluster-wide CORRUPT alarm is active, or this node's state differs from the majority's.
         """
-        machine = self._node.machine
+        machine = self._node.machine  # the state machine
         if machine.is_diverged or (machine.alarms and machine.corrupt):
             raise Corrupt
 
@@ -70,9 +70,9 @@ class StorageQuota:
                 self._check_alarms()
                 await self._node.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
                 if not await self._fits(needed_bytes):
-                    await self._raise_no_space_alarm()
+                    await self._activate_alarm_and_refuse()
         except TimeoutError:
-            raise RequestTimeout(executed="no") from None
+            raise RequestTimeout(executed="no") from None  # tells the client that the write was not executed
         finally:
             self._waiting_writes -= 1
             self._waiting_bytes -= size
@@ -97,7 +97,7 @@ class StorageQuota:
 
     def _check_alarms(self) -> None:
         self.check_not_corrupt()
-        if any(kind == NOSPACE for _, kind in self._node.machine.alarms):
+        if any(alarm_type == NOSPACE for _member_id, alarm_type in self._node.machine.alarms):
             raise NoSpace
 
     async def _fits(self, needed_bytes: int) -> bool:
@@ -112,7 +112,7 @@ class StorageQuota:
             await asyncio.sleep(APPLIED_POLL_S)
         return False
 
-    async def _raise_no_space_alarm(self) -> None:
+    async def _activate_alarm_and_refuse(self) -> None:
         """Activate the NOSPACE alarm, and then raise `NoSpace`."""
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node.node_id, alarm=NOSPACE)
         await self._node.propose(CommandKind.ALARM, alarm.SerializeToString(), None)  # no deadline

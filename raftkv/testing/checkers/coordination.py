@@ -1,10 +1,13 @@
 """Checks a recorded client history against the guarantees for locks, watches and leases (see docs/locks.md).
 
-Each checker yields the violations that it finds. It takes an `Evidence` object, which indexes the recorded operations
-and lists each key's changes in revision order. A change's `writer` is the operation that caused it, and its `witnesses`
-are all the operations that reported it. `is_writer_certain` is false if several writes could have caused the change.
+Each checker yields the violations that it finds. It takes an `Evidence` object, which indexes the recorded operations.
 
-An `Operation` is one action or observation of a client, with a `start` time and an `end` time.
+An `Operation` is one action or observation of a client, with a `start` time and an `end` time. Its `outcome` is "ok",
+"failed" (certainly not applied) or "unknown" (possibly applied).
+
+`Evidence.keys` holds the history of each key, with its changes in revision order. A change's `writer` is the operation
+that caused it, and its `witnesses` are all the operations that reported it. `is_writer_certain` is false if several
+writes could have caused the change.
 """
 
 from __future__ import annotations
@@ -44,8 +47,8 @@ def fenced_locks(evidence: Evidence) -> Iterator[Violation]:
             # Equal tokens are allowed. A client can pass a held lock to another client, and the token stays the same.
             elif later.fence < earlier.fence:
                 yield Violation("a later holder got a lower fencing token", (earlier, later))
-    # `RunningMaximum.before(time)` returns the highest-token hold that began before `time`.
-    highest_token_holders = {
+    # Of a lock's holds that began before `time`, `RunningMaximum.before(time)` returns the one with the highest token.
+    highest_token_holds = {
         name: RunningMaximum(lock_holds, value_field="fence", time_field="start")
         for name, lock_holds in holds_by_lock.items()
     }
@@ -59,16 +62,20 @@ def fenced_locks(evidence: Evidence) -> Iterator[Violation]:
         # earlier revisions, and among the holds that began before this write.
         possible_newer_holders = (
             highest_token_writes.get(write.lock),
-            highest_token_holders[write.lock].before(write.start) if write.lock in highest_token_holders else None,
+            highest_token_holds[write.lock].before(write.start) if write.lock in highest_token_holds else None,
         )
         if newer_holder := next((op for op in possible_newer_holders if op and op.fence > write.fence), None):
+            # A "guard" makes a write depend on the lock still being held.
             yield Violation("a former holder's write took effect; it needs the lock's guard", (newer_holder, write))
         else:
             highest_token_writes[write.lock] = write
 
 
 def complete_watches(evidence: Evidence) -> Iterator[Violation]:
-    """Check that each watch delivers exactly the changes under its prefix, once each and in order."""
+    """Check that each watch delivers exactly the changes under its prefix, once each and in order.
+
+    In a "watch" operation, `key` is the prefix, and `revision` is the revision that the watch has caught up to.
+    """
     events = _group_by(evidence.successful("event"), "watch")  # the `watch` field is the watch's id
     sorted_keys = sorted(evidence.keys)
     for watch in evidence.successful("watch"):
@@ -130,19 +137,18 @@ def _observed_lease_ends(evidence: Evidence) -> Iterator[tuple[int, Operation]]:
         for index, change in enumerate(key_history.changes):
             if change.writer is None or not change.writer.lease or not change.is_writer_certain:
                 continue
-            # This change attached the key to a lease. A later absence proves that the lease ended, but only before
-            # `cutoff_time`. After `cutoff_time`, another write may have removed the key.
-            # An "unobserved" delete has an unknown outcome and matches no observed change.
+            # This change attached the key to a lease. A later absence proves that the lease ended, if the absence was
+            # seen before `cutoff_time`. After `cutoff_time`, another write may have removed the key.
+            # `earliest_unobserved_delete` is the earliest time at which a write could have removed the key unnoticed.
+            # Such a write has an unknown outcome and matches no observed change.
             observations, cutoff_time = [], key_history.earliest_unobserved_delete
-            for next_change in key_history.changes[index + 1 : index + 2]:
+            for next_change in key_history.changes[index + 1 : index + 2]:  # the next change, if any
                 if next_change.writer is not None:
                     cutoff_time = min(cutoff_time, next_change.writer.start)
                 elif next_change.value is None:  # the key was deleted, but not by a recorded operation
                     observations += next_change.witnesses
-            first_later_absence = bisect_right(
-                absences, min(op.end for op in change.witnesses), key=attrgetter("start")
-            )
-            observations += absences[first_later_absence : first_later_absence + 1]
+            next_absence_index = bisect_right(absences, min(op.end for op in change.witnesses), key=attrgetter("start"))
+            observations += absences[next_absence_index : next_absence_index + 1]
             yield from (
                 (change.writer.lease, observation) for observation in observations if observation.end < cutoff_time
             )
