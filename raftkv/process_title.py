@@ -1,7 +1,7 @@
 """Removes the arguments of the `raftkv` command from process lists such as `ps`.
 
 Arguments can be keys, values and passwords, and every user of the machine can read a process list. The arguments are
-visible until `hide_arguments` runs, so this module imports as little as possible.
+visible until `hide_arguments` runs, so this module avoids imports that would delay that call.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import sys
 _COMMANDS_WITHOUT_KEYS = ("node", "cluster", "demo", "sim", "chaos", "dashboard", "--help", "--version")
 """These commands take no keys or values, so their arguments stay visible unless one may contain a password. Operators
 identify processes by their arguments, and `raftkv cluster upgrade` reads each node's settings from its arguments."""
-_PASSWORD_OPTIONS = ("--user", "--password")
+_PASSWORD_OPTIONS = ("--user", "--password")  # --user takes NAME[:PASSWORD]
 
 _is_hidden = False
 

@@ -1,6 +1,7 @@
 """Renders the report of a chaos run as one self-contained HTML file. Text that comes from users is escaped.
 
 A *gap* is an interval without an acknowledged write. It starts at the time `gap.start` and ends at `gap.end`.
+A *check* tests one correctness property of the run. A *lane* is one row of the timeline chart.
 """
 
 from __future__ import annotations
@@ -18,17 +19,18 @@ from raftkv.testing.checkers import CheckResult
 from raftkv.testing.checkers.result import SHOWN_MAX
 
 _COLUMNS = 150  # the number of time intervals in a throughput chart
-_SYMBOLS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}  # a check's outcome (`CheckResult.word`) -> its symbol
+_SYMBOLS = {"holds": "✓", "VIOLATED": "✗", "untested": "?"}  # by `CheckResult.word`, a check's one-word outcome
 
 
 def render(report: ChaosReport) -> str:
     """Return the HTML of the report."""
     scenario, verdict = report.scenario, report.verdict
     template = Template(Path(__file__).with_name("report.html").read_text("utf-8"))
-    return template.substitute(
+    node_count = len(report.roles)  # `roles` maps each node to the Raft roles that it had
+    return template.substitute(  # each keyword is a placeholder in report.html
         name=escape(scenario.name),
         description=escape(scenario.description),
-        facts=f"{len(report.roles)} nodes · {scenario.clients} clients · {format_duration(scenario.duration_s)} · "
+        facts=f"{node_count} nodes · {scenario.clients} clients · {format_duration(scenario.duration_s)} · "
         f"seed {report.seed} · raftkv {__version__}",
         state="holds" if verdict.ok else "VIOLATED",
         verdict=escape(verdict.headline),
@@ -53,11 +55,11 @@ def _check_item(result: CheckResult) -> str:
 
 
 def _rows(rows: Iterable[tuple[str, str]]) -> str:
-    return "".join(f'<tr><th scope="row">{escape(head)}<td>{escape(text)}' for head, text in rows)
+    return "".join(f'<tr><th scope="row">{escape(heading)}<td>{escape(text)}' for heading, text in rows)
 
 
 class _Lanes:
-    """The timeline chart. Its rows, called *lanes*, share one time axis."""
+    """The timeline chart. Its lanes share one time axis."""
 
     def __init__(self, report: ChaosReport) -> None:
         self._report = report
@@ -90,6 +92,7 @@ class _Lanes:
         violating_operations = [
             violation.operations for result in report.verdict.results for violation in result.violations
         ]
+        # Mark each violation at the time when its last operation ended.
         if times := {round(operations[-1].end, 1) for operations in violating_operations if operations}:
             yield "violations", _lane(self._bar(time, time + 0.1, "violation", title="violation") for time in times)
         for group in ("writes", "reads", "errors"):
@@ -110,10 +113,10 @@ class _Lanes:
         """Return the HTML of a throughput chart. `group` is "writes", "reads" or "errors"."""
         rates = self._report.rates(group, _COLUMNS)
         peak_rate = max(rates)
-        path = "".join(f"V{100 - 100 * rate / (peak_rate or 1):.1f}h1" for rate in rates)
+        steps = "".join(f"V{100 - 100 * rate / (peak_rate or 1):.1f}h1" for rate in rates)  # SVG path commands
         return (
             f'<div class="chart {group}"><small>{f"up to {peak_rate:,.0f} per second" if peak_rate else "none"}</small>'
-            f'<svg viewBox="0 0 {_COLUMNS} 100" preserveAspectRatio="none"><path d="M0 100{path}V100z"/></svg></div>'
+            f'<svg viewBox="0 0 {_COLUMNS} 100" preserveAspectRatio="none"><path d="M0 100{steps}V100z"/></svg></div>'
         )
 
 

@@ -42,7 +42,7 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
 
     if not directory.is_dir():
         raise ClusterNotRunning(directory)
-    supervisor, report_pipe = start_supervisor(directory, "upgrade", options, _supervisor_environment(directory))
+    detached, report_pipe = start_supervisor(directory, "upgrade", options, _supervisor_environment(directory))
     step: dict[str, Any] = {}  # the most recently reported step
     cancelled = False
     with report_pipe:
@@ -57,10 +57,10 @@ def run(directory: Path, options: Sequence[str], output_format: str) -> int:
                 cancelled = True
                 click.echo("rolling back; press Ctrl-C again to let it finish in the background …", err=True)
                 with contextlib.suppress(LocalClusterError):
-                    ask_cluster(directory, "cancel-upgrade")  # a request to the supervisor's control socket
-    # Suppress Popen's "still running" warning. After a successful upgrade or an incomplete rollback, the detached
-    # process is the parent of running nodes, so it must outlive this command.
-    supervisor.returncode = 0
+                    ask_cluster(directory, "cancel-upgrade")  # goes to the detached process's control socket
+    # After a successful upgrade or an incomplete rollback, the detached process is the parent of running nodes, so it
+    # must outlive this command. Setting `returncode` stops Popen from warning that the process is still running.
+    detached.returncode = 0
     if step.get("event") == "done":
         return 0
     if cancelled:
@@ -81,12 +81,12 @@ def _supervisor_environment(directory: Path) -> dict[str, str]:
     from raftkv.local.control import supervisor_records
 
     supervisor_environment: dict[str, str] = {}
-    for supervisor in supervisor_records(directory):
+    for record in supervisor_records(directory):  # from the cluster's state file, newest first
         with contextlib.suppress(psutil.Error):
-            supervisor_environment = psutil.Process(supervisor["pid"]).environ()
+            supervisor_environment = psutil.Process(record["pid"]).environ()
             break
     # `lifeline.ENVIRONMENT_VARIABLE` makes a process exit when its parent dies. Do not copy that variable, because the
-    # detached process must outlive this command.
+    # detached process must outlive this command. RAFTKV_CLUSTER_DIR is not needed, because that process gets --dir.
     return {name: value for name, value in os.environ.items() if not name.startswith("RAFTKV_")} | {
         name: value
         for name, value in supervisor_environment.items()
@@ -111,7 +111,7 @@ def _show_step(step: dict[str, Any], output_format: str, directory: Path) -> Non
             click.echo(f"{output.style(node, bold=True)}  has handed leadership over to {step['detail']}")
         case "failed":
             click.echo(f"{output.style(node, bold=True)}  {output.style('failed', fg='red')}: {step['detail']}")
-        case "returned":
+        case "returned":  # the node is back on the old version
             click.echo(f"{output.style(node, bold=True)}  rolled back to the old version; serving after {duration}")
         case "done":
             down_command = command_text("down", directory)
@@ -178,10 +178,11 @@ async def _upgrade_and_supervise(
     layout = successor.layout
     # Include the pid in the socket name to avoid a clash with the old supervisor's socket.
     control = ControlServer(successor, f"cluster-{os.getpid()}.sock")
-    remove_data = False
+    remove_data = False  # whether `cluster down` has asked to delete the cluster's data
     try:
         async with control:
             report("begun", nodes=len(layout.nodes), to=node_code.description)
+            # `gate_s` is how long each restarted node may take to serve requests and catch up.
             upgrade = asyncio.create_task(
                 successor.upgrade(
                     node_code.command, gate_s=node_timeout_s, report=lambda step: report(**step.as_dict())
@@ -207,7 +208,7 @@ async def _upgrade_and_supervise(
                 report("done", to=node_code.description, pid=os.getpid())
             report.close()
             remove_data = await control.down_requested  # waits for `cluster down`
-            # After a failed upgrade, the old supervisor must stop its nodes too.
+            # After a failed upgrade, the old (former) supervisor is still running, and must stop its nodes too.
             await successor.shut_down_former()
     finally:
         await successor.close()

@@ -5,9 +5,11 @@ lock is lost or is not acquired in time.
 
 With a child command, the lock is held until the child exits, and signals are forwarded to the child. raftkv exits with
 the child's exit code, or with 124 if the lock is not acquired in time. If the lock is lost, the child gets SIGTERM and
-then SIGKILL, and the exit code is 125.
+then SIGKILL, and the exit code is 125. Other failures of raftkv itself also exit with 125.
 
 In both modes, if signal N arrives before the lock is acquired, raftkv stops waiting and exits with 128 + N.
+
+`ttl_s` is the time to live of the lock's lease. `wait_s` is the timeout for acquiring the lock, or None for no timeout.
 """
 
 from __future__ import annotations
@@ -36,7 +38,7 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
-from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.routing import RoutingPurpose  # determines which node gets a request
 from raftkv.client.coordination.contender import oldest_key_request
 from raftkv.client.methods import RANGE
 
@@ -61,7 +63,7 @@ def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: f
 
 async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) -> int:
     """Acquire the lock or leadership, print its key, and hold it until a signal arrives. Return the exit code."""
-    signals = Signals()  # its future `first_signal` resolves on SIGINT, SIGTERM or SIGHUP
+    signals = Signals()  # the future `signals.first_signal` resolves on SIGINT, SIGTERM or SIGHUP
     with signals.handlers_installed():
         async with create_client(settings) as client:
             lock = make_lock(client)
@@ -116,7 +118,7 @@ def _print_holder(response: kv_pb2.RangeResponse, settings: Settings) -> None:
             output.print_json(output.as_json(response))
         case "table":
             output.print_kv_table(response.kvs, hex_=settings.hex)
-        case "fields":
+        case "fields":  # etcdctl's format with one field per line
             fields.print_lines(fields.format_get(response))
         case _:
             output.print_range(response, hex_=settings.hex)
@@ -131,7 +133,6 @@ def run_while_held(
     """Run `lock NAME -- COMMAND`: run COMMAND while holding the lock, and return the exit code.
 
     Args:
-        wait_s: the timeout for acquiring the lock, or None to wait indefinitely.
         grace_s: if the lock is lost, the child gets SIGTERM, and then SIGKILL after this many seconds.
     """
 
@@ -185,7 +186,7 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
         return await child_exited
     finally:
         lock_lost.cancel()
-        child.kill()
+        child.kill()  # does nothing if the child has exited
 
 
 def _lock_variables(lock: Lock) -> dict[str, str]:
@@ -194,7 +195,7 @@ def _lock_variables(lock: Lock) -> dict[str, str]:
     return {
         "RAFTKV_LOCK_KEY": key,
         "RAFTKV_FENCE": fencing_token,
-        "RAFTKV_GUARD": f"{key}:{fencing_token}",  # the value to pass to `--guard`
+        "RAFTKV_GUARD": f"{key}:{fencing_token}",  # for `--guard`, which makes a write depend on the lock
         "ETCD_LOCK_KEY": key,
         "ETCD_LOCK_REV": fencing_token,
     }

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 _QUOTED = r'"(?:[^"\\]|\\.)*"|`[^`]*`'  # text in double quotes or back quotes
 # Groups: target, quoted key, operator, quoted value.
 _COMPARISON = re.compile(rf"\s*(\w+)\(\s*({_QUOTED})\s*\)\s*(\S+)\s*({_QUOTED})\s*", re.DOTALL)
-_QUOTED_WORD = re.compile(rf"{_QUOTED}|'[^']*'", re.DOTALL)
+_QUOTED_WORD = re.compile(rf"{_QUOTED}|'[^']*'", re.DOTALL)  # words of operations may also use single quotes
 _WORD = re.compile(rf"{_QUOTED_WORD.pattern}|\S+", re.DOTALL)
 # Go's backslash escapes, which apply only inside double quotes.
 _ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[0-7]{3}|.)", re.DOTALL)
@@ -81,7 +81,7 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
         response = call_cluster(settings, TXN, request, RoutingPurpose.READ if read_only else RoutingPurpose.WRITE)
     if settings.output == "json":
         output.print_json(output.as_json(response))
-    elif settings.output == "fields":
+    elif settings.output == "fields":  # etcdctl's format with one field per line
         fields.print_lines(fields.format_txn(response))
     else:
         output.print_txn(response, hex_=settings.hex)
@@ -129,7 +129,7 @@ class _Utf8Lines:
             self._source = io.BytesIO(as_utf8(line + self._source.read()))
             line = self._source.readline()
         elif self._is_first_line:
-            line = as_utf8(line)
+            line = as_utf8(line)  # strips a UTF-8 byte-order mark
         self._is_first_line = False
         return line
 
@@ -180,21 +180,21 @@ def operation(line: str) -> kv_pb2.RequestOp:
     if command is None:
         raise click.UsageError(f"malformed request: {line}; unknown command {name!r} (choose from put, get, del)")
     try:
-        values = command.make_context(name, arguments).params
+        params = command.make_context(name, arguments).params  # parses the arguments without running the command
     except click.UsageError as error:
         raise click.UsageError(f"malformed request: {line}; {error.format_message()}") from None
-    if values.get("guards"):
+    if params.get("guards"):
         raise click.UsageError(f"malformed request: {line}; --guard is for the whole transaction: raftkv txn --guard …")
-    key = values["key"]
+    key = params["key"]
     match name:
         case "put":
-            if values["value"] is None and not values["ignore_value"]:
+            if params["value"] is None and not params["ignore_value"]:
                 raise click.UsageError(f"malformed request: {line}; the value is missing")
-            return kv_pb2.RequestOp(request_put=kv.put_request(key, argument_bytes(values["value"] or ""), values))
+            return kv_pb2.RequestOp(request_put=kv.put_request(key, argument_bytes(params["value"] or ""), params))
         case "get":
-            return kv_pb2.RequestOp(request_range=kv.range_request(key, values["range_end"], values))
+            return kv_pb2.RequestOp(request_range=kv.range_request(key, params["range_end"], params))
         case _:
-            return kv_pb2.RequestOp(request_delete_range=kv.delete_request(key, values["range_end"], values))
+            return kv_pb2.RequestOp(request_delete_range=kv.delete_request(key, params["range_end"], params))
 
 
 def words(line: str) -> list[str]:
@@ -214,19 +214,19 @@ def unquoted(text: str) -> bytes:
 
 def _unescape(match: re.Match[bytes]) -> bytes:
     """Decode one escape sequence matched by `_ESCAPE`."""
-    code = match[1]
-    if code == b"x":
+    escape = match[1]  # the text after the backslash
+    if escape == b"x":
         raise click.UsageError("malformed escape: \\x needs two hexadecimal digits")
-    if code[:1] == b"x":
-        return bytes([int(code[1:], 16)])
-    if code[:1] in (b"u", b"U") and len(code) > 1:
+    if escape[:1] == b"x":
+        return bytes([int(escape[1:], 16)])
+    if escape[:1] in (b"u", b"U") and len(escape) > 1:
         try:
-            return chr(int(code[1:], 16)).encode()
+            return chr(int(escape[1:], 16)).encode()
         except (ValueError, OverflowError):
-            raise click.UsageError(f"malformed escape: \\{code.decode()} is not a Unicode character") from None
-    if len(code) == 3:  # three octal digits
-        return bytes([int(code, 8) & 255])
-    return _SIMPLE_ESCAPES.get(code, code)
+            raise click.UsageError(f"malformed escape: \\{escape.decode()} is not a Unicode character") from None
+    if len(escape) == 3:  # three octal digits
+        return bytes([int(escape, 8) & 255])
+    return _SIMPLE_ESCAPES.get(escape, escape)
 
 
 def _parse_int64(value: bytes, line: str, base: int) -> int:

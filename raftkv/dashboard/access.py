@@ -3,7 +3,7 @@
 - The static files are public. Every request under /api/ needs the server's random token in a header. A cookie would be
   unsafe, because browsers also send cookies with requests that other pages make.
 - Requests from another origin are rejected.
-- A loopback server accepts only loopback names and addresses in the Host header. This prevents DNS rebinding.
+- If the server listens on a loopback address, the Host header must name a loopback host. This prevents DNS rebinding.
 - POST requests change the cluster, so they must come from this machine.
 """
 
@@ -23,13 +23,14 @@ def is_loopback(host: str) -> bool:
 
 
 class PageAccess:
-    """The secrets of one server, which listens on `host`."""
+    """Holds the secrets of one server, which listens on `host`, and checks that server's requests."""
 
     def __init__(self, host: str) -> None:
         self.token = secrets.token_urlsafe(18)
         self.ticket = secrets.token_urlsafe(18)
-        """A single-use secret that the page exchanges for the token at /api/hello. The browser's command line contains
-        the ticket instead of the token, because other local users can read that command line."""
+        """A single-use secret that the page exchanges for the token at /api/hello. When raftkv opens the page in a
+        browser, other local users can read the URL in the browser's command line. So that URL contains the ticket
+        instead of the token."""
         self._only_loopback = is_loopback(host)
 
     def refusal(self, method: str, path: str, headers: Mapping[str, str], client_ip: str) -> str:
@@ -44,7 +45,7 @@ class PageAccess:
             return ""
         credential = headers.get("authorization", "").removeprefix("Bearer ").encode()
         if path == "/api/hello" and secrets.compare_digest(credential, self.ticket.encode()):
-            self.ticket = secrets.token_urlsafe(18)
+            self.ticket = secrets.token_urlsafe(18)  # makes the used ticket invalid
         elif not secrets.compare_digest(credential, self.token.encode()):
             return "Open the whole address that the command printed. It ends with this page's token."
         if method == "POST" and not is_loopback(client_ip):

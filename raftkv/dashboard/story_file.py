@@ -11,8 +11,9 @@ import re
 from raftkv.dashboard.failover import Story
 from raftkv.dashboard.server import STATIC_DIRECTORY
 
-_IMPORT = re.compile(r'from ?"(\.[^"]+)"')
+_RELATIVE_IMPORT = re.compile(r'from ?"(\.[^"]+)"')
 _FONT = "vendor/inter.woff2"
+# saved.js is the JavaScript module that replays the story.
 _PAGE = """<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -45,7 +46,8 @@ def story_file(story: Story) -> str:
 def _add_module(name: str, modules: dict[str, str]) -> None:
     """Add a module and its dependencies to the import map `modules`, as data URLs.
 
-    Relative imports do not work in a data URL, so they are rewritten to names in the import map.
+    `name` is the module's path within `STATIC_DIRECTORY`, and also its name in the import map. Relative imports do not
+    work in a data URL, so they are rewritten to such names.
     """
 
     def rewrite_import(match: re.Match[str]) -> str:
@@ -54,7 +56,7 @@ def _add_module(name: str, modules: dict[str, str]) -> None:
         return f'from "{imported}"'
 
     if name not in modules:
-        source = _IMPORT.sub(rewrite_import, (STATIC_DIRECTORY / name).read_text("utf-8"))
+        source = _RELATIVE_IMPORT.sub(rewrite_import, (STATIC_DIRECTORY / name).read_text("utf-8"))
         modules[name] = _data_url("text/javascript", source.encode())
 
 

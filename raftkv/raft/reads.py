@@ -6,8 +6,8 @@ chooses tokens, and they strictly increase within a term. So a late reply to an 
 read (etcd #20418). A confirmed round also confirms all earlier rounds, so a lost heartbeat need not be resent.
 
 - On the leader, a read waits for the next round. The leader must first commit an entry of its own term.
-- A follower forwards its queued reads to the leader, in one message per `Ready` (a batch of work for the caller). The
-  leader's reply confirms the reads.
+- A follower forwards its queued reads to the leader, in one message per `Ready`. The leader's reply confirms the
+  reads. (A `Ready` is the pending work that Raft hands to its caller, as in etcd.)
 - If the leader or the term changes, unconfirmed reads are dropped, and the caller must request them again.
 
 The caller identifies each read by an integer, its *context*. A follower forwards reads in numbered batches. The numbers
@@ -77,7 +77,7 @@ class ReadIndexQueue:
         raft = self._raft
         return (
             bool(self._waiting)
-            and len(self._rounds) < raft.config.read_rounds_max
+            and len(self._rounds) < raft.config.read_rounds_max  # the limit on in-flight rounds
             # A new leader's commit index may be out of date until it commits an entry of its own term (Ongaro 6.4).
             and raft.log.commit >= raft.term_start_index  # the index of this term's first entry
         )
@@ -98,14 +98,14 @@ class ReadIndexQueue:
         if self._waiting and raft.log.commit >= raft.term_start_index:
             self._rounds.append(_Round(token, raft.log.commit, self._waiting))
             self._waiting = {}
-            self.confirm_rounds()
+            self.confirm_rounds()  # a leader that is the only voter needs no replies
 
     def forward(self) -> None:
         """Forward all queued reads to the leader, as one batch."""
         raft = self._raft
         batch = self._next_batch
         self._next_batch += 1
-        self._forwarded[batch] = (self._queued, raft.now)
+        self._forwarded[batch] = (self._queued, raft.now)  # `now` is the current tick
         self._queued = []
         raft.send(raft.leader, ReadIndex(raft.term, batch))
 
@@ -116,7 +116,7 @@ class ReadIndexQueue:
             return
         tokens = {peer: progress.acked_token for peer, progress in raft.progress.items()}
         # Find the greatest token that a quorum has echoed. The leader counts as having echoed its own latest token.
-        # `stores` leaves out any voter whose data directory was replaced.
+        # A *store* is a data directory. A voter whose store was replaced has forgotten its votes, so it does not count.
         quorum_token = stores.value_reached_by_quorum(raft, raft.heartbeat_token, tokens)
         while self._rounds and self._rounds[0].token <= quorum_token:
             confirmed_round = self._rounds.popleft()
@@ -125,7 +125,8 @@ class ReadIndexQueue:
                     self.confirmed.append((context, confirmed_round.index))
                 else:
                     raft.send(origin, ReadIndexReply(raft.term, context, confirmed_round.index))
-                    raft.include_in_next_append(origin)  # the follower needs the entries up to the read index
+                    # An append may skip some followers, but this follower needs the entries up to the read index.
+                    raft.include_in_next_append(origin)
 
     def on_read_index(self, sender: NodeId, message: ReadIndex) -> None:
         """Queue a batch of reads that a follower has forwarded."""

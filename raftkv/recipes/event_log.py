@@ -4,7 +4,10 @@
     balance = await account.rebuild(apply, initial=0)  # calls `state = apply(state, event)` for each event
     await account.append({"withdrawn": 30}, expected_version=balance.version)
 
-An event's number is its *version*. All keys are under `<name>/.log/`. The key `head` holds the version and time of the
+An event's number is its *version*. The log's version is the version of its last event. `rebuild` returns a `LogState`:
+the state together with its version.
+
+All keys are under `<name>/.log/`, where `<name>` is the log's name. The key `head` holds the version and time of the
 last event. The events of one append form a *batch*. A batch is one key under `events/`, named after the version of its
 last event. Batches are never overwritten, so compaction does not remove them. Every read uses a bounded key range, so
 its cost does not grow with the log.
@@ -38,7 +41,7 @@ from raftkv.client import (
     RequestTooLarge,
     Unavailable,
 )
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Branches, Comparison  # `Branches` is an etcd transaction
 from raftkv.recipes.attempt import Attempt
@@ -50,7 +53,7 @@ from raftkv.recipes.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.transactions import commit_with_retries, items_from_gets, pause_after_conflict
 
 StateT = TypeVar("StateT")
-# The maximum number of events per batch. The batch that holds event n therefore ends before version n + BATCH_MAX.
+# The maximum number of events per batch. So the batch that holds event n has a key with a version below n + BATCH_MAX.
 BATCH_MAX: Final = 1000
 PAGE_BYTES: Final = 1 << 20  # target size of one read
 VERSION_MAX: Final = 2**63 - 1
@@ -118,7 +121,8 @@ class EventLog:
 
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.
-            guards: values of `lock.guard()`. The events are appended only if all those locks are still held.
+            guards: the results of calling `guard()` on locks. The events are appended only if all those locks are
+                still held.
         Raises:
             VersionConflict: the log has a different version.
             RequestTooLarge: the encoded events exceed 1 MiB.
@@ -131,7 +135,7 @@ class EventLog:
             while (actual_head := await self._try_append(head, len(events), body, guards)) is not None:
                 self._check_expected(actual_head, expected_version)
                 head = actual_head
-                if conflicts:
+                if conflicts:  # the first conflict may only be a wrong guess of the head, so it needs no pause
                     await pause_after_conflict(conflicts)
                     head = await self._read_head()
                     self._check_expected(head, expected_version)
@@ -155,6 +159,7 @@ class EventLog:
         return head.version + len(events)
 
     def _encode(self, events: Sequence[object], expected_version: int | None) -> bytes:
+        """Validate the arguments of an append, and return the encoded events."""
         if expected_version is not None:
             _check_version("expected_version", expected_version)
         if not 1 <= len(events) <= BATCH_MAX:
@@ -194,7 +199,7 @@ class EventLog:
         branches = Branches(when=conditions, then=puts, otherwise=(Get(self._head_key), Get(batch_put.key)))
         try:
             result = await commit_with_retries(self._client, branches, guards)  # retries after a lost response
-        except LockLost:  # one of `guards` failed, but an earlier attempt may have committed while its lock was held
+        except LockLost:  # one of `guards` failed, but an earlier try may have committed while the lock was held
             stored_batch = await self._client.get(batch_put.key, serializable=False)
             if stored_batch is None or stored_batch.value != batch_put.value:
                 raise
@@ -291,6 +296,7 @@ class EventLog:
                 page += self._decode(batch, after + len(page))
             batches_per_page = PAGE_BYTES * len(batches) // sum(len(batch.value) for batch in batches)
             limit = max(1, min(batches_per_page, 8 * limit, BATCH_MAX))
+            # A batch has `len(page) / len(batches)` events on average. Reach just into the last of `limit` batches.
             version_span = (limit - 1) * len(page) // len(batches) + 1 if len(page) > len(batches) else 1
             del page[until - after :]
             after += len(page)

@@ -8,8 +8,9 @@
     async for instances in registry.follow("billing"):    # now, and after every change
         ...
 
-An instance is the key `<name>/.registry/<service>/<id>`, bound to a lease, with a JSON value. If the lease is lost, the
-client registers the instance again. The body of the `async with` block keeps running meanwhile.
+An instance is the key `<name>/.registry/<service>/<id>`, where `<name>` is the registry's name. The key has a JSON
+value and is bound to a lease. If the lease is lost, the client registers the instance again. The body of the
+`async with` block keeps running meanwhile.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from raftkv.client import (
 )
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg  # the value `DEFAULT` selects the client's own timeout
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
@@ -112,7 +113,7 @@ class Registry:
         """Return the current instances of a service, sorted by id."""
         prefix = self._key_prefix + _check_key_part("service", service).encode() + b"/"
         read_result = await self._client.range(prefix, prefix=True, serializable=False, timeout=timeout)
-        return _sort_instances({item.key: self._instance(item) for item in read_result})
+        return _sort_instances({item.key: self._parse_instance(item) for item in read_result})
 
     async def services(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[str, ...]:
         """Return the services that have an instance now."""
@@ -129,9 +130,9 @@ class Registry:
         """
         prefix = self._key_prefix + _check_key_part("service", service).encode() + b"/"
         previous_instances: tuple[Instance, ...] | None = None
-        async with aclosing(follow(self._client, prefix)) as states:
+        async with aclosing(follow(self._client, prefix)) as states:  # the keys under `prefix`, after each change
             async for state in states:
-                instances = _sort_instances({key: self._instance(item) for key, item in state.items.items()})
+                instances = _sort_instances({key: self._parse_instance(item) for key, item in state.items.items()})
                 if instances != previous_instances:
                     previous_instances = instances
                     yield instances
@@ -139,7 +140,7 @@ class Registry:
     def _key(self, instance: Instance) -> bytes:
         return self._key_prefix + instance.service.encode() + b"/" + instance.id.encode()
 
-    def _instance(self, item: KeyValue) -> Instance | None:
+    def _parse_instance(self, item: KeyValue) -> Instance | None:
         """Parse the instance stored in `item`. Return None if the value is malformed."""
         service, _, id = item.key.removeprefix(self._key_prefix).decode(errors="replace").partition("/")
         try:
@@ -239,7 +240,10 @@ class Registration:
         await acquisition.release_after_body(error)  # revoke the lease
 
     def _abandon(self) -> None:
-        """Unregister the instance in the background. `blocking.Registration` calls this after an interruption."""
+        """Unregister the instance in the background.
+
+        The blocking `Registration` calls this if its thread is interrupted, for example by Ctrl-C.
+        """
         task, self._task = self._task, None
         if task is not None:
             task.cancel()
@@ -251,7 +255,7 @@ class Registration:
     async def _register(self) -> None:
         """Register the instance under a new lease."""
         async with self._write_mutex:
-            acquisition = RecipeAcquisition(self._client, self._ttl_s, value=b"")  # `_put` supplies the value
+            acquisition = RecipeAcquisition(self._client, self._ttl_s, value=b"")  # `value` is unused here
             acquisition.key = self._key
             try:
                 await acquisition.grant_lease()
@@ -267,6 +271,7 @@ class Registration:
             self.registered.set()
 
     async def _put(self, acquisition: RecipeAcquisition) -> None:
+        """Write the instance's key with the lease of `acquisition`. Raise ConditionFailed if the id is taken."""
         key, put = Key(self._key), Put(self._key, self._instance.to_json(), lease=acquisition.lease.id)
         expected_revision = 0  # the key's mod revision; 0 if there is no key
         while True:
@@ -277,6 +282,7 @@ class Registration:
             read_result = result.results[-1]
             assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
             item = read_result.items[0] if read_result.items else None
+            # `commit` retries after a lost response. If the key already has our lease, an earlier try has written it.
             if result.succeeded or (item is not None and item.lease == acquisition.lease.id):
                 acquisition.record_fencing_token(read_result)  # remember our key's create revision
                 return

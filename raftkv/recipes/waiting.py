@@ -15,7 +15,10 @@ async def raise_on_timeout(
 ) -> AsyncIterator[None]:
     """If the block takes longer than `timeout_s`, raise `error_class` with a message that begins with `text`.
 
-    Timeout errors from SDK calls inside the block propagate unchanged.
+    `text` says what did not happen in time. `code` becomes the error's machine-readable `code` attribute.
+
+    An SDK call inside the block may raise a timeout error of its own (a `RaftkvError`). That error propagates
+    unchanged.
     """
     try:
         async with asyncio.timeout(timeout_s):
@@ -46,7 +49,7 @@ class Deadline:
 
 
 async def wait_for_event(watch: Watch, wanted: Callable[[Event], bool]) -> bool:
-    """Wait for an event that satisfies `wanted`, then stop `watch` and return True.
+    """Wait for an event that satisfies `wanted`, and return True. Always stop `watch` before returning.
 
     Return False if `watch` ends first, or if compaction has removed events that it has not delivered yet. In both
     cases, a wanted event may have been missed.

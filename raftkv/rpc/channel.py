@@ -6,6 +6,7 @@
     CONNECTING           the attempt fails                                 TRANSIENT_FAILURE
     TRANSIENT_FAILURE    the backoff delay ends                            CONNECTING
     READY                the connection breaks, or the server closes it    CONNECTING
+    any                  `close` is called, or the event loop shuts down   SHUTDOWN
 
 The channel implements the subset of `grpc.aio.Channel` that the client SDK uses, so the SDK works with either class.
 Unlike grpc.aio, this channel needs no threads. A program can therefore fork or close its event loop at any time.
@@ -138,10 +139,10 @@ class Channel:
         """Disconnect. Calls in flight get `grace` seconds to finish before they are cancelled."""
         connection, task = self._connection, self._task
         if connection is not None and grace:
-            connection.go_away()
+            connection.go_away()  # sends an HTTP/2 GOAWAY; the connection closes after its last call
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(grace):
-                    # `go_away` does not set this event. The connection sets it when it closes, after its last call.
+                    # Despite the event's name, `go_away` has not set it. It is set when the connection has closed.
                     await connection.closed_to_new_calls.wait()
         self._connection = None
         self._set_state(SHUTDOWN)
@@ -159,11 +160,12 @@ class Channel:
         if connection is not None and connection.has_free_stream and not self._waiting_calls:
             call.begin(connection)
         elif self._state is TRANSIENT_FAILURE or self._state is SHUTDOWN:
-            call.fail(self._unavailable())
+            call.fail(self._not_connected_status())
         else:
             self._start()
             self._waiting_calls.append(call)
-            self._start_waiting_calls()  # a stream may be free if this call is the retry of a refused call
+            # If this call is the retry of a refused call, its earlier stream is free and no waiting call has taken it.
+            self._start_waiting_calls()
 
     def schedule_retry(self, call: _WaitingCall) -> None:
         """Retry a call that the server refused, after a short delay."""
@@ -192,7 +194,7 @@ class Channel:
                     self.connect_error = _connect_error_text(error)
                     self._set_state(TRANSIENT_FAILURE)
                     while self._waiting_calls:
-                        self._waiting_calls.popleft().fail(self._unavailable())
+                        self._waiting_calls.popleft().fail(self._not_connected_status())
                     await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
                     backoff_s = min(backoff_s * BACKOFF_FACTOR, BACKOFF_MAX_S)
                     continue
@@ -212,7 +214,7 @@ class Channel:
             for connection in list(self._old_connections):
                 connection.abort("the channel was closed")
             self._connection = None
-            if self._state is not SHUTDOWN:  # the event loop is shutting down
+            if self._state is not SHUTDOWN:  # `close` was not called, so the event loop is shutting down
                 self._set_state(SHUTDOWN)
             while self._waiting_calls:
                 self._waiting_calls.popleft().fail(CallStatus(grpc.StatusCode.CANCELLED, "the channel was closed"))
@@ -221,7 +223,7 @@ class Channel:
         while self._waiting_calls and self._connection is not None and self._connection.has_free_stream:
             self._waiting_calls.popleft().begin(self._connection)
 
-    def _unavailable(self) -> CallStatus:
+    def _not_connected_status(self) -> CallStatus:
         if self._state is SHUTDOWN:
             return CallStatus(grpc.StatusCode.CANCELLED, "the channel was closed")
         return CallStatus(grpc.StatusCode.UNAVAILABLE, f"cannot connect to {self._address}: {self.connect_error}")

@@ -3,6 +3,10 @@
 The number of connections is limited, because each uses a file descriptor. A connection beyond `connections_max` is an
 *excess* connection. It may only call the methods in `served_when_full`, and is closed within `EXCESS_LIFETIME_S`.
 Once there are `EXCESS_MAX` excess connections, further connections are closed immediately.
+
+A *budget* limits how many calls start per event-loop iteration. All connections share it. Each new call costs one unit.
+A call costs `CHECKED_CALL_UNITS` more if it passes its path's `OverloadCheck`, or `UNCHECKED_CALL_UNITS` more if its
+path has no such check. `overdraw` charges units even if too few are left, and later iterations repay the debt.
 """
 
 from __future__ import annotations
@@ -97,7 +101,7 @@ class Server:
     def __init__(self, handlers: Mapping[str, Handler], limits: Limits = NODE_TO_NODE_LIMITS) -> None:
         self._handlers = dict(handlers)
         self._limits = limits
-        self._call_budgets = CallBudgets()  # limits how many calls start per event-loop iteration
+        self._call_budgets = CallBudgets()
         self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection being set up
         self._unstarted_counts: Counter[str] = Counter()  # by path: the calls whose task has not run yet
         self._connections: set[ServedConnection] = set()
@@ -123,9 +127,9 @@ class Server:
         self.served_when_full: frozenset[str] = frozenset()
         """Paths that are served even on a connection beyond the limit, such as the health check."""
         self.refused_connection_count = 0
-        """The total number of connections that arrived while the server was at its limit."""
+        """The total number of connections that arrived while the server was at its limit, including excess ones."""
         self._refusals_logged_at = -LOG_REFUSED_EVERY_S
-        self._dropped_log = DroppedConnectionLog(time.monotonic)
+        self._dropped_log = DroppedConnectionLog(time.monotonic)  # logs connections that ended with a failure
 
     def add(self, path: str, handler: Handler) -> None:
         """Serve calls of `path` with `handler`."""
@@ -217,7 +221,7 @@ class Server:
     async def _open(self, accepted: socket.socket, pending: _PendingConnection, is_excess: bool) -> None:
         """Set up the connection for an accepted socket. The new connection replaces the placeholder `pending`."""
 
-        def protocol_for(is_http2: bool = True) -> Any:
+        def create_protocol(is_http2: bool = True) -> Any:
             connection: ServedConnection
             if is_http2 or self.http1_factory is None:
                 connection = self._create_http2_connection(is_excess)
@@ -236,9 +240,9 @@ class Server:
             with contextlib.suppress(OSError, AttributeError):  # not every system has this option
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES_MAX)
             if self.tls is None and self.http1_factory is None:
-                await asyncio.get_running_loop().connect_accepted_socket(protocol_for, accepted)
+                await asyncio.get_running_loop().connect_accepted_socket(create_protocol, accepted)
             else:
-                await open_accepted(accepted, self.tls, protocol_for)  # detects the client's protocol first
+                await open_accepted(accepted, self.tls, create_protocol)  # detects the client's protocol first
         except OpeningFailed as error:
             pending.failure_reason = str(error)
         except OSError:  # the client has closed the connection already
@@ -250,13 +254,13 @@ class Server:
                 pending.abort("this node is shutting down")
 
     def _create_http2_connection(self, is_excess: bool) -> Connection:
-        # A new call waits here until the connection has handled the whole chunk of received data. A small request is
-        # usually complete by then, which `_serve_unless_overloaded` requires for an early rejection.
+        # A new call waits in this list until the connection has handled the whole chunk of received data. A small
+        # request is usually complete by then. `_serve_unless_overloaded` can only reject a complete request.
         new_calls: list[Call] = []
 
         def on_call(call: Call) -> None:
             if call.headers.get(":path") not in self.overload_checks:
-                self._call_budgets.shared.overdraw(UNCHECKED_CALL_UNITS)  # leaves less budget for further calls
+                self._call_budgets.shared.overdraw(UNCHECKED_CALL_UNITS)
             if is_excess:
                 self._serve_excess(connection, call)
             elif call.headers.get("grpc-encoding", "identity") != "identity":
@@ -359,7 +363,7 @@ class Server:
             if status.code is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 # Send the status now. Under overload, the next event-loop iteration may be tens of milliseconds away.
                 call.flush()
-                self._call_budgets.count_rejection(status.trailers)  # frequent rejections slow down new calls
+                self._call_budgets.count_rejection(status.trailers)  # frequent rejections use up the budget
         except Exception as error:  # noqa: BLE001 - ends one call, not the process
             LOG.exception("raftkv: %s failed", path)
             call.close(internal_error(error))

@@ -33,7 +33,7 @@ class ConfigError(ValueError):
 
 
 Executed = Literal["no", "unknown"]
-"""Tells the client whether a failed write took effect. "no" guarantees that it has not and never will."""
+"""Tells the client whether a failed write took effect. "no" guarantees that it did not and never will."""
 
 
 class RequestError(Exception):
@@ -101,7 +101,7 @@ class Overloaded(RequestError):
 
     Attributes:
         limit: the name of the limit that was reached: a field of `NodeConfig`, or a fixed limit such as
-            `lock_waiters_max`.
+            `lock_waiters_max` (the number of calls that wait for a lock).
         retry_after_s: how long to wait before trying again.
     """
 
@@ -120,7 +120,7 @@ class DeadlineExceeded(RequestError):
 
 
 class RequestRefused(RequestError):
-    """The same request would be refused again."""
+    """This node would refuse the same request again."""
 
 
 class InvalidField(RequestRefused):
@@ -186,7 +186,7 @@ class NotSupported(RequestRefused):
 
 
 class AuthNotEnabled(RequestRefused):
-    """Authentication is off: there are no tokens, and none are needed."""
+    """Authentication is off, so the node issues no login tokens and requests need none."""
 
 
 class AuthFailed(RequestRefused):
@@ -226,11 +226,14 @@ class NoMajority(RequestRefused):
 
 
 class Unhealthy(NoMajority):
-    """Like `NoMajority`, but all the unreachable voters have gone down, as opposed to never having started."""
+    """A `NoMajority` in which every unreachable voter has run before. None of them is a new, unstarted member."""
 
 
 class NotReplaceable(RequestRefused):
-    """`raftkv member replace` was refused: the member has not lost its data, or cannot be readmitted now."""
+    """`raftkv member replace`, which readmits a voter that has lost its data, was refused.
+
+    Either the member is not such a voter, or it cannot be readmitted now.
+    """
 
 
 class WrongVersion(RequestRefused):

@@ -15,7 +15,7 @@ from raftkv.raft.types import Role
 IDLE_AFTER_TICKS: Final = 50
 """A node is idle after this many ticks without work. By then, the followers know the latest commit index."""
 SLEEP_TICKS_MAX: Final = 10
-"""The longest sleep. A long heartbeat interval must not delay periodic work such as lease expiry."""
+"""The longest sleep. It keeps periodic work, such as lease expiry, on time even if the heartbeat interval is long."""
 HEARTBEAT_SLACK_TICKS: Final = 2
 """A heartbeat may be this late before the follower's timer fires."""
 
@@ -45,9 +45,10 @@ class Idleness:
         config = raft.config
         if raft.role is Role.LEADER:
             return min(SLEEP_TICKS_MAX, config.heartbeat_ticks - raft.heartbeat_elapsed)
-        # `learned_timeout` is the election timeout, adapted to the observed gaps between heartbeats.
+        # `learned_timeout` is the election timeout, adapted to the observed gaps between heartbeats. It is 0 at first.
         timeout_ticks = raft.learned_timeout.ticks or config.election_ticks
-        # A large incoming message can delay heartbeats, but must not cause an election. The node detects such a message
-        # by checking whether data arrived between two consecutive ticks. So it must wake up a tick before the timeout.
-        overdue_ticks = min(config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS, timeout_ticks - 1)
-        return min(SLEEP_TICKS_MAX, overdue_ticks - raft.election_elapsed)
+        # A large message from the leader can delay heartbeats, but must not cause an election. To detect such a
+        # message, the follower compares the data received at two consecutive ticks. For the first of these two ticks,
+        # the follower must wake up one tick before the election timeout.
+        wake_after_ticks = min(config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS, timeout_ticks - 1)
+        return min(SLEEP_TICKS_MAX, wake_after_ticks - raft.election_elapsed)

@@ -5,6 +5,8 @@ Shutdown (SIGTERM or SIGINT): report NOT_SERVING, transfer leadership, close ope
 
 If the node's *state* (the state machine's data) turns out to be corrupt, the node moves it aside and joins its cluster
 again. `JoinInfo` holds what a joining node needs: the cluster id, its own id and the member list.
+
+A *store* is a node's data directory. In log messages, "replica" means this node's copy of the state.
 """
 
 from __future__ import annotations
@@ -68,7 +70,8 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
 
     Args:
         config: its settings.
-        warnings: warnings from loading the settings, to be logged once logging is set up.
+        warnings: texts about environment variables that look like settings but have no effect. They are logged once
+            logging is set up.
     Returns:
         0 after an orderly stop; 1 if the node could not start, with the reason on stderr.
     Raises:
@@ -88,17 +91,17 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
             join_info = _set_aside_corrupt_state(config)
         return exit_code
     except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as error:
-        # The message may suggest the command `member replace NAME`, in which NAME is a placeholder.
+        # If the message suggests the command `member replace NAME`, put this node's name in place of NAME.
         print(f"raftkv: {config.name}: {fill_in_node_name(str(error), config.name)}", file=sys.stderr)
         return 1
     except Exception as error:
         if not isinstance(error, ExceptionGroup) and exceptions.has_safe_message(error):
-            raise  # an ordinary error: its message contains no client data, and the CLI prints it
+            raise  # the CLI prints the message, which is safe because it cannot contain client data
         # The failure is unexpected, so it is not safe to continue.
         structlog.get_logger().error("node_failed", node=config.name, exc_info=error)
         log_writer.flush()
         exit_fatal(_first_leaf_exception(error), config.name)  # the process exits here
-        return EXIT_FATAL
+        return EXIT_FATAL  # not reached
 
 
 def _set_aside_corrupt_state(config: NodeConfig) -> JoinInfo | None:
@@ -139,10 +142,10 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     """Run the node until it stops. Return 0 or `RESTART`."""
     log_writer.log_loop_errors(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
     log = structlog.get_logger().bind(node=config.name)
-    # This list collects external reasons to stop, such as signals. If it stays empty, the node restarts after stopping.
+    # External reasons to stop, such as signals. A node that stops without such a reason has corrupt state and restarts.
     stop_requests: list[str] = []
     stop = _stop_on_signals(config, stop_requests)
-    if join_info is None and must_join(config):
+    if join_info is None and must_join(config):  # configured to join a running cluster, and not a member yet
         listeners.check(config.listen_peer, "listen_peer")
         listeners.check(config.listen_client, "listen_client")  # fail before the cluster adds this node as a member
         join_info = await _join_unless_stopped(stop, config, tls)
@@ -185,7 +188,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     client_server.before_read = runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
     client_server.tls = tls.client_port
     health = HealthService()
-    # `ActivityService` and `SampleService` supply the data for raftkv's dashboard.
+    # `ActivityService` and `SampleService` supply the data for raftkv's dashboard. `measures` are the node's metrics.
     activity = ActivityService(runtime, runtime.activity, runtime.measures, runtime.incoming.is_open)
     client_services = services.register(
         client_server,
@@ -197,8 +200,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     health.register(client_server)
     runtime.serving_status.on_change = health.update
     if config.rejoin:
-        # After a disk replacement, the cluster ignores this node's votes. `store_check` notices this, and `rejoin` then
-        # asks the cluster to readmit the node.
+        # A node whose disk was replaced has forgotten what it promised, so the cluster ignores its votes. `store_check`
+        # notices that the votes are ignored, and `rejoin` then asks the cluster to readmit the node.
         runtime.store_check.on_votes_ignored = lambda: runtime.spawn(rejoin(runtime, runtime.store_check), "rejoin")
     await listeners.bind(client_server, config.listen_client, "listen_client")
     http = HttpPorts(runtime, client_services, client_server, tls)
@@ -272,7 +275,9 @@ async def _publish_member_attributes(runtime: Runtime, config: NodeConfig) -> No
 
 
 def _stop_on_signals(config: NodeConfig, stop_requests: list[str]) -> asyncio.Future[str]:
-    """Install handlers for SIGTERM, SIGINT and the exit of the parent process (end of file on `lifeline_fd`).
+    """Install handlers for SIGTERM, SIGINT and the exit of the parent process.
+
+    `config.lifeline_fd` is a file descriptor that reaches end of file when the parent process exits.
 
     Return a future that resolves to the first reason to stop. Every reason is also appended to `stop_requests`.
     """

@@ -25,7 +25,9 @@ class TokenBuckets:
         self._seconds_per_token = 1 / tokens_per_s if tokens_per_s else 0.0
         self._burst = max(1.0, burst)
         self._clock = clock
-        self._full_at: dict[Hashable, float] = {}  # when each bucket is full again; full buckets need no entry
+        # A bucket is stored as the time when it is full again, which implies its token count.
+        # A full bucket needs no entry.
+        self._full_at: dict[Hashable, float] = {}
         self._sweep_size = _SWEEP_SIZE_MIN  # sweep when `_full_at` reaches this size
 
     def __len__(self) -> int:

@@ -15,7 +15,7 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.reads import PendingRead
-from raftkv.sim.clock import UNITS_PER_TICK
+from raftkv.sim.clock import UNITS_PER_TICK  # the simulator's time units per Raft tick
 from raftkv.sim.history import SimOperation
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
@@ -52,7 +52,7 @@ class SimLeaseHost:
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        self._start_count = node.start_count  # used to detect restarts
+        self._start_count = node.start_count  # how often the node has started; differs after a restart
 
     @property
     def node_id(self) -> NodeId:
@@ -74,7 +74,10 @@ class SimLeaseHost:
         self._node.send_lease(peer, message)
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes, then: ResultCallback) -> None:
-        """Propose a command that is never forwarded to another leader, and call `then` with its result."""
+        """Propose a command, and call `then` with its result.
+
+        The command is valid only during this node's current term as leader, so it is never forwarded.
+        """
         call = InternalCall(then)
         # `replica` wraps Raft, and tracks the node's pending proposals and reads.
         self._set_timeout(call, self._node.replica.propose(kind, payload, call, leader_only=True))
@@ -91,7 +94,7 @@ class SimLeaseHost:
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
         """Answer `waiter`, a client's pending renewal, with the lease's remaining time."""
-        assert isinstance(waiter, SimOperation)
+        assert isinstance(waiter, SimOperation)  # an operation of a simulated client
         self._node.answer_renewal(waiter, time_left)
 
     def _set_timeout(self, call: InternalCall, pending: PendingCommand | PendingRead) -> None:

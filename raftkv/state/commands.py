@@ -13,8 +13,9 @@ Each node parses the payload once, when it applies the command. The layout is li
 
 The headers of a group are contiguous, because a single `iter_unpack` is twice as fast as unpacking them one by one.
 
-A *session* ensures that a retried command executes only once. Each command of a session is wrapped in a SESSION_CALL,
-or *call*. Every node decodes every call, so calls use a fixed layout, which decodes four times as fast as protobuf:
+A *session* ensures that a retried command executes only once. Each command of a session is wrapped in a SESSION_CALL
+(*call* for short). Every node decodes every call, so calls use a fixed layout. It decodes four times as fast as
+protobuf:
 
     call     session u64, seq u64, first incomplete u64, kind of the command u8, payload of the command
 
@@ -26,7 +27,8 @@ While authentication is on, every client command (including a SESSION_CALL) is w
 
     as user  user id u64, auth revision at login u64, kind of the command u8, payload of the command
 
-The *auth revision* increases with each change to users, roles or permissions.
+The *auth revision* increases with each change to users, roles or permissions. The revision at login shows whether the
+login is still valid, for example after a change of password.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ CALL_LAYOUT = "<QQQB"
 """The fields of a SESSION_CALL before the payload of its command, as a `struct` format."""
 _CALL = struct.Struct(CALL_LAYOUT)
 _CALL_BYTES = _CALL.size
-IDENTITY_BYTES = 16  # an *identity* is the first two fields of an AS_USER; see `auth`
+IDENTITY_BYTES = 16  # an *identity* is the first two fields of an AS_USER; see `raftkv.state.auth`
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 
 
@@ -79,6 +81,7 @@ class CommandKind(enum.IntEnum):
     AS_USER = 24
     """Wraps a command that is applied with the rights of a user. See `encode_as_user`."""
     AUTH_CHANGE = 25
+    """An `AuthChange`, which changes a user or a role, or turns authentication on or off."""
     MEMBER_ATTR = 32
     """A `MemberAttributes` that sets a member's name and URLs. Sent when the member is added, updated or started."""
     MEMBER_GONE = 33
@@ -192,13 +195,13 @@ def decode_batch_or_empty(data: bytes) -> Sequence[Group]:
 
 
 def encode_session_call(session: int, seq: int, first_incomplete: int, kind: int, payload: bytes) -> bytes:
-    """Return the payload of a SESSION_CALL: a mutation that is executed only once, even if it is retried.
+    """Return the payload of a SESSION_CALL: a command that is executed only once, even if it is retried.
 
     Args:
         session: the id of the session.
-        seq: the sequence number of the mutation in its session. Numbers start at 1 and are never reused.
-        first_incomplete: the lowest `seq` whose answer the client does not have yet.
-        kind: the `CommandKind` of `payload`, as in a command without a session.
+        seq: the sequence number of the command in its session. Numbers start at 1 and are never reused.
+        first_incomplete: the lowest `seq` for which the client has not received a response yet.
+        kind: the `CommandKind` of the wrapped command, whose payload is `payload`.
     """
     return _CALL.pack(session, seq, first_incomplete, kind) + payload
 
@@ -217,7 +220,7 @@ def decode_session_call(data: bytes) -> tuple[int, int, int, int, bytes]:
 
 
 def encode_as_user(identity: bytes, kind: int, payload: bytes) -> bytes:
-    """Return the payload of an AS_USER."""
+    """Return the payload of an AS_USER. `identity` is the packed user id and auth revision at login."""
     return _AS_USER.pack(identity, kind) + payload
 
 

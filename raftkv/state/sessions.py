@@ -22,8 +22,9 @@ each call. Each large answer has its own store key.
 
 While authentication is on, a session belongs to one user. To other users, the session appears not to exist.
 
-Changes go into the current write batch, `Overlay.pending`, where None deletes a key. All TTLs and the answers of
-recently used sessions are also kept in memory.
+An `Overlay` buffers the changes of one batch of log entries. Changes go into its write batch, `Overlay.pending`, where
+None deletes a key. `Overlay.hash_input` feeds a hash that replicas compare to detect divergence. All TTLs and the
+answers of recently used sessions are also kept in memory.
 
 Invariants: the `seq` of each stored answer is at least `acknowledged`, and an answer is written atomically with the
 changes of its call. See section 6.3 of Ongaro's Raft dissertation, and docs/invariants.md.
@@ -69,10 +70,10 @@ ANSWERS_BYTES_MAX = 1 << 20
 """A session is also full when its answers total this many bytes. A single answer above this size is replaced by
 RESULT_NOT_KEPT, which only records that the call was executed.
 """
+# A session's time to live is how long it lasts without a call.
 TTL_MS_DEFAULT = 60 * 60 * 1000
 TTL_MS_MIN = 10_000
 TTL_MS_MAX = 24 * 60 * 60 * 1000
-"""The limits of a session's time to live: how long it lasts without a call."""
 
 SESSION_COMMANDS = frozenset(
     int(kind)
@@ -119,7 +120,7 @@ class SessionChange(enum.Enum):
 
 
 SessionEvent = tuple[SessionChange, int]
-"""What happened, and the id of the session."""
+"""What happened, and the id of the session. The leader uses these events to decide when a session expires."""
 
 
 def granted_ttl_ms(request: SessionOpen) -> int:
@@ -232,6 +233,7 @@ class Sessions:
         if self._entry_index != entry_index:
             self._entry_index = entry_index
             self._opened_in_entry = 0
+        # The shift is nonzero if the counter no longer fits into the low bits of a session id.
         if len(self.ttls) >= SESSIONS_MAX or self._opened_in_entry >> _ID_COUNTER_BITS:
             return RefusalCode.TOO_MANY_SESSIONS
         session = entry_index << _ID_COUNTER_BITS | self._opened_in_entry
@@ -241,7 +243,7 @@ class Sessions:
         self._answers[session] = SessionAnswers(session)
         key, value = SESSION_PREFIX + SESSION_ID.pack(session), SESSION_TTL.pack(ttl_ms)
         overlay.pending[key] = value
-        overlay.hash_input.append(key + value)  # for the hash that replicas compare
+        overlay.hash_input.append(key + value)
         if self._events is not None:
             self._events.append((SessionChange.OPENED, session))
             self._last_used_session = 0
@@ -263,7 +265,7 @@ class Sessions:
         """Delete sessions and their answers.
 
         The request must come from the leader of `entry_term` (the term of the request's log entry), or from a client
-        that closes its own session. A client's request has `proposer_term` 0.
+        that closes its own session. `request.proposer_term` is the term of the proposing leader, or 0 for a client.
         """
         if request.proposer_term not in (0, entry_term):
             return RefusalCode.STALE_TERM
@@ -322,7 +324,8 @@ class Sessions:
     def record_call(self, session: int) -> SessionAnswers | None:
         """Record that a session made a valid call, and return its answers.
 
-        This is for the fast path for puts (`plain_puts`), which inlines the rest of `check_call` and `store_answer`.
+        The module `plain_puts`, a fast path for puts, calls this. It inlines the rest of `check_call` and
+        `store_answer`.
 
         Returns:
             None, without recording anything, if the answers are not cached or there is no such session.
@@ -342,7 +345,8 @@ class Sessions:
     def store_answer(self, overlay: Overlay, session: int, seq: int, result: Result, compact_revision: int) -> None:
         """Store the result of a call that `check_call` accepted.
 
-        The call's revision may still be open in `overlay`.
+        The call's revision may still be *open*: its changes are in `overlay`, but `overlay.close_revision` has not yet
+        advanced the revision counter. `compact_revision` is only needed to build a RESULT_NOT_KEPT refusal.
         """
         answers = self.unwritten_answers[session] = self._answers[session]
         if type(result) is PutDone:

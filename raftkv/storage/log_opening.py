@@ -4,8 +4,9 @@ The log must belong to this node, must not have lost its newest writes, and must
 with an explanation. The only data ever discarded is a torn last write that was never acknowledged.
 
 The log is written in numbered batches. A batch ends with a *tail*: a record of its number, the hard state, and the last
-index and term. Only the newest tail is valid. The *watermark* is a file beside the log with the number of the last
-synced batch. The *state* is the state machine's database.
+index and term. A tail's key sorts directly after the key of that last entry. Only the newest tail is valid. The
+*watermark* is a file beside the log with the number of the last synced batch. A batch is acknowledged only after it is
+synced. The *state* is the state machine's database.
 
 In exception names and messages, "store" means the log's LevelDB database.
 """
@@ -71,8 +72,8 @@ def log_has_members(path: Path) -> bool:
     """
     try:
         torn_write = None
-        if not is_locked(path):
-            repair_manifest(path)
+        if not is_locked(path):  # no process has the database open
+            repair_manifest(path)  # cuts off a torn last record of LevelDB's MANIFEST file
             torn_write = find_torn_write(path)
         # Only `LogStore.open` may discard a torn write, so read from a copy that omits the write.
         with (
@@ -95,7 +96,7 @@ def append_verified_entry(result: list[Entry], path: Path, key: bytes, value: by
     Returns:
         The entry's term.
     Raises:
-        CorruptRecord: the record contains another entry, or is damaged.
+        CorruptRecord: the record is damaged, or is not the expected entry.
     """
     found_index = keys.entry_index(key)
     if found_index != index:
@@ -125,11 +126,12 @@ def discard_torn_write(path: Path, identity: Identity) -> str | None:
 
     Return a description of the repair, or None if nothing was discarded.
     """
-    if not (path / "CURRENT").exists() or is_locked(path):
+    if not (path / "CURRENT").exists() or is_locked(path):  # every LevelDB database has a file named CURRENT
         return None
     try:
         repair_manifest(path)
         torn_write = find_torn_write(path)
+        # `cut` truncates the file, and returns the description.
         return torn_write.cut() if torn_write is not None and _is_complete_without(torn_write, path, identity) else None
     except OSError as error:
         raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
@@ -149,7 +151,8 @@ def _is_complete_without(torn_write: TornWrite, path: Path, identity: Identity) 
         last_intact_batch = tail.batch if tail else 0
         return last_intact_batch >= watermark.batch
     except (FileNotFoundError, StoreUnusable, leveldb.Error, BadRecord) as error:
-        if isinstance(error.__cause__, leveldb.IOError):  # the copy could not be written; the log may be intact
+        # An I/O error means that the copy could not be written. That says nothing about the log itself.
+        if isinstance(error.__cause__, leveldb.IOError):
             raise
         return False  # the log has other damage, which is reported when the log is opened
 
@@ -184,6 +187,8 @@ def _link_or_copy(table: Path, target: Path) -> None:
 
 def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Identity | None:
     """Check that the log belongs to the node `identity`. Return the stored identity, or None for a new log.
+
+    A new log is accepted only if `create` is set.
 
     Raises:
         StoreUnusable: see `LogStore.open`.
@@ -265,7 +270,7 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
         raise StoreDamaged(engine.path, "the record with the hard state is missing", DAMAGED_STORE_ADVICE)
     meta = keys.decode_meta(_get_required(engine, keys.KEY_SNAPSHOT_META, "compacted prefix"))
     boot_count = keys.decode_number(keys.KEY_BOOT_COUNT, _get_required(engine, keys.KEY_BOOT_COUNT, "boot count"))
-    name = keys.verify_checksum(
+    state_name = keys.verify_checksum(
         keys.KEY_STATE_NAME, _get_required(engine, keys.KEY_STATE_NAME, "name of the state directory")
     )
     log_index = LogIndex(meta.index, meta.term)
@@ -288,7 +293,7 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
             f"the last write ended at index {tail.last_index}, term {tail.last_term}, commit {tail.commit}",
             DAMAGED_STORE_ADVICE,
         )
-    return LoadedLog(tail, meta, boot_count, name.decode(), log_index)
+    return LoadedLog(tail, meta, boot_count, state_name.decode(), log_index)
 
 
 def _last_tail(engine: Engine) -> Tail | None:
@@ -303,7 +308,9 @@ def _verify_entries(engine: Engine, log_index: LogIndex, tail_key: bytes) -> Non
     """Verify all entries and record their terms in `log_index`. Delete compacted entries that are still on disk.
 
     Args:
-        tail_key: the key of the last tail, which must not be deleted.
+        log_index: a table of the entries' terms, not a position in the log.
+        tail_key: the key of the newest tail, which must not be deleted. If all entries are compacted, this key lies
+            among the keys of the compacted entries.
     """
     compacted_index = log_index.first - 1
     delete_batch = engine.batch(sync=True)  # every log write is synced, so that only the last one can be torn

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raftkv import local
+from raftkv import local  # safe on Windows, because `local` imports its own public names lazily too
 
 if TYPE_CHECKING:
     from raftkv.local import AsyncLocalCluster, LocalCluster

@@ -35,7 +35,7 @@ class ClientContext:
     retry: Retry | None  # None: only one attempt
     namespace: Namespace  # adds the client's prefix to each key, and removes it from responses
     consistency: Consistency  # the default for reads
-    tracer: CallTracer | None = None
+    tracer: CallTracer | None = None  # wraps each call in a tracing span
 
     async def call(
         self,
@@ -48,20 +48,22 @@ class ClientContext:
     ) -> ResponseT:
         """Make one call with this client's settings.
 
-        A *pipeline* multiplexes calls over one long-lived gRPC stream, called a session stream. A client has two:
+        A *pipeline* multiplexes calls over one long-lived gRPC stream, called a session stream. (A *session* lets the
+        cluster execute a retried write only once.) A client has two pipelines:
 
         - The `STALE_READ` pipeline carries serializable single-key reads.
         - The `SESSION` pipeline carries all other single-key reads, and the writes listed in `STREAM_METHODS`.
 
-        All other calls are unary RPCs. Range reads are unary because a large response would hold up the stream. If
-        retries are disabled or the server lacks session streams, every call is unary.
+        All other calls are unary RPCs. Range reads are unary because a large response would hold up the stream. A read
+        of a key longer than `KEY_BYTES_MAX` is unary too. If retries are disabled or the server lacks session streams,
+        every call is unary.
 
         Args:
             purpose: the kind of request, such as a read or a write. It determines which node gets the request.
             in_tracer: True when the tracer calls this method again from inside its span. It prevents a second span.
         """
-        # A `with deadline(...)` block sets `current_scope`. `enforce_deadline` clears that variable for
-        # its body, so the recursive call skips this branch.
+        # `current_scope` is set if the caller has limited its time with a `with deadline(...)` block. Inside
+        # `enforce_deadline`, that variable is cleared, so the recursive call skips this branch.
         if current_scope.get() is not None:
             async with enforce_deadline():
                 return await self.call(method, request, purpose, timeout)
@@ -84,7 +86,8 @@ class ClientContext:
                 except SessionsUnsupported:
                     pool.call_count -= 1  # the pipeline has counted this call, and `invoke` will count it again
                 else:
-                    # Record the revision here, because the pipeline passes only a sample of its responses to the pool.
+                    # Read-your-writes consistency needs the highest revision of all responses. Record it here, because
+                    # the pipeline reports only some response headers to the pool.
                     revision = response.header.revision
                     if revision > pool.highest_revision:
                         pool.highest_revision = revision

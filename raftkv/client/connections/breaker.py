@@ -7,9 +7,11 @@ A *trial* is a call that a half-open breaker admits to test the endpoint. The st
     HALF_OPEN -> OPEN        when a trial fails
     HALF_OPEN -> CLOSED      after `trials_max` successful trials
 
-The *epoch* (`connection_epoch`) is a counter that increases whenever the endpoint reconnects or becomes responsive
-again. A caller notes the epoch when it sends a call, and passes it back with the result. The breaker ignores results
-from an earlier epoch, because they say nothing about the endpoint's current state.
+An unresponsive endpoint that responds again also counts as having reconnected.
+
+The *epoch* (`connection_epoch`) is a counter that increases whenever the endpoint reconnects. A caller notes the epoch
+when it sends a call, and passes that epoch back with the result. The breaker ignores results from an earlier epoch,
+because they say nothing about the endpoint's current state.
 
 Only a call without any response counts as a failure. An error response counts as a success.
 
@@ -94,7 +96,7 @@ class Breaker:
     def admit(self) -> bool:
         """Return whether a call may be sent.
 
-        If so, report its result with exactly one of `succeeded`, `failed` and `release_trial`.
+        If the call is admitted, report its result with exactly one of `succeeded`, `failed` and `release_trial`.
         """
         if self.state is BreakerState.CLOSED:
             return True
@@ -133,7 +135,7 @@ class Breaker:
             self._trials = max(0, self._trials - 1)
 
     def connection_ready(self) -> None:
-        """Start a new epoch because the endpoint has reconnected or recovered. An open breaker becomes half-open."""
+        """Start a new epoch because the endpoint has reconnected. An open breaker becomes half-open."""
         self.connection_epoch += 1
         self._failures = 0
         if self.state is not BreakerState.CLOSED:

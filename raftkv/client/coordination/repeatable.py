@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
 ATTEMPTS_MAX: Final = 20  # bounds the retries even with `timeout=None`
-REMAINING_MIN_S: Final = 0.001  # a call's timeout cannot be 0
+REMAINING_MIN_S: Final = 0.001  # the shortest timeout that a call is given, because a timeout of 0 is invalid
 
 
 class TimeoutBudget:
@@ -52,11 +52,11 @@ class TimeoutBudget:
 def track_unknown_outcomes() -> Iterator[list[OutcomeUnknown]]:
     """Wrap a retry loop. The loop must append each OutcomeUnknown that it catches to the yielded list.
 
-    OutcomeUnknown means that an attempt may have been executed. If the list is not empty, this context manager replaces
-    two errors from the loop:
+    OutcomeUnknown means that an attempt may have been executed. If the list is not empty and the loop raises one of the
+    following errors, this context manager replaces that error:
 
     - `Unavailable` would wrongly promise that the call was not executed. The last OutcomeUnknown is raised instead.
-    - `Closed` is raised again with `perhaps_done=True`.
+    - `Closed` (the client was closed) is raised again with `perhaps_done=True`: the call may have been executed.
     """
     unknown_outcomes: list[OutcomeUnknown] = []
     try:
@@ -82,6 +82,10 @@ async def call_repeatable(
 
     Raise the last OutcomeUnknown when the time or the attempts run out. Also raise it in place of an Unavailable from a
     retry.
+
+    Args:
+        context: the client's connections and settings.
+        purpose: the kind of request, such as a read or a write. It determines which node gets the request.
     """
     with track_unknown_outcomes() as unknown_outcomes:
         while True:

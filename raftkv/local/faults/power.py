@@ -16,8 +16,9 @@ class UnsyncedWrites:
 
     The node must append two kinds of JSON lines to the file `self.journal`:
 
-    - {"database": PATH} when it first writes to a LevelDB database.
-    - {"inode": N, "size": BYTES} whenever it syncs a file.
+    - {"database": PATH} when it first writes to a LevelDB database after tracking has started.
+    - {"inode": N, "size": BYTES} whenever it syncs a file. Before that first write to a database, the node also records
+      the database's existing data as synced.
     """
 
     def __init__(self, data_directory: Path) -> None:
@@ -38,7 +39,7 @@ class UnsyncedWrites:
             else:
                 durable_bytes[record["inode"]] = max(durable_bytes[record["inode"]], record["size"])
         for database in databases:
-            # Truncate only the newest write-ahead log. LevelDB syncs its other files before relying on them.
+            # Truncate only LevelDB's newest write-ahead log. LevelDB syncs its other files before relying on them.
             if newest_log := max(database.glob("*.log"), key=lambda log: int(log.stem), default=None):
                 log_stat = newest_log.stat()
                 os.truncate(newest_log, min(log_stat.st_size, durable_bytes[log_stat.st_ino]))

@@ -1,8 +1,8 @@
 """Blocking wrappers for the caches. Cache hits are served in the calling thread, without locking.
 
 A cache loads values from its *source*, the system that holds the real data. By default, writes reach the source
-immediately. With the `write_behind` option, writes are first buffered for that many seconds. The asynchronous classes
-document all arguments and errors.
+immediately. If the option `write_behind` is set, writes are first buffered for `write_behind` seconds. The asynchronous
+classes document all arguments and errors.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.cache_entries import V
 from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
 
-THREADS_MAX: Final = 64
+THREADS_MAX: Final = 64  # the size of each `Cache`'s thread pool
 
 
 class BlockingBaseCache(Generic[V]):
     """A blocking wrapper for `BaseCache`. `V` is the type of the cached values."""
 
     def __init__(self, client: Client, async_cache: BaseCache[V]) -> None:
-        self._loop_thread = client.loop_thread
+        self._loop_thread = client.loop_thread  # runs a coroutine on the client's event loop, and waits for it
         self._wrapped = async_cache
 
     def get(self, key: Text) -> V | None:
@@ -77,10 +77,12 @@ class KeyCache(BlockingBaseCache[bytes]):
 class Cache(BlockingBaseCache[V]):
     """Works like `raftkv.recipes.Cache`, with synchronous functions.
 
-    `load` reads from the source, and runs in the cache's thread pool. `store` writes to the source. If `write_behind`
-    is set, `store` runs in the same pool. Otherwise it runs in the calling thread.
+    `load` reads from the source, and runs in the cache's thread pool. `store` writes to the source, or deletes the key
+    there if the value is None. With `write_behind`, `store` runs in the same pool. Without `write_behind`, it runs in
+    the calling thread.
 
-    If a writer dies while changing a key, the key is invalidated after `writer_ttl` seconds.
+    All caches with the same `name` invalidate each other's keys. If a process dies while it is changing a key at the
+    source, the key is invalidated after `writer_ttl` seconds.
     """
 
     _wrapped: cache.Cache[V]
@@ -101,6 +103,7 @@ class Cache(BlockingBaseCache[V]):
             check_synchronous("store", store)
         executor = self._executor = ThreadPoolExecutor(THREADS_MAX, "raftkv-cache")
 
+        # `call_synchronous` calls a function, and raises TypeError if that function returns a coroutine.
         async def load_in_thread(key: str) -> V | None:
             return await asyncio.wrap_future(
                 executor.submit(contextvars.copy_context().run, call_synchronous, load, key)

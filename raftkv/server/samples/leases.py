@@ -33,7 +33,7 @@ from raftkv.state.keys import (
 from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
 
-KEYS_LISTED = 5  # per lease
+KEYS_LISTED = 5  # the maximum number of keys shown per lease
 KEYS_COUNTED = 100  # the maximum number of keys counted per lease
 
 
@@ -44,11 +44,17 @@ class _KeyScan:
     next_store_key: bytes
     end_store_key: bytes
     remaining_count: int = KEYS_COUNTED
-    previews: list[bytes] = field(default_factory=list)  # the first bytes of each readable key
+    previews: list[bytes] = field(default_factory=list)  # the first bytes of each key that the client may read
 
 
 class LeaseSampler(Sampler):
-    """Samples leases. A new lease appears at the end of the last page, once its keys have been scanned."""
+    """Samples leases. A new lease appears at the end of the last page, once its keys have been scanned.
+
+    Args:
+        request: selects the page, by offset and limit.
+        readable_keys: the key ranges that the client has permission to read.
+        expiry_times: a function that looks up when leases expire.
+    """
 
     def __init__(
         self, machine: StateMachine, request: SampleRequest, readable_keys: KeyRanges, expiry_times: ExpiryTimes
@@ -61,9 +67,10 @@ class LeaseSampler(Sampler):
         self._scans: dict[int, _KeyScan] = {}  # unfinished scans by lease id, the oldest first
         self._previews: dict[int, list[bytes]] = {}  # the result of the last finished scan, by lease id
         self._unchanged_ids: set[int] = set()  # leases that have not changed since their last scan was queued
-        self._has_changed = True
+        self._has_changed = True  # whether the next sample must list the page again and continue the scans
 
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
+        """Note which leases a batch has changed. `lease_store_keys` are the keys in `writes` that belong to leases."""
         for store_key in lease_store_keys:
             # Both kinds of store keys have the lease id at the same offset.
             self._unchanged_ids.discard(LEASE_ID.unpack_from(store_key, len(LEASE_PREFIX))[0])
@@ -90,28 +97,29 @@ class LeaseSampler(Sampler):
         """Forget the leases that have left the page, and queue a scan for each new or changed lease."""
         page_ids = set(self._lease_ids)
         self._unchanged_ids &= page_ids
-        self._scans = {lease: scan for lease, scan in self._scans.items() if lease in page_ids}
-        self._previews = {lease: previews for lease, previews in self._previews.items() if lease in page_ids}
-        for lease in self._lease_ids:
-            # Never restart a scan. Otherwise the scan of a busy lease would never finish.
-            if lease not in self._unchanged_ids and lease not in self._scans:
-                prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease)
-                self._scans[lease] = _KeyScan(prefix, prefix_end(prefix))
-                self._unchanged_ids.add(lease)
+        self._scans = {lease_id: scan for lease_id, scan in self._scans.items() if lease_id in page_ids}
+        self._previews = {lease_id: previews for lease_id, previews in self._previews.items() if lease_id in page_ids}
+        for lease_id in self._lease_ids:
+            # If a lease changes during its scan, the next scan is queued only after the current one has finished.
+            # Restarting the scan instead would keep the scan of a busy lease from ever finishing.
+            if lease_id not in self._unchanged_ids and lease_id not in self._scans:
+                prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease_id)
+                self._scans[lease_id] = _KeyScan(prefix, prefix_end(prefix))
+                self._unchanged_ids.add(lease_id)
 
     def _advance_scans(self) -> None:
-        """Run the queued scans until all have finished or READ_BYTES_MAX is reached."""
+        """Run the queued scans until all have finished or this call has read READ_BYTES_MAX bytes of keys."""
         read_bytes = 0
-        for lease, scan in list(self._scans.items()):
+        for lease_id, scan in list(self._scans.items()):
             entries = self._machine.store.iterate(scan.next_store_key, scan.end_store_key)
             for store_key, _ in islice(entries, scan.remaining_count):
                 scan.remaining_count -= 1
-                _, user_key = split_attachment(store_key)
+                _, user_key = split_attachment(store_key)  # (lease id, user's key)
                 if self._readable_keys.range_containing(user_key):
                     scan.previews.append(user_key[:PREVIEW_BYTES])
                 read_bytes += len(user_key)
                 if read_bytes >= READ_BYTES_MAX:
                     scan.next_store_key = store_key + b"\0"
                     return
-            self._previews[lease] = self._scans.pop(lease).previews
-            self._lease_encoder.invalidate(lease)  # send the lease again, with its new keys
+            self._previews[lease_id] = self._scans.pop(lease_id).previews
+            self._lease_encoder.invalidate(lease_id)  # send the lease again, with its new keys

@@ -1,9 +1,10 @@
 """The Maintenance service: administrative requests to a single node, as in etcd's v3 Maintenance API.
 
-Status, Hash and HashKV work without a quorum, because they use only the node's local state. That includes the alarms
-that Status reports.
+Status, Hash and HashKV work without a quorum, because they use only the node's local state. Even the alarms that
+Status reports are read from the local state.
 
-Each handler receives its serialized request as `raw`.
+Each handler receives its serialized request as `raw`. A handler that needs no field still parses `raw`, to reject a
+malformed request. `node.machine` is the node's state machine.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ ETCD_VERSION = "3.6.0"
 """The etcd version that raftkv imitates. Clients parse the version to decide which features to use."""
 
 NO_LEADER_REASONS = {"no leader", "starting"}
-"""The entries of `NodeApi.not_serving_reasons` that Status omits. It reports "etcdserver: no leader" in their place."""
+"""Status reports why the node is not serving, but omits these reasons. "etcdserver: no leader" stands for them."""
 
 BLOB_BYTES = 32 * 1024
 """How much of a snapshot one message carries."""
@@ -58,11 +59,13 @@ class MaintenanceService:
     def __init__(self, node: NodeApi, access: Access, reads: BackgroundReads) -> None:
         self._node = node
         self._access = access  # authentication and permissions
-        self._reads = reads
+        self._reads = reads  # reads the state, in a thread if necessary
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
         # `login` says who may call the method while authentication is enabled. By default, only root may.
+        # `mutates` marks a method that may change replicated state.
+        # `inflight_limited=False` exempts a method from the limits on in-flight requests.
         return Service(
             ("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
             (
@@ -96,7 +99,7 @@ class MaintenanceService:
         else:
             if request.action == AlarmRequest.ACTIVATE and request.alarm == NONE:
                 raise InvalidField("alarm", "NONE (0) cannot be activated; use NOSPACE (1) or CORRUPT (2)")
-            caller = self._access.caller(context)
+            caller = self._access.caller(context)  # the user who sent the request
             result = await caller.propose(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
             if isinstance(result, Refusal):
                 raise Refused(result)
@@ -133,7 +136,7 @@ class MaintenanceService:
             response.errors.append("etcdserver: no leader")
         local_member = next((member for member in node.members() if member.member_id == node.node_id), None)
         reasons = set(node.not_serving_reasons) - NO_LEADER_REASONS
-        # `standing` is the reason, if any, why the cluster ignores this node's votes.
+        # `standing` is normally empty. If the cluster ignores this node's votes, as after a disk swap, it says why.
         if local_member is not None and local_member.standing:
             reasons.add(local_member.standing)
         response.errors.extend(f"raftkv: {reason}" for reason in sorted(reasons))
