@@ -1,9 +1,9 @@
 """Reads a scenario: a TOML file that schedules faults. docs/chaos.md has the format.
 
 `PROCESS_FAULTS` describes the faults that affect a node's process, and `INJECTED_FAULTS` describes all others.
-Some faults take
-an *amount*, such as the length of a delay. A *unit* parses and validates one type of value. The units used here are
-`TIME`, `OFFSET` (a shift of the wall clock) and `PROBABILITY`.
+
+Some faults take an *amount*, such as the length of a delay. A *unit* parses and validates one type of value. The units
+used here are `TIME`, `OFFSET` (a shift of the wall clock) and `PROBABILITY`.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ PROCESS_FAULTS = {
 class ScenarioStep:
     """One `[[fault]]` table of the file: a fault that may be injected repeatedly.
 
-    `amount` and `lasts_s` are (minimum, maximum) ranges. Each repetition draws a random value from both.
+    `amount` and `lasts_s` are (minimum, maximum) ranges. Each repetition draws a random value from each range.
     """
 
     kind: str  # the kind of fault, such as "kill"; its key in the file is "do"
@@ -59,11 +59,11 @@ class ScenarioStep:
     is_offset: bool  # for a clock fault: whether `amount` shifts the clock rather than changing its speed
     first_s: float  # when the fault is first injected
     every_s: float | None  # the interval between repetitions, or None if the fault is not repeated
-    lasts_s: tuple[float, float]
+    lasts_s: tuple[float, float]  # how long the fault stays in effect
     probability: float  # the chance that each repetition actually happens
 
     def draw_amount(self, rng: random.Random) -> str | None:
-        """Return a random amount as text: a number of seconds or bytes, or a factor."""
+        """Return a random amount as text: a number of seconds or bytes, a factor, or a probability."""
         if self.amount is None:
             return None
         amount = rng.uniform(*self.amount)
@@ -81,7 +81,7 @@ class ScenarioStep:
             "followers": followers,
             "random": [rng.choice(names)],
             "next": [names[repetition % len(names)]],  # a different node in each repetition
-            "minority": [leader, *followers][:minority_size],
+            "minority": [leader, *followers][:minority_size],  # a minority that includes the leader
             "other-minority": followers[-minority_size:],  # a minority without the leader
         }
         nodes_by_word |= {name: [name] for name in names}
@@ -155,7 +155,7 @@ def _parse_step(table: Mapping[str, Any]) -> ScenarioStep:
         (low, unit), (high, high_unit) = (
             parse_amount(kind, bound) for bound in _parse_range("amount", table.get("amount"))
         )
-        if unit is not high_unit:
+        if unit is not high_unit:  # only a clock fault has two units: an amount with a sign is an offset, else a rate
             raise ValueError("amount: a range must have two rates or two offsets")
         amount = None if unit is None else (low, high)
     elif "amount" in table:

@@ -1,7 +1,8 @@
 """The command `raftkv demo`: runs five nodes under a steady load, and kills the leader three times.
 
-`Load` sends continuous writes and reads, and records their results. A `Gap` is a period in which no write was
-acknowledged. A `LoadVerdict` says whether all acknowledged writes could be read back.
+The demo uses three classes from `raftkv.local.load`. `Load` sends continuous writes and reads, and records their
+results. A `Gap` is a period in which no write was acknowledged. A `LoadVerdict` says whether all acknowledged writes
+could be read back.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ async def _kill_leaders(
 async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogReader, round_label: str) -> Gap:
     """Kill the leader, print the failover timeline, and restart the node. `round_label` is text such as "1 of 3"."""
     leader = await cluster.wait_leader()
-    term = next(row.term for row in await cluster.status() if row.name == leader)
+    term = next(status.term for status in await cluster.status() if status.name == leader)
     pid = cluster.process(leader).pid
     errors_before = load.errors.total()
     node_logs.mark()  # ignore everything logged before this kill
@@ -164,8 +165,8 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogR
     )
     restarted_at = time.monotonic()
     await cluster.restart(leader)
-    row = next(row for row in await cluster.status() if row.name == leader)
-    _print_line(f"  {leader} is back as {row.role} (pid {row.pid}) after {time.monotonic() - restarted_at:.1f} s")
+    status = next(status for status in await cluster.status() if status.name == leader)
+    _print_line(f"  {leader} is back as {status.role} (pid {status.pid}) after {time.monotonic() - restarted_at:.1f} s")
     await asyncio.sleep(STEADY_LOAD_S)
     return gap
 
@@ -176,7 +177,7 @@ def _show_timeline(
     """Print the failover events, with times in milliseconds relative to the kill."""
     from raftkv.local.log_events import CAMPAIGN_EVENTS, ELECTION_WON_EVENTS, SUSPICION_EVENTS, first_event
 
-    events = [event for event in node_logs.events() if event.at >= killed_at_wall - 0.001]
+    events = [event for event in node_logs.events() if event.at >= killed_at_wall - 0.001]  # with a margin of 1 ms
     election = first_event(events, ELECTION_WON_EVENTS, other_than=killed_node)
     new_leader = election.node if election is not None else None
     timeline: list[tuple[float, str]] = [  # (milliseconds since the kill, description)
@@ -207,8 +208,8 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
     pass_mark = output.style("✓" if _prints_unicode() else "ok", fg="green")
     fail_mark = output.style("✗" if _prints_unicode() else "NOT OK", fg="red")
     _print_line(f"  {pass_mark} {len(gaps)} leaders killed; writes paused for {gap_lengths} ms")
-    total = load.errors.total()
-    _print_line(f"  {pass_mark if not total else fail_mark} errors that callers saw: {total or 'none'}")
+    error_count = load.errors.total()
+    _print_line(f"  {pass_mark if not error_count else fail_mark} errors that callers saw: {error_count or 'none'}")
     for name, count in load.errors.items():
         _print_line(f"      {count} x {name}")
     for text in load.error_texts[:5]:

@@ -2,6 +2,8 @@
 
 A *client command* is one that calls the cluster, such as `put`. As in etcdctl, a shared option may appear before or
 after the command name. If it appears in both places, the value after the command name wins.
+
+The *SDK* is raftkv's client library, `raftkv.client`.
 """
 
 from __future__ import annotations
@@ -184,8 +186,8 @@ def resolve_endpoints_and_tls(options: Mapping[str, Any]) -> tuple[tuple[str, ..
     if endpoints := _explicit_endpoints(options["endpoints"]):
         return endpoints, resolve_tls_settings(endpoints, options)
     endpoints, tls_files = _default_connection()
-    flags = {name: options[name] or tls_files.get(name.removeprefix("tls_")) for name in TLS_PARAMETERS}
-    return endpoints, resolve_tls_settings(endpoints, flags)
+    tls_options = {name: options[name] or tls_files.get(name.removeprefix("tls_")) for name in TLS_PARAMETERS}
+    return endpoints, resolve_tls_settings(endpoints, tls_options)
 
 
 def _explicit_endpoints(flag_value: str | None) -> tuple[str, ...]:
@@ -212,7 +214,7 @@ def _default_connection() -> tuple[tuple[str, ...], Mapping[str, str]]:
     """
     from raftkv.local.control import running_endpoints, running_layout
 
-    layout = running_layout()
+    layout = running_layout()  # describes the running local cluster's nodes, ports and files
     tls_files = {} if layout is None else layout.client_files()
     # An explicit http:// keeps TLS off even if environment variables specify certificates for some other cluster.
     scheme = "https" if tls_files else "http"
@@ -255,7 +257,7 @@ def _shared_option(name: str, command_value: Any) -> Any:
         command_value: the value that click parsed for the subcommand.
     """
     context = click.get_current_context()
-    # `client_options` has stored the options that precede the command name.
+    # The options that precede the command name. The decorator `client_options` has stored them in `context.obj`.
     group_options = context.find_object(dict) or {}
     # Use `command_value` only if it came from a flag. In `raftkv -o json get`, click may fill `command_value` from
     # RAFTKV_OUTPUT, but `-o json` must win. If no flag is given at all, `group_options` has the environment's value.
@@ -304,8 +306,9 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
     @functools.wraps(function)
     def with_settings(*args: Any, **kwargs: Any) -> R:
         options: dict[str, Any] = {name: _shared_option(name, kwargs.pop(name)) for name in _SHARED_PARAMETERS}
-        # If an option has no value, the user may have misspelled its environment variable. A variable's name lacks the
-        # parameter's `tls_` prefix or `_s` suffix. For example, the variable for `tls_cacert` is RAFTKV_CACERT.
+        # Warn about environment variables that look like a misspelled option, except for options that have a value.
+        # A variable's name lacks the parameter's `tls_` prefix or `_s` suffix. For example, the variable for
+        # `tls_cacert` is RAFTKV_CACERT.
         options_with_values = [name.removeprefix("tls_").removesuffix("_s") for name, value in options.items() if value]
         for warning in environment.misspelling_warnings(options_with_values, os.environ):
             click.echo(f"Warning: {warning}", err=True)

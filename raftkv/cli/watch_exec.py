@@ -89,7 +89,7 @@ async def _run_for_event(
             child.forward_signal(signum)
 
     event_text = f"{EVENT_TYPES[event.type]} of {quoted(event.kv.key)} in revision {event.kv.mod_revision}"
-    signals.on_signal = forward_signal
+    signals.on_signal = forward_signal  # while this is set, signals do not resolve `signals.first_signal`
     try:
         # Signals that arrive while the command is being started are forwarded afterwards.
         child = await Child.start(command, environment, inherit_stdin=False)
@@ -104,7 +104,7 @@ async def _run_for_event(
     finally:
         signals.on_signal = None
         if child is not None:
-            child.kill()
+            child.kill()  # does nothing if the child has exited
     if received_signals:
         raise Interrupted(received_signals[0])
     if exit_code:

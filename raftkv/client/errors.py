@@ -13,10 +13,10 @@
     ├─ OutcomeUnknown     a write was sent and may have been executed; its response did not arrive
     └─ Closed             your own code closed this client, or forked the process; see `Closed.perhaps_done`
 
-The names in parentheses are subclasses.
+The names in parentheses are the main subclasses.
 
 `Unavailable` is also a `ConnectionError`, and `DeadlineExceeded` is also a `TimeoutError`. So code that knows nothing
-of raftkv can catch both.
+of raftkv can catch them as these built-in exceptions.
 """
 
 from __future__ import annotations
@@ -99,7 +99,8 @@ class Compacted(InvalidRequest):
 class QuotaExceeded(InvalidRequest):
     """The write would exceed the quota of a prefix. Delete keys there, or ask for a higher quota.
 
-    By default, the client waits as long as the node asks and tries once more. `Retry.wait_for_quota` changes that.
+    Room may become free soon. So by default, the client waits as long as the node asks and tries once more before
+    it raises this error. To change that, create the client with `retry=Retry(wait_for_quota=...)`.
 
     Attributes:
         retry_after_s: how long to wait before trying again, or 0.0 if the server did not say.
@@ -196,8 +197,8 @@ class OutcomeUnknown(RaftkvError):
     """A write was sent and its response did not arrive, so it may or may not have been executed.
 
     Writes normally belong to a *session*, which lets the server deduplicate retries. The SDK retries such a write, and
-    only raises this error once the call has timed out or the session has expired. With etcd or with `retry=None` there
-    is no session, so the SDK raises this error without retrying.
+    only raises this error once the call has timed out or the session has expired. There is no session if the server is
+    etcd, or if the client was created with `retry=None`. The SDK then raises this error without retrying.
 
     If `code` is `RESULT_NOT_KEPT`, the write was executed exactly once, and only its result is lost.
 

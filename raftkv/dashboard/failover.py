@@ -3,14 +3,21 @@
 A story is a `Recording`: a timeline that the dashboard's web page can replay. It consists of node states, faults,
 messages (*flights*), and sentences that describe events (*steps*).
 
-Each event has a time (`at`) and a `node`. Its `peer` is the other node involved: the candidate in "vote_granted", or
-the previous leader in "leader_changed".
+Each event has a time (`at`), a `node`, and the `leader` according to that node ("" for none). Its `peer` is the other
+node involved: the candidate in "vote_granted", the voter in "pre_vote_won", the target in "transfer_started", or the
+previous leader in "leader_changed".
 
-`raftkv.dashboard.event_descriptions` describes the kinds of events. These three report a loss of contact:
+`raftkv.dashboard.event_descriptions` describes the kinds of events. The less obvious ones are:
 
     leader_gone      the leader's port refuses connections
     leader_silent    no heartbeat came in time
     unreachable      a node no longer answers the dashboard
+    quorum_lost      the leader has lost contact with a majority, and steps down
+    fault            a fault was injected
+    last_write       the last write that a node applied under the old leader
+    first_write      the first write that a node applied under the new leader
+
+The *cause* of a failover is a "fault" or "unreachable" event that precedes the loss of the old leader.
 """
 
 from __future__ import annotations
@@ -28,6 +35,7 @@ AFTERMATH_S = 2.0
 IDLE_S = 1.0
 """If the last write is this much older than the failure, the cluster was idle, so no gap in writes is reported."""
 
+# A node's role after each kind of event.
 _ROLE_AFTER = {
     "pre_campaign": "pre-candidate",
     "campaign": "candidate",
@@ -87,7 +95,7 @@ def build_story(
         and event.kind in ("fault", "unreachable")
         and event.node in ("", old_election.leader)  # "" marks a fault event that names no node
     ]
-    # Choose at most one cause: the latest injected fault, or else the latest loss of contact.
+    # Choose at most one cause: the latest injected fault, or else the latest "unreachable" event.
     cause_events = [event for event in causes if event.kind == "fault"][-1:] or causes[-1:]
     began = cause_events[0].at if cause_events else noticed_at
     later_election_times = [event.at for later_term, event in elections_by_term.items() if later_term > term]
@@ -110,7 +118,7 @@ def build_story(
     story_events = [replace(event, at=round((event.at - began) * 1000, 3)) for event in story_events]
     if not story_events:
         return None
-    start = min(story_events[0].at, 0) - 1
+    start = min(story_events[0].at, 0) - 1  # 1 ms early, so that the initial states precede all events
     return Story(
         title=f"{new_election.leader} leads again"
         if new_election.leader == old_election.leader
@@ -119,7 +127,7 @@ def build_story(
         began=began,
         elected=round((new_election.at - began) * 1000, 3),
         gap=round((writes[1].at - writes[0].at) * 1000, 3) if len(writes) == 2 else None,
-        callers=[],
+        callers=[],  # filled in later, by `cluster_view`
         start=start,
         end=story_events[-1].at,
         states=_states(story_events, start, old_election, process_states),
@@ -157,7 +165,8 @@ def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_el
 def _select_events(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> list[NodeEvent]:
     """Return the events that belong in the story, without duplicates."""
     story_events: dict[tuple[str, int], NodeEvent] = {}
-    # These nodes know why they lost the leader. Any other follower lost it because the heartbeats stopped.
+    # A node knows why it lost the leader if it found the leader's port closed, or was the target of a leadership
+    # transfer. Any other follower lost the leader because the heartbeats stopped.
     nodes_with_known_cause = {event.node for event in events if event.kind == "leader_gone"}
     nodes_with_known_cause |= {event.peer for event in events if event.kind == "transfer_started"}
     for event in events:
@@ -182,6 +191,7 @@ def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list
     first_reaction = next(
         (event for event in story_events if event.kind in ("leader_gone", "leader_silent", "transfer_started")), None
     )
+    # (kind, candidate, term) of the winner's campaign and of the votes for it.
     winning_events = {
         ("campaign", new_election.leader, new_election.term),
         ("vote_granted", new_election.leader, new_election.term),
@@ -199,12 +209,12 @@ def _states(
     story_events: Sequence[NodeEvent], start: float, old_election: NodeEvent, process_states: Mapping[str, str]
 ) -> list[tuple[float, NodeState]]:
     """Return the role and term of each node over time, as its events show them."""
-    active_nodes = {old_election.leader, *(event.node for event in story_events)}
+    initially_up_nodes = {old_election.leader, *(event.node for event in story_events)}
     states = []
     for name, process in process_states.items():
         role = "leader" if name == old_election.leader else "follower"
         state = NodeState(
-            name=name, process="up" if name in active_nodes else process, role=role, term=old_election.term
+            name=name, process="up" if name in initially_up_nodes else process, role=role, term=old_election.term
         )
         states.append((start, state))
         if name == old_election.leader:

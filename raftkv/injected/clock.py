@@ -14,12 +14,13 @@ class Clock:
     """Monkey-patches `time.monotonic`, `time.time`, and the event loop's clock and timers."""
 
     def __init__(self) -> None:
-        # `_drift` is None until the rate first changes. Then it is a tuple, so that threads read it atomically:
+        # `_drift` is None until the rate first changes. Then it holds three values, in one tuple so that threads read
+        # them atomically:
         #   rate_changed_at   the real time of the last rate change
         #   rate              the faulty clock's speed, relative to real time
         #   earlier_drift_s   how far ahead the faulty clock was at the last rate change
         self._drift: tuple[float, float, float] | None = None
-        self._offset_s = 0.0
+        self._offset_s = 0.0  # the shift of the wall clock
         # Patch before any fault is injected, because server code saves references to these functions at startup.
         time.monotonic = lambda: _real_monotonic() if self._drift is None else self._drifted_time(_real_monotonic())
         time.time = lambda: _real_time() + self._offset_s
@@ -47,11 +48,11 @@ class Clock:
 
     def _patch_event_loop(self) -> None:
         loop_type: Any = uvloop.Loop
-        loop_time, call_later = loop_type.time, loop_type.call_later
+        loop_time, real_call_later = loop_type.time, loop_type.call_later  # the unpatched methods
         # The loop's clock and `time.monotonic` may count from different starting points. So keep the loop's clock, and
         # add the difference between the faulty and the real monotonic time.
         loop_type.time = lambda loop: loop_time(loop) + self._drifted_time(real_now := _real_monotonic()) - real_now
         # `call_at` needs no patch, because uvloop implements it with `time` and `call_later`.
-        loop_type.call_later = lambda loop, delay, *args, **kwargs: call_later(
+        loop_type.call_later = lambda loop, delay, *args, **kwargs: real_call_later(
             loop, delay / self._rate(), *args, **kwargs
         )

@@ -10,11 +10,11 @@ handlers are in `election`, `replication`, `reads`, `snapshot` and `membership`.
 
 A *store* is a node's data directory, identified by a random id. The conf state (the cluster's membership) lists one
 store for each voter. A listed store is said to be *on record*. Votes and acknowledgements from any other store (a wiped
-disk or a copy, for example) do not count.
+disk, for example, or a copy, which gets a new id) do not count.
 
 Labels such as R1 and C2 refer to the invariants in docs/invariants.md.
 
-See: Ongaro 3 (Figure 3.1), 4, 6.4, 9.6, 10.2.
+See: Ongaro's Raft dissertation, 3 (Figure 3.1), 4, 6.4, 9.6, 10.2.
 """
 
 from __future__ import annotations
@@ -120,8 +120,8 @@ class Raft:
         self.role = Role.FOLLOWER
         self.leader: NodeId = 0  # the leader of this term; 0: unknown
         self.log = Log(storage, hard_state, applied, config.cache_bytes_max)
-        self.conf_history = conf_changes.history_from(storage, conf, applied)
-        self.conf = self.conf_history.latest_conf
+        self.conf_history = conf_changes.history_from(storage, conf, applied)  # conf states by log index
+        self.conf = self.conf_history.latest_conf  # the conf state in effect
 
         # Store tracking; see the `stores` module.
         self.store = store
@@ -150,7 +150,7 @@ class Raft:
         self.term_start_index: Index = 0  # the index of the first entry of this term
         self.heartbeat_token = 0  # the sequence number of the latest heartbeat round; the replies echo it
         self.leader_since = 0  # the tick at which this node became leader
-        self.commit_at_last_heartbeat: Index = 0
+        self.commit_at_last_heartbeat: Index = 0  # used to judge whether a learner has caught up
         self.pending_conf_index: Index = 0  # no conf change may be appended until this entry is applied (C2)
         self.uncommitted: deque[tuple[Index, int]] = deque()  # (last index, bytes) of each proposal
         self.uncommitted_bytes = 0  # their total size
@@ -186,7 +186,7 @@ class Raft:
         """Return whether a proposal is currently allowed.
 
         A new cluster is *being formed* until its first conf change, and must take no proposals until then. `propose`
-        does not check this condition, so call this method before each `propose`.
+        does not check whether the cluster is being formed, so call this method before each `propose`.
         """
         return (
             self.role is Role.LEADER
@@ -260,7 +260,7 @@ class Raft:
             return False  # a partitioned or removed node must not depose a live leader (Ongaro 4.2.3)
         sender_is_leader = isinstance(message, (Append, Heartbeat))  # only the leader of a term sends these
         if isinstance(message, InstallSnapshot) and message.meta.index > INDEX_MAX:
-            return False
+            return False  # no log grows this long, so the message is invalid
         self.become_follower(message.term, sender if sender_is_leader else 0, f"{sender} is in term {message.term}")
         return True
 
@@ -270,6 +270,7 @@ class Raft:
         Return False if this term already has a different leader.
         """
         if sender == self.leader and self.role is Role.FOLLOWER:
+            # A *silence* is the number of ticks between two messages from the leader.
             if self.election_elapsed > self.learned_timeout.longest_silence:
                 self.learned_timeout.record_silence(self.election_elapsed)
             self.election_elapsed = 0
@@ -306,7 +307,7 @@ class Raft:
 
         Args:
             data: elements must not be empty, because an empty entry is a no-op.
-            force: ignore the limit on uncommitted bytes. Use this right after checking `accepts_proposals`.
+            force: ignore the limit on uncommitted bytes. Use this if `accepts_proposals` has just checked that limit.
         Returns:
             The term and the index of the first new entry. The proposal is lost if an entry of a different term is
             eventually committed at that index.
@@ -335,8 +336,8 @@ class Raft:
             NotLeader, TransferInProgress: as for `propose`.
             ConfChangePending: an earlier change is not applied, this term has committed nothing yet, or the cluster is
                 still being formed; try again.
-            InvalidConfChange: the change is invalid, or `strict_conf_change` is set and the change would leave no
-                responsive majority.
+            InvalidConfChange: the change is invalid, or `config.strict_conf_change` is set and the change would leave
+                no responsive majority.
         """
         self._check_proposal()
         return membership.propose(self, change)
@@ -381,7 +382,7 @@ class Raft:
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to the voter `target` once `target` has the whole log.
 
-        The transfer is aborted after `election_ticks`, or somewhat later if disks are slow.
+        The transfer is aborted after `config.election_ticks`, or somewhat later if disks are slow.
 
         Raises:
             NotLeader: this node is not the leader.
@@ -428,7 +429,7 @@ class Raft:
         return membership.may_be_member(self, node)
 
     def expected_store(self, peer: NodeId) -> tuple[StoreId, Index]:
-        """Return the store id on record for `peer`, and the minimum last index of its log. Return (0, 0) if unknown."""
+        """Return the store id on record for `peer`, and the index that its log must reach. Return (0, 0) if unknown."""
         return stores.expected_store(self, peer)
 
     def leader_unreachable(self, leader: NodeId) -> None:
@@ -456,15 +457,17 @@ class Raft:
         replication.snapshot_sent(self, peer, index, ok=ok)
 
     def notify_commit(self, peers: Iterable[NodeId]) -> None:
-        """Send the commit index to `peers` without waiting for the next heartbeat. Skip peers that are up to date."""
+        """Send the commit index to `peers` without waiting for the next heartbeat. Skip peers that already have it."""
         if self.role is Role.LEADER:
             replication.notify_commit(self, peers)
 
     def set_wants_commit_notice(self, wanted: bool) -> None:
-        """Set whether the leader should announce each commit immediately. Enable this while a local client waits.
+        """Set whether the leader should announce each commit immediately.
+
+        Enable this while clients read or watch on this node.
 
         Each heartbeat reply carries the flag to the leader. When the flag is turned on, a follower also sends an extra
-        reply at once, because the client may be waiting for an entry that the leader has already committed.
+        reply at once, because a client may be waiting for an entry that the leader has already committed.
         """
         if wanted and not self.wants_commit_notice and self.role is Role.FOLLOWER and self.leader:
             # No heartbeat round has the token 0, so the leader can tell that this reply is unsolicited.
@@ -489,7 +492,7 @@ class Raft:
     def applied_to(self, index: int) -> None:
         """Record that the state machine has applied all entries up to `index`."""
         self.log.applied_to(index)
-        if self.conf.auto_leave and self.role is Role.LEADER:
+        if self.conf.auto_leave and self.role is Role.LEADER:  # `auto_leave`: joint consensus ends automatically
             automatic_changes.leave_joint_conf(self)
         if self.candidacy.postponed_reason:  # set while a campaign waits for entries to be applied
             election.resume_campaign(self)
@@ -509,7 +512,7 @@ class Raft:
             or self.reads.needs_round  # reads are waiting for a new heartbeat round
             or self.reads.needs_forward  # reads must be forwarded to the leader
             or self.reads.confirmed
-            or self.reads.dropped
+            or self.reads.dropped  # reads were abandoned, and the driver must be told
             or self.ready_builder.pending
         )
 
@@ -526,7 +529,7 @@ class Raft:
         return self.ready_builder.take()
 
     def persisted(self, number: int) -> None:
-        """Record that the writes of all Readys up to and including `number` are durable."""
+        """Record that the writes of the Ready numbered `number`, and of all earlier Readys, are durable."""
         log_grew = self.ready_builder.persisted(number)
         if self.role is Role.LEADER:
             if log_grew and self.log.stable > self.log.commit:  # `stable` is the last durable index
@@ -638,7 +641,7 @@ class Raft:
         self.progress = {}
         self.leader_since = self.now
         self.commit_at_last_heartbeat = log.commit
-        membership.sync_progress(self)
+        membership.sync_progress(self)  # creates a `Progress` for each peer
         # Only one conf change may be pending (C2), and the inherited log may already contain one. Instead of searching
         # the log, allow no new conf change until all inherited entries are applied.
         self.pending_conf_index = log.last

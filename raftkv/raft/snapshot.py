@@ -1,6 +1,6 @@
 """Handles a snapshot on a follower. The snapshot may replace the follower's log.
 
-See: Ongaro 5.3; docs/raft.md.
+See: Ongaro's Raft dissertation, 5.3; docs/raft.md.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) -> None:
-    """Install a snapshot that was fully received and verified, unless the log already covers it.
+    """Accept a snapshot that was fully received and verified, unless the log already covers it.
 
     A snapshot contains only committed data, so it is accepted even if its sender is no longer the leader. This node
     therefore does not assume that the sender leads.
@@ -25,7 +25,7 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
         return
     if sender == raft.leader:
         raft.election_elapsed = 0
-    log, meta = raft.log, message.meta
+    log, meta = raft.log, message.meta  # `meta` has the snapshot's last index and term, and its membership
     problem = ""
     if not 0 < meta.term <= message.term or meta.index > INDEX_MAX or not meta.conf.voters:
         problem = f"snapshot {meta.term}/{meta.index} in term {message.term} with voters {meta.conf.voters}"
@@ -36,7 +36,7 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
         return
     if meta.index <= log.commit:
         raft.event("snapshot_ignored", peer=sender, detail=f"{meta.index} is behind commit {log.commit}")
-        replication.reply_append(raft, sender, log.commit)
+        replication.reply_append(raft, sender, log.commit)  # acknowledges all entries up to `log.commit`
         return
     if log.matches(meta.index, meta.term):
         # The log already contains the snapshot's entries. Keep the log, because it may also contain later entries (R10
@@ -46,9 +46,9 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
     else:
         if raft.role is not Role.FOLLOWER:
             raft.become_follower(raft.term, leader=0, why="a snapshot replaces the log")
-        log.restore(meta)
-        # Add the snapshot's membership (`meta.conf`) to the history, but keep the earlier memberships too. They are
-        # still needed, because the state machine stays at an older index until the snapshot is installed.
+        log.restore(meta)  # discards all entries; the snapshot itself is installed later
+        # Add the snapshot's membership (`meta.conf`), but keep the earlier memberships too. They are still needed,
+        # because the state machine stays at an older index until it has loaded the snapshot.
         raft.conf_history.add(meta.index, meta.conf)
         membership.switch_to_conf(raft, meta.conf)
         raft.event("snapshot_accepted", peer=sender, detail=f"{meta.term}/{meta.index}")

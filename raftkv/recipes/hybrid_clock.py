@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from raftkv.client import ConditionFailed, ConfigError
 from raftkv.client.options import check_seconds
 
-COUNTER_MAX: Final = 99_999
+COUNTER_MAX: Final = 99_999  # the string form of a timestamp has five digits for the counter
 _TIMESTAMP_PATTERN: Final = re.compile(r"([0-9]{14})-([0-9]{5})-([0-9a-f]{1,32})")
 
 
@@ -46,8 +46,8 @@ class HybridClock:
     """A per-process clock. Send `now()` with each message, and pass received timestamps to `update`.
 
     Args:
-        max_offset: a received timestamp may be at most this many seconds in the future. None means no limit.
-            Without a limit, one wrong clock drags the timestamps of all machines into the future.
+        max_offset: a received timestamp may move this clock at most this many seconds into the future. None means no
+            limit. Without a limit, one wrong clock drags the timestamps of all machines into the future.
     """
 
     def __init__(self, *, max_offset: float | None = 60.0) -> None:
@@ -71,6 +71,7 @@ class HybridClock:
         ms, counter, _ = Timestamp.parse(received) if isinstance(received, str) else received
         ahead_s = ms / 1000 - time_ns() / 1e9
         last_issued_ms, _ = self._last_issued
+        # A timestamp up to `last_issued_ms` does not move this clock's time, so it is always accepted.
         if self._max_offset_s is not None and ahead_s > self._max_offset_s and ms > last_issued_ms:
             text = f"the timestamp is {ahead_s:.1f} s ahead of this machine; max_offset is {self._max_offset_s:g} s"
             raise ConditionFailed(text, code="CLOCK_OFFSET")

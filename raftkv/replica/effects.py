@@ -22,8 +22,8 @@ from raftkv.state.commands import Command, Group
 class Forward:
     """Commands that a node has received from its clients and sends to the leader.
 
-    The leader may propose the commands only in `term`. Terms never decrease along the log, so the commands cannot come
-    after an entry of a later term. If the sender applies such an entry first, it knows that the commands are lost.
+    The leader may propose the commands only in `term`. This lets the sender detect a loss. Terms never decrease along
+    the log. So if the sender applies an entry of a later term and has not applied the commands yet, they are lost.
     """
 
     term: int
@@ -31,7 +31,8 @@ class Forward:
     incarnation: int
     """An id that changes whenever the sender restarts."""
     commands: tuple[Command, ...]
-    """The commands' sequence numbers increase within a message and across the messages of a stream."""
+    """The sender numbers its commands (`Command.seq`). The numbers increase within a message, and from each message to
+    the next on the same stream to the leader."""
 
 
 PeerMessage = Message | Forward
@@ -57,7 +58,7 @@ class Apply:
 
     entry: Entry
     groups: Sequence[Group]
-    """The decoded commands of the entry, in order. The commands of a group come from the clients of one node."""
+    """The decoded commands of the entry, in order. A `Group` holds commands that came from the clients of one node."""
 
 
 @dataclass(slots=True)

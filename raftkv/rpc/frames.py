@@ -1,8 +1,10 @@
 """Splits received bytes into HTTP/2 frames, so that the most common frames can bypass the h2 library.
 
-    bytes ──► FrameReader ──► yields (call, data)    the payload of a call's DATA frame without flags
-                         ├──► calls `fast_path`      HEADERS, PING, and DATA frames with flags
+    bytes ──► FrameReader ──► yields (call, data)    DATA frames without flags; `data` is the payload
+                         ├──► invokes `fast_path`    HEADERS, PING, and DATA frames with flags
                          └──► yields (None, bytes)   all remaining frames, in their original order, for h2
+
+A *call* is one gRPC call, which occupies one HTTP/2 stream.
 
 A *plain* DATA frame is one without flags. h2 makes about forty function calls per DATA frame. For a client that sends
 one put at a time, that overhead was a quarter of the Raft leader's work. A plain DATA frame needs only
@@ -69,16 +71,18 @@ class FrameReader:
             preface_bytes: the length of the connection preface that precedes the first frame.
         """
         self.held_calls: HeldCalls | None = None
-        """An optional buffer that holds new calls while the server is too busy to start them."""
+        """An optional buffer that holds new calls while the server is too busy to start them. Its `frames` maps the
+        stream id of each held call to the bytes of that call's frames."""
         self.fast_path: Callable[[int, int, int, bytes], bool] | None = None
         """An optional fast path for HEADERS frames, PING frames, and DATA frames with flags. It is called with (type,
         flags, stream id, payload), and returns True if it has handled the frame. Otherwise the frame goes to h2."""
-        self._newest_stream_id = 0
+        self._newest_stream_id = 0  # the highest id in a HEADERS frame; only tracked if `held_calls` is set
         self._calls = calls
         self._frame_bytes_max = frame_bytes_max
         self._preface_bytes_left = preface_bytes
         self._partial_frame = bytearray()  # the beginning of a frame that is still arriving
-        self._in_headers = False  # inside a header block, h2 must reject all frames except CONTINUATION
+        # Whether a header block is unfinished. If so, every frame goes to h2, which rejects all but CONTINUATION.
+        self._in_headers = False
         self._needed_bytes = _HEADER_BYTES  # parsing resumes when `_partial_frame` reaches this length
 
     def split(self, data: bytes) -> Iterator[tuple[Call | None, bytes]]:
@@ -129,6 +133,7 @@ class FrameReader:
                 if frame_type == HEADERS and held_calls.frames:
                     yield None, data[h2_start:offset] + held_calls.release(len(held_calls.frames))
                     h2_start = offset
+            # Offer the frame to `fast_path` if it is HEADERS, PING, or DATA with flags.
             if (
                 (flags if frame_type == DATA else frame_type in (HEADERS, PING))
                 and self.fast_path

@@ -18,7 +18,7 @@ RECEIVE_MARGIN_BYTES: Final = 512 * 1024
 """How far a message may exceed `max_request_bytes` before the gRPC layer rejects it. etcd has the same margin."""
 
 HEALTH_PATH: Final = "/grpc.health.v1.Health/Check"
-"""Health checks are served even when the connection limit is exceeded, so that a busy node does not appear dead."""
+"""Health checks are served even while the node has too many connections, so that a busy node does not appear dead."""
 
 CONCURRENT_STREAMS_MAX: Final = 65_536
 """The maximum number of concurrent calls per connection. Client libraries silently queue any further calls.
@@ -71,9 +71,9 @@ def client_limits(config: NodeConfig) -> Limits:
 
 def client_server(config: NodeConfig) -> MethodServer:
     """Create the server for the client port. The caller must add services and bind it."""
-    server = MethodServer({}, client_limits(config))
+    server = MethodServer(handlers={}, limits=client_limits(config))
     server.connections_max = open_files.connections_max()
-    server.served_when_full = frozenset((HEALTH_PATH,))
+    server.served_when_full = frozenset((HEALTH_PATH,))  # also served on connections beyond `connections_max`
     return server
 
 

@@ -2,9 +2,9 @@
 
 When a lease expires or is revoked, its keys must be found and deleted. Without the cache, that takes a LevelDB scan.
 The scan must step over the tombstone of every deleted key that LevelDB has not compacted yet. Each release of a
-distributed lock deletes a key, so the scan could dominate the cost of removing a lease.
+distributed lock deletes a key, so tombstones pile up, and the scan could dominate the cost of removing a lease.
 
-The cache is never stale. It even reflects changes that are applied but not yet written to the store.
+The cache is never stale. It even reflects changes that are applied but not yet written to LevelDB.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ KEY_BYTES_MAX = 1024
 
 
 class LeaseKeyCache:
-    """The keys of recent leases. Call `attach` and `detach` for every change."""
+    """The keys of recent leases. Call `attach` or `detach` whenever any lease gains or loses a key."""
 
     __slots__ = ("_keys",)
 

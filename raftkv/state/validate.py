@@ -3,8 +3,9 @@
 The checks are stateless, so the receiving node runs them and invalid requests never enter the log. The checks run in
 etcd's order, so a request with several problems gets the same error as from etcd.
 
-raftkv adds two features to etcd's API. A *guard* names the key of a lock and its fencing token: a request with a guard
-succeeds only while the client still holds the lock. Within a *session*, a retried call is executed only once.
+raftkv adds two features to etcd's API. A *guard* names a lock's key and fencing token. A request with a guard succeeds
+only while the client still holds that lock. A *session* is a numbered series of calls from one client. Within a
+session, a retried call is executed only once.
 """
 
 from __future__ import annotations
@@ -289,6 +290,7 @@ class _Spans:
     def add(self, start: bytes, stop: bytes | None) -> None:
         if stop is not None and start >= stop:
             return
+        # The stored intervals [low:high] overlap or touch the new interval, and are merged with it.
         low = bisect_left(self.starts, start)
         if low and (self.stops[low - 1] is None or start <= self._bounded_stop(low - 1)):
             low -= 1

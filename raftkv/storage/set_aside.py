@@ -43,7 +43,7 @@ def open_evidence(data_dir: Path) -> StateStore | None:
         state
         for evidence in sorted(data_dir.glob("evidence-*"), key=lambda path: path.stat().st_mtime)
         for state in sorted(evidence.glob("state-*"), key=lambda path: (len(path.name), path.name))
-        if state.suffix != ".tmp"
+        if state.suffix != ".tmp"  # a .tmp directory is unfinished
     ]
     if not states:
         return None
@@ -52,7 +52,7 @@ def open_evidence(data_dir: Path) -> StateStore | None:
     scratch_dir.mkdir()
     try:
         for path in states[-1].iterdir():
-            if path.suffix in (".ldb", ".sst"):
+            if path.suffix in (".ldb", ".sst"):  # a table file
                 os.link(path, scratch_dir / path.name)
             else:
                 shutil.copyfile(path, scratch_dir / path.name)
@@ -100,7 +100,7 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     older_dirs = sorted(
         (path for path in data_dir.glob("evidence-*") if path != target), key=lambda path: path.stat().st_mtime
     )
-    for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:
+    for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:  # the 1 counts `target`
         shutil.rmtree(old_dir)
     for path in node_files(data_dir):
         path.rename(target / path.name)

@@ -50,7 +50,8 @@ class NodeCall:
         decision = None
         # `request_relogin` returns whether the client can log in again.
         if fault.kind is FaultKind.TOKEN_REJECTED and pool.login.request_relogin(sent_metadata):
-            decision = decide_login_retry(self._failure_count - 1, self.remaining_s(), pool.random.random)
+            earlier_failures = self._failure_count - 1
+            decision = decide_login_retry(earlier_failures, self.remaining_s(), pool.random.random)
         elif fault.kind is FaultKind.OVERLOADED:
             decision = decide_retry(
                 fault,
@@ -100,14 +101,15 @@ async def prepare_stream(context: ClientContext, endpoint: Endpoint | None, time
             in and connecting.
     """
     started_at = context.pool.ensure_open().time()  # `ensure_open` returns the event loop
-    timeouts = timeout_from(timeout, context.timeout)  # `total` is the limit for a call with all its retries
-    wait_s = context.timeout.total if timeouts.total is None else timeouts.total
-    wait_until = None if wait_s is None else started_at + wait_s
-    await context.pool.login.ensure_logged_in(wait_until)
+    timeouts = timeout_from(timeout, context.timeout)  # `timeouts.total` limits a call with all its retries
+    setup_limit_s = context.timeout.total if timeouts.total is None else timeouts.total
+    setup_deadline = None if setup_limit_s is None else started_at + setup_limit_s
+    await context.pool.login.ensure_logged_in(setup_deadline)
     if endpoint is None:
-        # Any node can serve the stream, so route it like a stale read.
-        endpoint = await wait_for_endpoint(context.pool, RoutingPurpose.STALE_READ, timeouts, wait_until)
-    return NodeCall(context, endpoint, None if timeouts.total is None else wait_until)
+        # Any node can serve the stream, so route it like a serializable (possibly stale) read.
+        endpoint = await wait_for_endpoint(context.pool, RoutingPurpose.STALE_READ, timeouts, setup_deadline)
+    # If the stream has a timeout, the setup and the stream share one deadline.
+    return NodeCall(context, endpoint, None if timeouts.total is None else setup_deadline)
 
 
 @cancel_on_caller_deadline
@@ -129,7 +131,7 @@ async def call_endpoint(
         # This counter increases on a reconnect. The circuit breaker ignores outcomes from earlier connections.
         connection_epoch = endpoint.breaker.connection_epoch
         try:
-            # gRPC's `wait_for_ready` is left off, so the call fails immediately if the node is down.
+            # gRPC's `wait_for_ready` is left off, so the call fails as soon as the attempt to connect has failed.
             response = await endpoint.unary(method)(request, timeout=call.remaining_s(), metadata=metadata)
         except grpc.aio.AioRpcError as error:
             update_routing_after_fault(pool, endpoint, connection_epoch, fault_from_rpc_error(error))

@@ -1,8 +1,8 @@
 """The part of `grpc.health.v1.Health` that a client needs, without generated code.
 
 The request and the response have one field each, so they are encoded by hand. Generated code would register both
-messages with protobuf. `grpcio-health-checking` registers them too, and a second registration in the same process can
-fail if the versions differ.
+messages with protobuf. The same process may import the package `grpcio-health-checking`, which registers them too.
+A second registration can fail if the versions differ.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def encode_request(service: str) -> bytes:
 
 
 def decode_response(data: bytes) -> Health:
-    """Decode a `HealthCheckResponse`. Return UNKNOWN for unexpected data, so that the client keeps using the node."""
+    """Decode a `HealthCheckResponse`. Return UNKNOWN, which the client treats as usable, for unexpected data."""
     # 0x08 is the protobuf tag for field 1, varint.
     if len(data) >= 2 and data[0] == 0x08 and data[1] in _VALID_STATUSES:
         return Health(data[1])

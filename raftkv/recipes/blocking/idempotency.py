@@ -32,10 +32,23 @@ def once(
     codec: Codec = json,
     wait_until_stored: bool = True,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-    """Make a synchronous function run once per request id, across all processes. See `raftkv.recipes.once`.
+    """Make a synchronous function run once per request id, across all processes.
 
-    `key` selects the request id from a call's arguments. A `Selector` is a parameter name, or a callable with the same
-    signature as the decorated function.
+    The function's return value is stored in the cluster, and a later call with the same id gets that stored result.
+    `raftkv.recipes.once` has the details, including the errors.
+
+    Args:
+        key: selects the request id from a call's arguments. A `Selector` is a parameter name, or a callable with the
+            same signature as the decorated function.
+        name: functions with the same name share their results. The default is the function's module and name.
+        fingerprint: selects data that must be equal in all calls with the same id. This detects the reuse of an id for
+            a different request.
+        keep: seconds to keep a result; None keeps it forever.
+        ttl: seconds after which the request ids that a dead process has claimed are released.
+        timeout: seconds to wait for another call with this id; None waits forever. It does not limit the function.
+        codec: encodes and decodes the result.
+        wait_until_stored: if False, a call may return while its result is still being stored. If the process then dies,
+            a retry may run the function again.
     """
     check_client(client, Client)
 
@@ -51,11 +64,13 @@ def once(
                 # claims the request id and returns None. `undo` releases that claim if this thread is interrupted.
                 record = client.loop_thread.run(request.begin(), undo=lambda _: request.end())
                 if record is None:
-                    with request.running():  # lets the function call `current_attempt()` to buffer writes
+                    # In this block, the function can queue writes with `current_attempt().write`. They are committed
+                    # together with the result.
+                    with request.running():
                         record = request.encode(call_synchronous(function, *args, **kwargs))
                     client.loop_thread.run(request.store(record, wait=wait_until_stored))
             except BaseException:
-                client.loop_thread.schedule_release(request.end)
+                client.loop_thread.schedule_release(request.end)  # releases the claim, without waiting
                 raise
             return cast("R", request.decode(record))
 

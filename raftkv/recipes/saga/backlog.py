@@ -29,8 +29,8 @@ class Backlog:
         self._keys = keys
         self._existing_keys: set[bytes] = set()  # the "open" and "owner" keys that currently exist
         self._available_ids: OrderedDict[bytes, None] = OrderedDict()  # used as an ordered set, oldest first
-        self._ignored_ids: set[bytes] = set()
-        self._changed = asyncio.Event()
+        self._ignored_ids: set[bytes] = set()  # the sagas that this worker leaves to other workers
+        self._changed = asyncio.Event()  # set when a saga becomes available
 
     async def keep_up_to_date(self) -> None:
         """Keep the backlog up to date, until the client is closed."""
@@ -51,6 +51,7 @@ class Backlog:
 
     async def _reload(self) -> int:
         """Rebuild the backlog from the cluster, and return the revision of the read."""
+        # This read only finds the current revision, at which all pages of the scan are then read.
         revision = (await self._client.range(self._keys.work_prefix, serializable=False)).revision
         scan = self._client.scan(self._keys.work_prefix, page_size=2000, revision=revision, serializable=False)
         items = sorted([item async for item in scan], key=lambda item: item.create_revision)
@@ -62,11 +63,11 @@ class Backlog:
 
     def _update_key(self, key: bytes, exists: bool) -> None:
         (self._existing_keys.add if exists else self._existing_keys.discard)(key)
-        _kind, _, id = key.removeprefix(self._keys.work_prefix).partition(b"/")
+        _open_or_owners, _, id = key.removeprefix(self._keys.work_prefix).partition(b"/")
         self.refresh(id)
 
     def refresh(self, id: bytes) -> None:
-        """Make this saga available to `take` if it is open and has no owner. Otherwise withdraw it."""
+        """Make this saga available to `take` if it is open, has no owner and is not ignored. Otherwise withdraw it."""
         is_open = self._keys.open_prefix + id in self._existing_keys
         if not is_open:
             self._ignored_ids.discard(id)

@@ -1,14 +1,14 @@
 """Identifies the caller of a gRPC call, and checks the caller's permissions.
 
-The caller is identified by its token or, without a token, by the common name in its client certificate.
+The caller is identified by its token or, without a token, by the common name in its client certificate. An open stream
+stays logged in even after its token has expired.
 
-The *auth revision* counts changes to users and roles. A caller's *identity* packs the user id and the auth revision at
-login into bytes. A caller with a certificate does not log in, so its identity has the placeholder revision
-`WITHOUT_LOGIN`.
+The *auth revision* counts changes to users and roles. A caller's *identity* is the user id and the auth revision at
+login, packed into bytes by the struct `IDENTITY`. A caller with a certificate does not log in, so its identity has the
+placeholder revision `WITHOUT_LOGIN`.
 
 For a read, this module checks the permissions, using the same state that serves the read. For a write, the identity
 goes into the Raft log with the command, and the state machine checks the permissions when it applies the command.
-An open stream stays logged in even after its token has expired.
 
 A *read barrier* waits until this node has applied everything that the cluster has committed so far.
 """
@@ -38,7 +38,10 @@ that with a read barrier."""
 
 
 class RequiredLogin(enum.Enum):
-    """The login that a method requires while authentication is enabled. The method checks key permissions itself."""
+    """The login that a gRPC method requires while authentication is enabled.
+
+    This does not cover the permissions for keys, which each method checks itself.
+    """
 
     NONE = enum.auto()
     ANY_USER = enum.auto()
@@ -123,6 +126,7 @@ class Caller:
             self.require(self.rights().read.covers(key, range_end))
 
     def check_txn(self, request: TxnRequest) -> None:
+        # `lease_is_within(lease, ranges)` returns whether all keys attached to the lease are in the ranges.
         self.require(self.rights().allow_txn(request, self._node.machine.lease_is_within))
 
     def check_may_renew(self, lease: int) -> None:
@@ -146,8 +150,8 @@ class Caller:
         machine = self._node.machine
         identity = self._identity or self._find_identity()
         # Wrap the command even while authentication is disabled, because authentication may be enabled before the
-        # command is applied. Skip the wrapper if the cluster has never had restrictions (users, roles or quotas). Such
-        # a cluster may have members whose raftkv version cannot decode the wrapper.
+        # command is applied. Skip the wrapper if the cluster has never had restrictions (users, roles or quotas). Only
+        # such a cluster may have members that run an older raftkv version, which cannot decode the wrapper.
         if identity and machine.has_had_restrictions:
             return _AS_USER, encode_as_user(identity, kind, payload)
         if machine.auth.enabled:
@@ -171,7 +175,10 @@ class Access:
         self._auth_change_callbacks: dict[Callable[[], None], None] = {}  # an ordered set
 
     def caller(self, context: Context) -> Caller:
-        """Identify the caller from this node's state. An invalid token yields a caller that fails every check."""
+        """Identify the caller from this node's state.
+
+        An invalid token yields a caller that fails every check while authentication is enabled.
+        """
         node = self._node
         token = token_of(context)
         if not token:
@@ -197,6 +204,7 @@ class Access:
             await self._node.read_barrier(deadline)
             caller = self.caller(context)
         if needs is not RequiredLogin.NONE:
+            # `caller.rights` serves as a check, because it raises if the caller is not a valid user.
             await caller.check_with_catch_up(
                 caller.check_root if needs is RequiredLogin.ROOT else caller.rights, deadline
             )

@@ -8,7 +8,8 @@ proves that neither problem exists. The probe repeats these steps:
 2. Wait until the leader returns a read index.
 3. Wait until this node has applied the log up to that index.
 
-The probe does not count time during which this process was suspended or stalled.
+The node drives these steps by calling `ReadProbe.update` periodically. The probe does not count time during which this
+process was suspended or blocked.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ STALL_ELECTION_TIMEOUTS: Final = 5
 """The probe reports a problem after max(STALL_S, STALL_ELECTION_TIMEOUTS * election timeout) seconds
 without progress."""
 UPDATE_GAP_MAX_S: Final = 0.2
-"""A long gap between two `update` calls means that the process was not running. To exclude that time, a gap
-adds at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds to the measured duration of a read or pause."""
+"""A long gap between two `update` calls means that the process was not running. So when the probe measures a read or a
+pause, each gap counts for at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds."""
 
 # The values of `ReadProbe.reason`.
 UNREACHABLE: Final = "leader unreachable"
@@ -54,7 +55,7 @@ class ReadProbe:
         self._start_read = read
         self._update_gap_max_s = max(UPDATE_GAP_MAX_S, 2 * update_interval_s)
         self._stall_timeout_s = max(STALL_S, STALL_ELECTION_TIMEOUTS * config.election_ms / 1000)
-        # A read that takes longer than this is reported as a problem, even if it makes progress.
+        # A read that has its read index but takes longer than this is reported as a problem, even if it makes progress.
         self._total_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
         self._updated_at = time.monotonic()
         self._is_reading = False
@@ -86,7 +87,7 @@ class ReadProbe:
                 self._start_read(self)
             return
         if not leader:
-            self._elapsed_s = self._stalled_s = 0.0  # a missing leader is reported separately, by `ServingStatus`
+            self._elapsed_s = self._stalled_s = 0.0  # the module `serving_status` reports a missing leader
             return
         progress = (leader, applied if read_index else -1)
         if progress != self._progress:

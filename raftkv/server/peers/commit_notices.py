@@ -8,7 +8,7 @@ Without a notice, the other followers would learn of the commit only with the ne
 for a client that writes to one node and then reads from another. Three rules shorten this delay:
 
 - If a write follows a pause, the leader notifies all followers right after it has responded to the client.
-- During a series of writes, the leader notifies all followers once nothing has been committed for `PAUSE_S`.
+- During a series of writes, the leader notifies all followers as soon as the commits pause for a few milliseconds.
 - A follower with readers or watchers asks the leader to notify it of every commit immediately. It withdraws that
   request after `READER_IDLE_S` without reads or watches.
 
@@ -30,8 +30,8 @@ PAUSE_S_MAX = 0.01
 """The upper bound for the pause threshold. During a longer gap, a tick notifies the followers anyway."""
 
 READER_IDLE_S = 10.0
-"""A follower keeps asking for immediate commit notices for this long after a read. Less frequent readers can tolerate a
-delay of one tick."""
+"""A follower keeps asking for immediate commit notices for this long after a read. A client that reads less often than
+that can tolerate seeing a commit one tick late."""
 
 
 class CommitNotices:
@@ -116,7 +116,7 @@ class LocalReaders:
     def set_watched(self, has_watches: bool) -> None:
         """Record whether this node has any watches."""
         self._has_watches = has_watches
-        self.on_read()
+        self.on_read()  # the start or end of watching counts as a read
 
     def on_read(self) -> None:
         """Record a read that is served from local state, without contacting the leader."""

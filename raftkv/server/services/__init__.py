@@ -1,4 +1,8 @@
-"""The gRPC services for clients. Each has a raftkv name, and most also have an etcd name."""
+"""The gRPC services for clients.
+
+Each is served under a raftkv name, such as `raftkv.v1.KV`. Most are also served under an etcd name, such as
+`etcdserverpb.KV`.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ from raftkv.server.services.watch import WatchService
 from raftkv.server.watch.hub import WatchHub
 
 HEALTH_NAME = "grpc.health.v1.Health"
-"""gRPC's health service. `HealthService` serves it on the same server."""
+"""gRPC's health service. It shares the server with these services, but is implemented in `raftkv.server.health`."""
 
 
 class Services:
@@ -102,7 +106,7 @@ class Services:
         self.watches.close()
 
     def close(self) -> None:
-        """Wait until no thread reads the state. Call this after stopping the server, before closing the storage."""
+        """Wait until no thread reads the storage. Call this after stopping the server, before closing the storage."""
         self._lock_queue.close()
         self._passwords.close()
         self._background_reads.close()

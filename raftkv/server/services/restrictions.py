@@ -18,7 +18,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal, Refused, Result
 from raftkv.state.store import MemoryStore
 
-GREETING_POLL_S = 0.05
+GREETING_POLL_S = 0.05  # the pause between two polls
 GREETING_POLLS = 40
 """How many times to poll for the members' feature levels, which a freshly started node does not know yet."""
 
@@ -55,20 +55,21 @@ async def _prepare_first_restriction(
     Return None if the command should be proposed. Otherwise return the result to send to the client.
 
     The command is first tried on an empty state machine. Like the cluster, that machine has no restrictions, so it
-    gives the same result. If the command creates no restriction (for example, it deletes an unknown user), it is not
-    proposed, and the client gets the trial's result. Older raftkv versions return the same result. Any other command is
-    proposed once all members support restrictions.
+    gives the result that the cluster would give. If the command creates no restriction (for example, it deletes an
+    unknown user), it is not proposed. The client gets the trial's result, which is also what older raftkv versions
+    return. Any other command is proposed once all members support restrictions.
     """
-    await node.read_barrier(deadline)
+    await node.read_barrier(deadline)  # wait until this node has applied everything committed so far
     scratch_machine = StateMachine(MemoryStore())
-    # Apply a log entry that holds just this command. All the numbers are placeholders.
+    # Apply a log entry that holds just this command. An entry consists of groups, each with the commands from one
+    # run (`incarnation`) of one node (`origin`). All the numbers are placeholders.
     entry_index = entry_term = 1
     sequence_number = 0
     command_group = Group(origin=0, incarnation=0, commands=((sequence_number, kind, payload),))
-    [[result]] = scratch_machine.apply(entry_index, entry_term, [command_group])
+    [[result]] = scratch_machine.apply(entry_index, entry_term, [command_group])  # by group, then by command
     if not scratch_machine.has_had_restrictions and not node.machine.has_had_restrictions:
-        # Keep this no-op out of the log, because a member may still be downgraded. An older version would compute a
-        # different checksum after applying the entry, so the member's state would appear corrupt.
+        # Keep this no-op out of the log, because without restrictions a member may still be downgraded. After applying
+        # the entry, an older version would compute a different checksum, so the member's state would appear corrupt.
         return result
     for _ in range(GREETING_POLLS):
         if _all_members_support_restrictions(node):

@@ -1,7 +1,7 @@
 """Reads past changes for watches that are catching up, and limits the rate at which they are delivered.
 
 A watch is *unsynced* while it is behind the current revision, because it started in the past or its client was slow.
-`WatchHub` uses this module to bring unsynced watches up to date.
+The *hub* (`WatchHub`) owns all watches of a node. It uses this module to bring unsynced watches up to date.
 
 A *chunk* is the unit of reading: a run of consecutive revisions, read once for a group of watches at similar revisions.
 A *slice* is the unit of rate limiting: about `SLICE_BYTES` of delivered changes.
@@ -40,7 +40,7 @@ READ_COST_BYTES = 8 * 1024
 """Reading a chunk counts as delivering this many bytes, so a read is rate-limited even if it finds no changes."""
 
 SLICE_BYTES = 64 * 1024
-"""The size of a slice. It equals four full watch responses, which take about a millisecond to build and send."""
+"""The size of a slice. That much data fills four watch responses, and takes about a millisecond to build and send."""
 
 PAUSE_S = 0.010
 """The pause after each slice while writes are arriving. It caps the total catch-up rate at 6.5 MB/s."""
@@ -79,12 +79,12 @@ class HistoryPacer:
         return self._slice_bytes >= SLICE_BYTES
 
     def end_step(self) -> None:
-        """Start a pause if the current slice is full. The hub calls this after each batch of deliveries."""
+        """Start a pause if the current slice is full. The hub calls this after each *step*, a batch of deliveries."""
         if self.slice_is_full():
             now = self._time()
             halvings = max(0.0, now - self._unsynced_since) / PAUSE_HALVES_EVERY_S
-            # After two days with unsynced watches, this harmlessly underflows to 0. Do not write `1 / 2.0**halvings`,
-            # which would raise OverflowError.
+            # After two days with unsynced watches, `factor` harmlessly underflows to 0. Do not write
+            # `1 / 2.0**halvings`, which would raise OverflowError.
             factor = 0.5**halvings
             self._paused_until = now + self._slice_bytes / SLICE_BYTES * PAUSE_S * factor
             self._slice_bytes = 0
@@ -100,7 +100,8 @@ class HistoryChunk(NamedTuple):
 
     last_revision: int  # the last revision that was read, whether or not it had matching changes
     changes: dict[tuple[bytes, bytes | None], list[WatchChange]]
-    """The changes for each watched (key, stop) range, in revision order. `stop` is the exclusive end, or None."""
+    """The changes for each watched (key, stop) range, in revision order. `stop` is the exclusive end, or None for no
+    upper bound."""
 
     def changes_for(self, watch: Watcher) -> list[WatchChange]:
         """Return the changes in the watch's range that pass its filters and have not been delivered to it yet."""

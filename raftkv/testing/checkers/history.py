@@ -36,7 +36,7 @@ class Operation:
     """
 
     kind: OperationKind
-    key: str
+    key: str  # for a "hold", the name of the lock; for a "watch", the prefix
     start: float
     end: float
     outcome: Outcome = "ok"
@@ -45,7 +45,7 @@ class Operation:
     """None for a key that is absent or was deleted."""
     revision: int = 0
     """The revision that was written or observed. For a watch, the revision up to which all events were delivered."""
-    version: int = 0
+    version: int = 0  # the key's version as in etcd: the number of puts since its creation; 0 if unknown
     if_revision: int | None = None  # the mod revision that a conditional write requires; 0 means "key must be absent"
     start_revision: int = 0  # the first revision that a watch requested
     lease: int = 0  # lease id
@@ -56,7 +56,7 @@ class Operation:
     error: str = ""  # class name of the exception, if the request raised one
 
     def answer(self, result: KeyValue | PutResult | DeleteResult | None) -> None:
-        """Mark the operation as successful and record the SDK's result."""
+        """Mark the operation as successful and record the result that the raftkv client returned."""
         self.outcome = "ok"
         if isinstance(result, KeyValue):
             self.value, self.revision, self.version = _text(result.value), result.mod_revision, result.version
@@ -85,6 +85,7 @@ class Operation:
 
 
 _FIELDS = {field.name: field for field in dataclasses.fields(Operation)}
+# For each type name in a field's annotation, the types that the field's decoded JSON value may have.
 _JSON_TYPES = {"str": (str,), "int": (int,), "float": (int, float), "None": (type(None),)}
 _CHOICES = {"kind": get_args(OperationKind), "outcome": get_args(Outcome)}
 
@@ -106,7 +107,7 @@ class History:
     """An unordered collection of operations. Multiple tasks and threads may record into it concurrently.
 
     Args:
-        clock: the time source, which all clients must share. The default is consistent across processes on one machine.
+        clock: the time source, which all clients must share. All processes on one machine share the default clock.
     """
 
     def __init__(self, operations: Iterable[Operation] = (), clock: Callable[[], float] = time.monotonic) -> None:
@@ -128,8 +129,8 @@ class History:
     ) -> Iterator[Operation]:
         """Record the request made inside the `with` block.
 
-        The block receives an `Operation`, and must call `operation.answer(result)` with the request's result. An SDK
-        error is recorded and re-raised.
+        The block receives an `Operation`, and must call `operation.answer(result)` with the request's result. A
+        `RaftkvError` is recorded and re-raised.
 
         Args:
             fields: extra `Operation` fields, such as `client`, `if_revision` and `lease`. For a write made while
@@ -140,7 +141,7 @@ class History:
             yield operation
         except RaftkvError as error:
             if operation.outcome != "ok":
-                # If the client is closed while a write is in flight, the SDK sets `perhaps_done` on the error.
+                # If the client is closed while a write is in flight, it sets `perhaps_done` on the error.
                 perhaps_done = isinstance(error, OutcomeUnknown) or getattr(error, "perhaps_done", False)
                 operation.outcome, operation.error = "unknown" if perhaps_done else "failed", type(error).__name__
             raise
