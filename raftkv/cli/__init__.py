@@ -81,7 +81,7 @@ class LazyGroup(SuggestingGroup):
         entry = _COMMANDS.get(self.aliases.get(cmd_name, cmd_name))
         if entry is None:
             return None
-        if cmd_name in _NOT_ON_WINDOWS and find_spec("fcntl") is None:
+        if cmd_name in _NOT_ON_WINDOWS and find_spec("fcntl") is None:  # only POSIX systems have this module
             text = f"`raftkv {cmd_name}` needs Linux or macOS; on Windows, run it in WSL or Docker"
             raise click.ClickException(text)
         _, location, _ = entry
@@ -128,7 +128,7 @@ def cli() -> None:
 
 def main(arguments: list[str] | None = None) -> NoReturn:
     """Run the CLI and exit with its code."""
-    standard_streams.reopen_closed_streams()
+    standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
     if arguments is None:
         process_title.hide_arguments()  # keeps keys and passwords out of `ps`
     sys.exit(run(arguments))
@@ -140,9 +140,11 @@ def run(arguments: list[str] | None = None) -> int:
     if "_RAFTKV_COMPLETE" in os.environ:  # the shell asks for completions, or for its completion script
         from raftkv.cli import completion
 
+        # `VARIABLE` is "_RAFTKV_COMPLETE". A value such as "bash_complete" asks for completions.
         if os.environ[completion.VARIABLE].endswith("_complete"):
-            completion.print_completions(cli)
+            completion.print_completions(cli)  # exits the process
     try:
+        # click returns the exit code if the command sets one, and otherwise the command's return value.
         outcome: Any = cli.main(args=arguments, prog_name="raftkv", standalone_mode=False)
         sys.stdout.flush()
         return outcome if isinstance(outcome, int) else 0

@@ -19,7 +19,10 @@ from raftkv.private_files import owner_only_opener
 def start_supervisor(
     directory: Path, command: str, options: Sequence[str], environment: Mapping[str, str] | None = None
 ) -> tuple[subprocess.Popen[bytes], BinaryIO]:
-    """Run `raftkv cluster COMMAND` in a new POSIX session, so that it outlives this process and its terminal.
+    """Start the supervisor by running `raftkv cluster COMMAND`.
+
+    The supervisor gets a new POSIX session, so that it outlives this process and its terminal. It reports its progress
+    through a pipe.
 
     Args:
         directory: the cluster's directory. The supervisor's output goes to a log file there.

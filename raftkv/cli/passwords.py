@@ -23,7 +23,8 @@ STDIN_BYTES_MAX = 4096  # far more than any password
 def hide_password(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     """Remove this process's arguments from process lists if a password is given. This is a click callback.
 
-    The `raftkv` script hides its arguments at startup, so this callback matters only to programs that embed the CLI.
+    The `raftkv` script already hides its arguments at startup. This callback matters only if another Python program
+    runs the CLI's commands in its own process.
     """
     if value and not ctx.resilient_parsing:
         process_title.set_title(ctx.command_path)
@@ -31,7 +32,7 @@ def hide_password(ctx: click.Context, param: click.Parameter, value: str | None)
 
 
 def hide_password_in_name(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """Apply `hide_password` to NAME[:PASSWORD]. Reject "", because it suggests an unset shell variable."""
+    """Apply `hide_password` to NAME[:PASSWORD]. Reject "", which probably comes from an unset shell variable."""
     if value == "":
         raise click.BadParameter("must not be empty", ctx, param)
     hide_password(ctx, param, (value or "").partition(":")[2])
@@ -64,9 +65,8 @@ def credentials_from(options: Mapping[str, str | None], *, may_prompt: bool = Tr
     """
     from raftkv.client.connections.credentials import Credentials, user_and_password_from_environment
 
-    user, password = user_and_password_from_environment(
-        options["user"], options["password"]
-    )  # the flags take precedence
+    # The flags take precedence over the environment.
+    user, password = user_and_password_from_environment(options["user"], options["password"])
     if user is None:
         if options["password"]:
             raise click.UsageError("--password needs --user")
@@ -79,7 +79,7 @@ def credentials_from(options: Mapping[str, str | None], *, may_prompt: bool = Tr
 
 
 def read_new_password(name: str, *, interactive: bool) -> str:
-    """Prompt for a new password. If stdin is not a terminal, read the first line of stdin instead.
+    """Prompt for a new password for the user `name`. If stdin is not a terminal, read the first line of stdin instead.
 
     With `interactive`, the prompt asks for the password a second time as confirmation.
     """
@@ -103,4 +103,4 @@ def _can_prompt() -> bool:
         os.close(os.open("/dev/tty", os.O_RDWR))
     except OSError:
         return False
-    return sys.stderr.isatty()
+    return sys.stderr.isatty()  # the prompt is written to stderr

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from raftkv.client import forking as _forking  # noqa: F401 - must be first, to disable gRPC's fork handlers
+from raftkv.client import forking as _forking  # noqa: F401 - must be first: imports gRPC without its fork handlers
 
 # isort: split
 from raftkv.client.auth import AuthStatus, Permission, Role, User
@@ -43,22 +43,22 @@ from raftkv.client.errors import (
     LockLost,
     LockTimeout,
     NoLeader,
-    NoLeaderInTime,
-    NotLeading,
+    NoLeaderInTime,  # the cluster had no known leader when the call timed out
+    NotLeading,  # the candidate of an `Election` is not its leader
     OutcomeUnknown,
     Overloaded,
     PermissionDenied,
     QuotaExceeded,
     RaftkvError,
     RequestTooLarge,
-    SessionExpired,
+    SessionExpired,  # the client's session, which deduplicates retried writes, has expired
     Unauthenticated,
     Unavailable,
 )
 from raftkv.client.maintenance import SnapshotDamaged
 from raftkv.client.options import (
     DEFAULT,  # pass this as a call's `timeout` to use the client's timeout
-    Timeout,
+    Timeout,  # timeout settings
 )
 from raftkv.client.quotas import Quota
 from raftkv.client.results import (

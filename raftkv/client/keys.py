@@ -58,7 +58,7 @@ class Namespace:
     def prefixed_key(self, key: Text) -> bytes:
         """Return `key` with the namespace prefix.
 
-        An empty key must be rejected here. The server would see only the prefixed key, which is not empty.
+        Reject an empty key. The server cannot do so, because it would see only the prefixed key, which is not empty.
         """
         user_key = to_bytes(key, "key")
         if not user_key:
@@ -68,8 +68,8 @@ class Namespace:
     def key_range(self, key: Text, end: Text | None, prefix: bool) -> tuple[bytes, bytes]:
         """Return etcd's (key, range_end), with the namespace added.
 
-        By default, the result selects only `key`. With `end`, it selects [key, end). With `prefix`, it selects all keys
-        that start with `key`.
+        By default, the result selects only `key`. With `end`, it selects [key, end). If `prefix` is True, it selects
+        all keys that start with `key`.
         """
         if prefix:
             if end is not None:
@@ -86,6 +86,7 @@ class Namespace:
         start = self.prefix + to_bytes(key, "key")
         if not self.prefix:
             return start or FROM_KEY, user_end
+        # A range without an upper bound (FROM_KEY) must still stop at the end of the namespace.
         return start, prefix_end(self.prefix) if user_end == FROM_KEY else self.prefix + user_end
 
     def unprefixed_item(self, kv: common_pb2.KeyValue) -> KeyValue:

@@ -1,6 +1,6 @@
 """Follows a cluster for the open browser pages: discovers its nodes, publishes frames, and runs the test load.
 
-A *frame* is a dict of sections. It holds the current data for the Cluster, Failovers and Members views.
+A *frame* is a dict with the current data for the Cluster, Failovers and Members views. Its entries are its *sections*.
 
 Each node sends *reports* of its state. A `NodeFeed` holds one node's latest report, and `ClusterView` combines the
 feeds into a frame. The *test load* reads and writes a key, so that an idle cluster shows some activity.
@@ -22,25 +22,31 @@ from raftkv.dashboard.local_faults import LocalFaults
 from raftkv.dashboard.node_feed import NodeFeed
 
 BATCH_DELAY_S = 0.02
-"""A frame is built this long after a node's report, so that it includes the reports of the other nodes."""
+"""A frame is built this long after a node's report, so that the frame also includes the other nodes' reports."""
 FRAME_INTERVAL_MAX_S = 0.15
+"""How long to wait for a report before building a frame without one."""
 MEMBERS_INTERVAL_S = 5.0
 """How often the member list is read. It is also read whenever a node reports a membership change."""
 MEMBERS_INTERVAL_MIN_S = 0.3
+"""The shortest pause between two reads of the member list."""
 
 Connect = Callable[[Sequence[str]], AsyncClient]
 """Creates a client for some endpoints, with the user's certificates and password."""
 
 
 class LiveCluster:
-    """The cluster at `endpoints`. For a local cluster, `directory` locates the process that supervises the nodes."""
+    """Follows the cluster at `endpoints`.
+
+    If the cluster runs on this machine, `directory` is the cluster's directory. `self.faults` uses the directory to
+    reach the process that supervises the nodes, and asks that process to inject faults.
+    """
 
     def __init__(self, connect: Connect, endpoints: Sequence[str], directory: Path, load_rate: int = 0) -> None:
         self.client = connect(endpoints)
         self.view = ClusterView()
         self.faults = LocalFaults(directory, self.client.endpoints, self.view)
-        self.load_rate = load_rate  # writes per second, while a page is open
-        self.open_list_count = 0  # how many of the open pages show keys, locks or leases
+        self.load_rate = load_rate  # the test load's writes per second, while a page is open
+        self.open_list_count = 0  # how many of the open pages show a list of keys, locks or leases
         self._connect = connect
         self._frame: dict[str, Any] = {}
         self._page_events: set[asyncio.Event] = set()  # one for each open page; set when there is a new frame
@@ -61,6 +67,7 @@ class LiveCluster:
                     self.client, lambda: self.load_rate if self._page_events else 0, self.view.call_statistics
                 )
         finally:
+            # An "error" section marks the page as offline. A "problem" section only shows a message.
             self._publish({"error": "The command has stopped monitoring the cluster."})
 
     async def updates(self) -> AsyncGenerator[dict[str, Any], None]:
@@ -87,7 +94,7 @@ class LiveCluster:
         return self._node_clients[best_feed.address]
 
     def _shows_only_lists(self) -> bool:
-        """Return whether all open pages show keys, locks or leases. The nodes can then report less often."""
+        """Return whether all open pages show lists of keys, locks or leases. The nodes can then report less often."""
         return self.open_list_count >= max(1, len(self._page_events))
 
     async def _publish_frames(self) -> None:
@@ -95,6 +102,7 @@ class LiveCluster:
             await _wait_at_most(self._report_arrived, FRAME_INTERVAL_MAX_S)
             await asyncio.sleep(BATCH_DELAY_S)
             self._report_arrived.clear()
+            # What the user can choose on the page: the fault actions, and the rate of the test load.
             controls = {"actions": self.faults.actions, "load": {"rate": self.load_rate, "rates": load.RATES}}
             self._publish({**self.view.frame(), **controls, "problem": self._error_text})
 
@@ -119,6 +127,7 @@ class LiveCluster:
                 self._error_text = f"The endpoints are not responding: {error.message}"
             else:
                 self.view.members, self._error_text = {member.id: member for member in members}, ""
+                # At first, follow only the endpoints. `_member_addresses` needs their reports to tell who they are.
                 self._set_feeds({*self.client.endpoints, *(() if is_first_read else self._member_addresses())}, tasks)
             await asyncio.sleep(MEMBERS_INTERVAL_MIN_S)
             if not (is_first_read or self._error_text):
@@ -130,7 +139,7 @@ class LiveCluster:
         Endpoints are preferred, because a node in a container often advertises an unreachable address.
         """
         endpoint_member_ids = {
-            member for member, feed in self.view.feeds.items() if feed.address in self.client.endpoints
+            member_id for member_id, feed in self.view.feeds.items() if feed.address in self.client.endpoints
         }
         other_members = [member for member in self.view.members.values() if member.id not in endpoint_member_ids]
         return [urlsplit(url).netloc for member in other_members for url in member.client_urls[:1]]
@@ -140,7 +149,7 @@ class LiveCluster:
             self._feed_tasks.pop(address).cancel()
             del self._node_clients[address]
         for address in addresses - self._feed_tasks.keys():
-            with contextlib.suppress(ConfigError):  # a member with an unusable address is shown as silent
+            with contextlib.suppress(ConfigError):  # a member with an unusable address is shown as not responding
                 client = self._node_clients[address] = self._connect([address])
                 feed = NodeFeed(address)
                 feed.wants_slow_reports = self._shows_only_lists

@@ -20,15 +20,18 @@ class Routes:
     def __init__(self) -> None:
         self._proxy_ports: dict[int, int] = {}  # peer port -> proxy port
         loop_type: Any = uvloop.Loop
-        connect = loop_type.create_connection
+        original_connect = loop_type.create_connection
 
         async def create_connection(loop: Any, factory: Any, host: Any = None, port: Any = None, **kwargs: Any) -> Any:
-            return await connect(loop, factory, host, self._proxy_ports.get(port, port), **kwargs)
+            return await original_connect(loop, factory, host, self._proxy_ports.get(port, port), **kwargs)
 
         loop_type.create_connection = create_connection
 
     def set(self, proxy_ports: dict[int, int]) -> None:
-        """Set the mapping from peer port to proxy port, and shut down direct connections to those peers."""
+        """Set the mapping from peer port to proxy port, and shut down direct connections to those peers.
+
+        The node then reconnects through the proxies.
+        """
         self._proxy_ports = proxy_ports
         # Check every peer, not just the newly redirected peers. The previous `set` call may have missed a direct
         # connection that was still being established.
@@ -39,8 +42,8 @@ class Routes:
 def _shut_down_connections_to(ports: Collection[int]) -> None:
     for path in Path("/dev/fd").iterdir():
         with contextlib.suppress(OSError):  # the descriptor is not a connected socket
-            # Wrap the descriptor itself rather than a duplicate, and detach it afterwards. The descriptor might belong
-            # to LevelDB's lock file, and closing a duplicate would release the POSIX lock on that file.
+            # Do not duplicate the descriptor. It might belong to LevelDB's lock file, and closing a duplicate would
+            # release the POSIX lock on that file. `detach` keeps the socket object from closing the descriptor.
             borrowed_socket = socket.socket(fileno=int(path.name))
             try:
                 if borrowed_socket.family != socket.AF_UNIX and borrowed_socket.getpeername()[1] in ports:

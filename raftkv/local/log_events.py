@@ -11,9 +11,9 @@ from typing import Any
 
 # The log event names that indicate each phase of an election.
 SUSPICION_EVENTS = (
-    "leader_suspected",
-    "pre_campaign",
-)  # the node suspects that the leader is gone, or asks for pre-votes
+    "leader_suspected",  # the node suspects that the leader is gone
+    "pre_campaign",  # the node requests pre-votes
+)
 CAMPAIGN_EVENTS = ("campaign",)  # the node requests votes
 ELECTION_WON_EVENTS = ("became_leader",)
 
@@ -74,7 +74,7 @@ def _read_events(node: str, path: Path, offset: int) -> Iterator[NodeLogEvent]:
             fields = json.loads(line)
             yield NodeLogEvent(_parse_timestamp(fields["ts"]), node, str(fields["event"]), fields)
         except (ValueError, KeyError, TypeError):
-            continue  # a line truncated by a kill, or non-JSON output such as a traceback
+            continue  # a line cut short when the node was killed, or non-JSON output such as a traceback
 
 
 def _parse_timestamp(value: str | float) -> float:

@@ -1,7 +1,7 @@
 """Tracks the disk write latencies of the cluster's nodes and detects a stalled disk.
 
-A latency that is normal on one machine indicates a fault on another. Each node therefore measures its own writes and
-reports the latency to its leader and to candidates.
+A latency that is normal on one machine may indicate a fault on another. Each node therefore measures its own writes.
+The node reports its latency in its replies to heartbeats and to pre-vote requests.
 
 - A disk has *stalled* when a write takes much longer than usual. A node with a stalled disk neither votes nor
   campaigns, because its vote could not become durable.
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
 STALL_FACTOR = 3
-"""A disk has stalled when a write has lasted `max(STALL_FACTOR * average latency, config.disk_stall_ticks)`."""
+"""A disk has stalled when a write has lasted this many times the average latency, and at least as long as the setting
+`disk_stall_ticks`."""
 FIRST_WRITE_FACTOR = 10
 """The first write has no average to compare with. It has stalled after `FIRST_WRITE_FACTOR * disk_stall_ticks`."""
 FASTER_DISK_FACTOR = 3
@@ -43,13 +44,14 @@ PEER_TICKS_MAX = 10_000
 class DiskLatencies:
     """The disk write latencies of this node and its peers, in ticks."""
 
-    __slots__ = ("_average_ticks", "_busy_ticks", "_oldest_write_number", "_peer_ticks", "_raft")
+    __slots__ = ("_average_ticks", "_busy_ticks", "_current_write_number", "_peer_ticks", "_raft")
 
     def __init__(self, raft: Raft) -> None:
         self._raft = raft
-        self._average_ticks: float | None = None  # moving average of this node's write times
-        self._peer_ticks: dict[NodeId, int] = {}  # the write times that the other nodes have reported
-        self._oldest_write_number = 0  # sequence number of the write in progress at the last tick; 0 if none
+        self._average_ticks: float | None = None  # moving average of this node's write latencies
+        self._peer_ticks: dict[NodeId, int] = {}  # the write latencies that the other nodes have reported
+        # Of the unfinished writes, the oldest is called the *current write*.
+        self._current_write_number = 0  # sequence number of the current write at the last tick; 0 if none
         self._busy_ticks = 0  # duration of the current write so far
 
     # This node's disk.
@@ -57,12 +59,12 @@ class DiskLatencies:
     def tick(self) -> None:
         """Advance by one tick and check whether the disk is making progress."""
         write_number = self._raft.log.oldest_write_number
-        if write_number and write_number == self._oldest_write_number:
+        if write_number and write_number == self._current_write_number:
             self._busy_ticks += 1
             if self._busy_ticks == self._stall_limit:
                 self._raft.event("disk_stalled", detail=f"nothing written for {self._busy_ticks} ticks")
         else:
-            self._oldest_write_number = write_number
+            self._current_write_number = write_number
             self._busy_ticks = 0
 
     def write_done(self) -> None:
@@ -101,7 +103,7 @@ class DiskLatencies:
     def voters_with_better_disk(self) -> list[NodeId]:
         """Return the voters that could replace this leader because their disks are clearly faster.
 
-        The list is empty until this node's current write has taken `disk_stall_ticks`.
+        Return an empty list if this node's current write has lasted less than `disk_stall_ticks`.
         """
         raft, busy_ticks = self._raft, self._busy_ticks
         if busy_ticks < raft.config.disk_stall_ticks:
@@ -110,7 +112,7 @@ class DiskLatencies:
             peer
             for peer, progress in raft.progress.items()
             if peer in raft.conf.voters
-            and progress.on_record  # the voter still uses the data directory that the membership records for it
+            and progress.on_record  # the voter still uses the data directory with which it is registered
             and progress.state is ProgressState.REPLICATE
             and progress.match > raft.log.stable  # the voter has persisted more entries than the leader
             and FASTER_DISK_FACTOR * self._peer_ticks.get(peer, 0) <= busy_ticks

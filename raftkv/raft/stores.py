@@ -5,8 +5,8 @@ store. A node whose data directory was emptied, or replaced by an older copy, ha
 must not count. The conf state (the cluster membership) records the store of each voter; that store is *on record*.
 Votes and acknowledgements from any other store are ignored.
 
-A store is *lost* (`Raft.lost_stores`) if its log no longer reaches an index that it had acknowledged. Replies from a
-lost store do not count either, although the conf state still lists that store.
+A store is *lost* (`Raft.lost_stores`) if its log lacks entries that its node had acknowledged. Replies from a lost
+store do not count either, although the conf state still lists that store.
 
 To see why this is safe, treat each (node, store) pair as a separate server in Raft's safety proof. A lost store is then
 a permanently failed server. The same node with a different store is a new server. Like any new server, the node joins
@@ -15,12 +15,13 @@ as a learner and catches up. When it is promoted, its new store goes on record.
 A node whose store is not on record still receives the log, serves reads, and may be asked for its vote.
 
 A node checks the sender's store when it receives a reply, but not when it receives a request. A node that was offline
-may have outdated records. If it checked requests too, it could reject a legitimate leader or candidate (Ongaro 4.1).
+may have outdated records. A check of requests could make it reject a legitimate leader or candidate (Ongaro 4.1).
 
-A copy of a store gets a new id. So when a whole cluster is copied to new disks, too few stores are on record to form a
-majority. The voters may then still elect a leader, but only unanimously. Each voter must use its recorded store or a
-copy of that store. Such an election is called a *reunion*. Since every voter takes part, the leader has every entry
-that still exists on any voter's disk. The leader records the new stores in an entry that all voters must acknowledge.
+A node that finds its store to be a copy gives the store a new id. So when a whole cluster is copied to new disks, too
+few stores are on record to form a majority. The voters may then still elect a leader, on two conditions: the vote is
+unanimous, and each voter uses its recorded store or a copy of that store. Such an election is called a *reunion*. Since
+every voter takes part, the leader has every entry that still exists on any voter's disk. The leader records the new
+stores in an entry that all voters must acknowledge. Until then, `Raft.reunion` is True on the leader.
 
 `docs/membership.md` has the full argument, including how a cluster is formed.
 """
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
 
 def is_on_record(raft: Raft, node: NodeId, store: Store) -> bool:
     """Return whether votes and acknowledgements of `node` count if it uses `store`."""
-    if not raft.store_records:  # the cluster is still being formed, or was formed by an older version
+    if not raft.store_records:  # the cluster is still being formed, or was formed by an older raftkv version
         return True
     record = raft.store_records.get(node)
     return record is not None and record.store == store.id and store.id not in raft.lost_stores
@@ -95,7 +96,7 @@ def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
     progress = raft.progress.get(sender)
     if raft.role is not Role.LEADER or progress is None:
         return None
-    store = raft.sender_store
+    store = raft.sender_store  # the store from which the reply comes
     if progress.store != store:
         if progress.store == UNKNOWN_STORE:
             progress.store = store
@@ -150,6 +151,7 @@ def vote_result(raft: Raft) -> tuple[VoteResult, bool]:
     else:
         result, reunion = quorum.vote_result(raft.conf, candidacy.votes), False
     if candidacy.uncommitted_conf is not None:  # the candidate must win under both conf states; see `uncommitted_conf`
+        # `on_record=True` allows a win by majority. Each vote is still checked against that conf state's records.
         uncommitted_result, _ = _result_on_record(raft, candidacy.uncommitted_conf, on_record=True)
         result = quorum.joint_result(result, uncommitted_result)
     return result, reunion
@@ -175,7 +177,7 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
         votes_including_copies = {
             voter: granted
             for voter, granted in votes.items()
-            if _descends_from(voter_stores[voter], records.get(voter, 0))
+            if _descends_from(voter_stores[voter], records.get(voter, 0))  # the store id 0 means unknown
         }
         # `outgoing` holds the old voters during joint consensus.
         if quorum.unanimous({*conf.voters, *conf.outgoing}, votes_including_copies) is VoteResult.WON:
@@ -226,10 +228,10 @@ def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
 
 
 def expected_store(raft: Raft, peer: NodeId) -> tuple[int, Index]:
-    """Return the store id expected of `peer`, and the minimum last index of its log. Return (0, 0) if unknown.
+    """Return the id of the store that `peer` should have, and the index that its log must reach; (0, 0) if unknown.
 
-    Both values are sent to the peer. If the peer's log is shorter than the minimum, the peer gives its store a new id.
-    A lost store must take a new id even if its log has caught up since. So for a lost store the minimum is `INDEX_MAX`,
+    Both values are sent to the peer. If the peer's log ends before that index, the peer gives its store a new id.
+    A lost store must take a new id even if its log has caught up since. So for a lost store the index is `INDEX_MAX`,
     which no log reaches.
     """
     record, progress = raft.store_records.get(peer), raft.progress.get(peer)
@@ -249,9 +251,10 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
     """
     if not store.id:  # the peer runs an older version, which reports no store
         return
-    # A peer can replay the log from index 1 only if its initial conf state equals the cluster's. With an empty store, a
-    # peer's initial conf state lists `founders` (the members that must agree to form a new cluster). But if an older
-    # version formed this cluster, the cluster's initial conf state lists none. Such a peer then needs a snapshot.
+    # A peer can replay the log from index 1 only if its initial conf state equals the cluster's. If a peer starts with
+    # an empty store, its initial conf state lists `founders` (the members that must agree to form a new cluster). But
+    # if an older raftkv version formed this cluster, the cluster's initial conf state lists no founders. In such a
+    # cluster, a peer with an empty log therefore needs a snapshot.
     formed_by_older_version = raft.log.first == 1 and raft.log.commit and not raft.conf_at(0).founders
     if blank or (last == 0 and formed_by_older_version):
         raft.stores_needing_snapshot.add(store.id)

@@ -2,6 +2,8 @@
 
     | 0 | 41 bits: milliseconds since the epoch | 10 bits: worker number | 12 bits: sequence |
 
+The *epoch* is a configurable date, by default `EPOCH`. The sequence counts the ids within one millisecond.
+
 Each process claims a distinct worker number, and holds it under a lease.
 
 The lease alone does not prevent duplicates. If the next owner of a worker number has a lagging clock, it could reuse
@@ -55,8 +57,8 @@ class Ids:
     instance or the client is closed.
 
     Args:
-        ttl: seconds until a dead process's worker number is released. Each reservation also covers this long.
-        epoch: the zero point of the ids' timestamps, which overflow after 69 years. Must match in all processes.
+        ttl: seconds until a dead process's worker number is released. Also how far ahead each reservation reaches.
+        epoch: the zero point of the ids' timestamps. Must match in all processes. Timestamps overflow 69 years later.
     """
 
     def __init__(self, client: AsyncClient, name: Text = "ids", *, ttl: float = 10.0, epoch: datetime = EPOCH) -> None:
@@ -75,7 +77,7 @@ class Ids:
         self._last_ms = -1  # the millisecond of `_unused_ids`
         self._unused_ids: Iterator[int] = iter(())  # the unused ids of one millisecond
         self._next_check_at = 0.0  # when to recheck the wall clock and the lease, in `perf_counter` time
-        self._lock = threading.Lock()  # `blocking.Ids` accesses this object from other threads
+        self._lock = threading.Lock()  # the blocking wrapper of this class accesses this object from other threads
         register_for_fork(self)  # a forked child process calls `_after_fork`
 
     @property
@@ -118,7 +120,9 @@ class Ids:
         self._forget_worker_number()
         if ownership is not None:
             try:
-                with no_deadline(), contextlib.suppress(RaftkvError, TimeoutError):  # the lease expires by itself
+                # Shorten the reservation and release the number, even if the caller's deadline has passed. If that
+                # fails, the number is released when the lease expires.
+                with no_deadline(), contextlib.suppress(RaftkvError, TimeoutError):
                     async with asyncio.timeout(REVOKE_TIMEOUT_S):
                         await ownership.write(_encode_reservation(self._last_ms, ownership), release=True)
             finally:
@@ -135,7 +139,10 @@ class Ids:
         return time_ns() // 1_000_000 - self._epoch_ms
 
     def _refill_unused_ids(self) -> bool:
-        """Refill `_unused_ids` if a new millisecond should start. Return False if `_reserve` must be called first."""
+        """Replace `_unused_ids` with the ids of a later millisecond, if the clock has advanced or the ids are used up.
+
+        Return False if `_reserve` must be called first.
+        """
         if self.worker is None:
             return False
         now_ms = self._now_ms()
@@ -196,6 +203,7 @@ class Ids:
             worker = random.choice(list(free_numbers))  # random, so that processes starting together rarely collide
             owner_key = owners_prefix + b"%04d" % worker
             reservation_key = self._prefix + b"reserved/%04d" % worker
+            # This ownership is long-lived, so it gets a lease of its own.
             claim = await try_to_own(self._client, owner_key, reservation_key, self._ttl_s, share_lease=False)
             if isinstance(claim, Ownership):  # no other process claimed the number first
                 self._worker_number = worker
@@ -206,7 +214,7 @@ class Ids:
 
     def _after_fork(self) -> None:
         self._lock = threading.Lock()
-        self._forget_worker_number()  # the child would make the same ids as its parent
+        self._forget_worker_number()  # with its parent's number, the child would generate the same ids
 
     def _forget_worker_number(self) -> None:
         with self._lock:

@@ -1,4 +1,7 @@
-"""Converts gRPC headers and status codes, following gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md."""
+"""Encodes and decodes gRPC headers, and maps HTTP errors to gRPC status codes.
+
+The rules come from gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,8 @@ RESPONSE_HEADERS: Final = ((":status", "200"), ("content-type", "application/grp
 HEADERS_BYTES_MAX: Final = 1 << 16
 """The maximum size of one call's headers. The peer learns it from SETTINGS_MAX_HEADER_LIST_SIZE."""
 MESSAGE_BYTES_MAX: Final = 4096
-"""The length at which `grpc-message` is truncated. Many clients reject headers above 8 KiB, which would hide the real
-error."""
+"""The length at which `grpc-message` is truncated. Many clients reject headers above 8 KiB. They would then report
+the oversized headers instead of the call's error."""
 _UNESCAPED_CHARACTERS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 _ENTRY_BYTES: Final = 32  # the overhead that each header adds to the total size (RFC 9113, 6.5.2)
 _CODE_BY_HTTP_STATUS: Final = {
@@ -27,7 +30,7 @@ _CODE_BY_HTTP_STATUS: Final = {
     "503": grpc.StatusCode.UNAVAILABLE,
     "504": grpc.StatusCode.UNAVAILABLE,
 }
-_CODE_BY_RESET_ERROR: Final = {
+_CODE_BY_RESET_ERROR: Final = {  # by the error code of an RST_STREAM frame
     ErrorCodes.REFUSED_STREAM: grpc.StatusCode.UNAVAILABLE,
     ErrorCodes.NO_ERROR: grpc.StatusCode.CANCELLED,
     ErrorCodes.CANCEL: grpc.StatusCode.CANCELLED,

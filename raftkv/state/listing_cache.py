@@ -1,15 +1,15 @@
 """An in-memory cache of the live keys, with their metadata, in recently listed directories.
 
 A *directory* is a key prefix that ends in "/". A key is *live* if it currently exists. Its *metadata* consists of its
-revisions, version and lease.
+revisions, version and lease. A *listing* holds all live keys in a directory. The *store* is the LevelDB database.
 
 To acquire a lock, a client creates a key under the lock's name and lists the keys there. Later it deletes its key.
-Each delete leaves a tombstone in LevelDB until the next compaction. A scan must skip the tombstones in its range, and
+Each delete leaves a tombstone until LevelDB compacts its files. A scan must skip the tombstones in its range, and
 those beyond the range up to the next live key. Under heavy use, this skipping would dominate the cost of a lock.
 
 A directory's listing includes the keys in nested directories. Only small listings are cached. On a cache miss, the
-caller lists and caches the parent directory, whose listing also answers requests for its other subdirectories. For
-example, the cached listing of "locks/" shows that "locks/new/" is empty.
+code that uses the cache reads the parent directory from the store, and caches that listing. The parent's listing
+answers requests for all of its subdirectories. For example, the listing of "locks/" shows that "locks/new/" is empty.
 
 The cache is never stale. It even reflects changes that are applied but not yet written to the store.
 """
@@ -41,7 +41,10 @@ class ListingCache:
         return bool(self._listings)
 
     def listing(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]] | None:
-        """Return the sorted (key, metadata) pairs in [start, stop), or None if the range is not a cached directory."""
+        """Return the sorted (key, metadata) pairs in [start, stop). A `stop` of None means no upper bound.
+
+        Return None unless the range is exactly one directory, and a cached listing covers that directory.
+        """
         if stop != _range_end(start) or not start.endswith(_SLASH):
             return None
         # Look for a cached listing of this directory or of an ancestor. Skip directory names that are too long to be
@@ -55,7 +58,7 @@ class ListingCache:
         return None
 
     def parent_to_list(self, start: bytes, stop: bytes | None) -> tuple[bytes, bytes] | None:
-        """Return the parent of the directory [start, stop) as an interval, or None if there is no cacheable parent."""
+        """Return the parent of the directory [start, stop) as a range, or None if there is no cacheable parent."""
         if not start.endswith(_SLASH) or stop != _range_end(start) or len(start) > KEY_BYTES_MAX:
             return None
         parent = _parent(start)
@@ -70,7 +73,7 @@ class ListingCache:
     def add_listing(self, start: bytes, stop: bytes | None, pairs: list[tuple[bytes, bytes]]) -> None:
         """Cache `pairs`, which must contain all live keys in [start, stop) with their metadata.
 
-        Nothing is cached if the interval is not a small directory, or if a cached listing covers it already.
+        Nothing is cached if the range is not a small directory, or if a cached listing covers it already.
         """
         if stop != _range_end(start) or len(start) > KEY_BYTES_MAX:
             return
@@ -88,30 +91,30 @@ class ListingCache:
         listings = self._listings
         if not listings:
             return
-        end = key.find(_SLASH) + 1
-        while 0 < end <= KEY_BYTES_MAX:  # longer directories are not cached
-            keys = listings.get(key[:end])
+        directory_length = key.find(_SLASH) + 1
+        while 0 < directory_length <= KEY_BYTES_MAX:  # longer directories are not cached
+            keys = listings.get(key[:directory_length])
             if keys is not None:
                 keys[key] = key_meta
                 if len(keys) > LISTING_KEYS_MAX or len(key) > KEY_BYTES_MAX:
-                    del listings[key[:end]]
-                    self.mark_large(key[:end])
-            end = key.find(_SLASH, end) + 1
+                    del listings[key[:directory_length]]
+                    self.mark_large(key[:directory_length])
+            directory_length = key.find(_SLASH, directory_length) + 1
 
     def delete(self, key: bytes) -> None:
         """Remove a key from all cached listings."""
         listings = self._listings
         if not listings:
             return
-        end = key.find(_SLASH) + 1
-        while 0 < end <= KEY_BYTES_MAX:  # longer directories are not cached
-            keys = listings.get(key[:end])
+        directory_length = key.find(_SLASH) + 1
+        while 0 < directory_length <= KEY_BYTES_MAX:  # longer directories are not cached
+            keys = listings.get(key[:directory_length])
             if keys is not None:
                 keys.pop(key, None)
-            end = key.find(_SLASH, end) + 1
+            directory_length = key.find(_SLASH, directory_length) + 1
 
     def clear(self) -> None:
-        """Clear the cached listings. Call this after rolling back changes."""
+        """Clear the cached listings. Call this after undoing changes that were passed to `put` or `delete`."""
         self._listings.clear()
 
 

@@ -1,6 +1,6 @@
 """The LevelDB binding: plyvel-next if installed, otherwise plyvel. Always import `leveldb` from here.
 
-Both have the same API. plyvel-next has wheels only for Python 3.12 and later.
+Both have the same API. The fallback is needed because plyvel-next has wheels only for Python 3.12 and later.
 """
 
 from __future__ import annotations

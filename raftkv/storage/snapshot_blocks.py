@@ -1,9 +1,10 @@
 """Delta encoding for snapshot transfers.
 
 A snapshot consists of key-value *records*, sorted by key and grouped into *blocks*. A block's records are its
-*payload*. The sender lists the blocks, and the receiver compares the list with its own data. The list has this layout:
+*payload*, which follows a header with the payload's length and checksum. The node that sends a snapshot first sends a
+list of the blocks, and the receiving node compares the list with its own data. The list has this layout:
 
-    offset of the first block       8 bytes
+    file offset of the first block  8 bytes
     for each block:
         length of the payload       4 bytes
         digest of the payload      16 bytes
@@ -57,7 +58,7 @@ class SnapshotBlock:
     """One block of a snapshot, as the list describes it."""
 
     offset: int
-    """Offset of the block's header."""
+    """Offset of the block's header in the snapshot file."""
     length: int
     """Length of the payload, which follows the header."""
     digest: bytes
@@ -83,7 +84,7 @@ def list_blocks(file: Readable) -> bytes:
         raise SnapshotFailed("the file does not begin with a valid snapshot header")
     _read_exactly(file, meta_length + _U32.size)  # skip the snapshot's metadata and its checksum
     parts = [_FIRST_BLOCK_OFFSET.pack(len(header) + meta_length + _U32.size)]
-    while length := _U32.unpack(_read_exactly(file, _U32.size))[0]:
+    while length := _U32.unpack(_read_exactly(file, _U32.size))[0]:  # a length of 0 follows the last block
         if length > READ_BLOCK_BYTES_MAX:
             raise SnapshotFailed(f"the snapshot is damaged: a block of {length} bytes exceeds the limit")
         payload = _read_exactly(file, _U32.size + length)[_U32.size :]  # skip the checksum
@@ -110,8 +111,8 @@ def decode_block_list(block_list: bytes, total: int) -> tuple[int, Iterator[Snap
     return start, _blocks(block_list, start, total)
 
 
-def _blocks(block_list: bytes, offset: int, total: int) -> Iterator[SnapshotBlock]:
-    position = _FIRST_BLOCK_OFFSET.size
+def _blocks(block_list: bytes, offset: int, snapshot_size: int) -> Iterator[SnapshotBlock]:
+    position = _FIRST_BLOCK_OFFSET.size  # a position in `block_list`, whereas `offset` is in the snapshot file
     # (offset, length, digest, first key) of the previous block, whose end key is not known yet.
     previous: tuple[int, int, bytes, bytes] | None = None
     while position < len(block_list):
@@ -128,7 +129,7 @@ def _blocks(block_list: bytes, offset: int, total: int) -> Iterator[SnapshotBloc
             yield SnapshotBlock(*previous, end_key=key)
         previous = offset, length, digest, key
         offset += BLOCK_HEADER.size + length
-        if not length or position > len(block_list) or offset >= total:
+        if not length or position > len(block_list) or offset >= snapshot_size:
             raise SnapshotFailed("the list of the snapshot's blocks is damaged: it does not match this snapshot")
     if previous is not None:
         yield SnapshotBlock(*previous, end_key=None)

@@ -1,14 +1,14 @@
 """The retry policy: whether, when and where to retry a failed request. These are pure functions, without I/O.
 
-Writes that the server deduplicates are retried by the `pipeline` module instead, and rule 1 does not apply to them.
-
 Rules, in this order:
-1. A write with an unknown outcome is never retried. Such retries caused lost updates (etcd issues 14890, 18424).
+1. A write with an unknown outcome is never retried. Retrying it can lose updates (etcd issues 14890, 18424).
 2. The call fails if the error is permanent, or if the `Retry` settings allow no more attempts.
 3. If the error is specific to one endpoint, the request fails over to another immediately. Once all endpoints have been
    tried, the request backs off.
 4. Other errors cause a capped exponential backoff with full jitter. The delay is at least what the server requested.
 5. One deadline covers all attempts. If a backoff would pass the deadline, the call fails immediately.
+
+Rule 1 does not apply to writes that the server deduplicates. The `pipeline` module, not this one, retries them.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ class Retry:
     attempts_max: int | None = None
     """The maximum number of attempts. None retries until the timeout expires."""
     wait_for_quota: bool | None = None
-    """How long a write that exceeds a quota waits for room before it raises `QuotaExceeded`.
+    """Whether a write that exceeds a quota waits for room before it raises `QuotaExceeded`.
 
-    None: if the first attempt exceeds the quota, wait as long as the node asks and try once more. Every attempt costs
-    the cluster a log entry, so this pause protects it from a caller that retries in a loop.
+    None: if the first attempt exceeds the quota, wait as long as the node asks and try once more. The wait slows down
+    a caller that retries in a loop. That protects the cluster, because every attempt costs a log entry.
     True: keep waiting and trying until the timeout expires.
     False: raise immediately.
     """
@@ -120,7 +120,7 @@ def decide_retry(
 def is_permanent(fault: Fault, policy: Retry, attempts: int) -> bool:
     """Return whether the error must be raised even if the call has time left. `attempts` includes the failed one."""
     if fault.kind is not FaultKind.QUOTA_EXCEEDED:
-        return fault.kind.is_final
+        return fault.kind.is_final  # True if a retry would fail in the same way
     return attempts > 1 if policy.wait_for_quota is None else not policy.wait_for_quota
 
 
@@ -132,8 +132,8 @@ def decide_login_retry(
     The user's `Retry` policy does not apply, because the node has not processed the request.
 
     Args:
-        earlier_rejections: how many times this request was rejected for its token before. Several rejections are
-            possible, because etcd may invalidate tokens on every permission change.
+        earlier_rejections: how many times this request was rejected for its token before. Even a fresh token can be
+            rejected, because etcd may invalidate tokens on every permission change.
     """
     delay_s = backoff_s(Retry(), earlier_rejections - 1, random_fraction()) if earlier_rejections else 0.0
     return _TIME_IS_UP if remaining_s is not None and delay_s >= remaining_s else Decision(Action.RETRY, delay_s)
@@ -160,7 +160,7 @@ def attempt_timeout_s(
 
     Args:
         attempts: how many attempts were made before this one.
-        attempt_s: the timeout of the first attempt.
+        attempt_s: the timeout of the first attempt, or None if attempts have no timeout of their own.
         remaining_s: the time until the call's deadline, or None if it has no deadline.
         can_fail_over: whether another endpoint is connected.
     """

@@ -3,13 +3,17 @@
 A *probe* is a health check RPC that tests whether a node responds at all.
 
 For each endpoint, one task watches the channel state, one reads health reports, and one sends probes. Three more tasks
-cover all endpoints. They discover the leader, detect stalled calls, and check nodes with open streams.
+cover all endpoints. They discover the leader, detect stalled calls, and check nodes with open streams. A *stream*
+is a long-running call, such as a watch.
 
 A node is *suspect* from the time it fails to respond to a call or probe until it responds again.
 
-The client's *router* chooses an endpoint for each call. It also has a counter, the *generation*, which increases on
-each cluster event, such as a leader change or a lost connection. A node is *proven* to be alive once it has responded
-in the current generation.
+The client's *router* chooses an endpoint for each call, and caches its choices. The router also has a counter, the
+*generation*, which increases on each cluster event, such as a leader change or a lost connection. A node is *proven* to
+be alive once it has responded in the current generation.
+
+The client works with etcd clusters too. If etcd's leader is unreachable, the client delays writes until a new leader is
+known. During that time, the router's `is_awaiting_etcd_leader` is True.
 """
 
 from __future__ import annotations
@@ -100,7 +104,7 @@ class ClusterMonitor:
         """Handle a NOT_SERVING report by scheduling the cancellation of the node's streams.
 
         The node is checked every `ABANDON_AFTER_S`. If it has recovered, it keeps its streams. Otherwise the streams
-        are cancelled, but only once another node is healthy and proven, so that they have somewhere to go.
+        are cancelled, but only once another node is healthy and proven, so that they can be reopened there.
         """
         self.probe_unproven_nodes()
         if endpoint not in self._abandon_timers:
@@ -114,7 +118,7 @@ class ClusterMonitor:
         if self._pool.closed or endpoint.health is not Health.NOT_SERVING:
             return
         if self._pool.router.has_other_proven_node(endpoint):
-            endpoint.cancel_streams()  # their owners reopen them on another node
+            endpoint.cancel_streams()  # the code that opened them reopens them on another node
         else:
             self.on_not_serving(endpoint)
 
@@ -156,7 +160,7 @@ class ClusterMonitor:
                 was_ready = state is READY
                 pool.connection_changed(endpoint, was_ready)
             if state is TRANSIENT_FAILURE:
-                await endpoint.fetch_connect_error()
+                await endpoint.fetch_connect_error()  # records why the channel cannot connect
             await endpoint.channel.wait_for_state_change(state)
 
     async def _watch_health(self, endpoint: Endpoint) -> None:
@@ -192,7 +196,7 @@ class ClusterMonitor:
             await probe_requested.wait()
             probe_requested.clear()
             if not endpoint.suspect and endpoint.is_ready():
-                # This counter increases on a reconnect. The circuit breaker ignores results from earlier connections.
+                # The epoch increases on each reconnect. The circuit breaker ignores results from earlier epochs.
                 connection_epoch = endpoint.breaker.connection_epoch
                 if await endpoint.is_alive(PROBE_TIMEOUT_S):
                     pool.router.mark_alive(endpoint)
@@ -213,7 +217,7 @@ class ClusterMonitor:
                         endpoint.breaker.connection_ready()
                         pool.router.mark_alive(endpoint)
                         pool.router.clear_route_cache()
-                        pool.wake_waiters()
+                        pool.wake_waiters()  # the calls that wait for a connection or a leader
                         break
                     endpoint.cancel_streams()
                     endpoint.connection_failed(connection_epoch)
@@ -256,7 +260,6 @@ class ClusterMonitor:
         pool = self._pool
         pause_s = DISCOVERY_PAUSE_S
         while True:
-            # With etcd, the client delays writes while it waits for an unreachable leader to be replaced.
             is_leader_known = pool.router.leader_id != 0 and not pool.router.is_awaiting_etcd_leader
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if is_leader_known else pause_s):
@@ -265,9 +268,10 @@ class ClusterMonitor:
             ready_endpoints = [
                 endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_in_other_cluster
             ]
-            # While writes are delayed, skip suspect nodes. A frozen node would hold up the round until its timeout.
+            # While writes wait for etcd's leader, skip suspect nodes. A frozen node would hold up the round.
             if pool.router.is_awaiting_etcd_leader:
                 ready_endpoints = [endpoint for endpoint in ready_endpoints if not endpoint.suspect]
+            # If the member ids of some nodes are unknown, ask only those nodes in this round.
             unidentified = [endpoint for endpoint in ready_endpoints if endpoint.member_id == 0]
             # Wait for every response, because the fastest node may be partitioned and report an old leader.
             async with asyncio.TaskGroup() as group:
@@ -285,6 +289,7 @@ class ClusterMonitor:
         try:
             status = await endpoint.unary(STATUS)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
         except grpc.aio.AioRpcError as error:
+            # `request_relogin` marks the token as rejected, and returns whether the client has credentials.
             if error.code() in BAD_TOKEN_CODES and pool.login.request_relogin(metadata):
                 pool.login.start_if_required()
             return  # the next round retries
@@ -292,12 +297,12 @@ class ClusterMonitor:
         endpoint.cluster_id = header.cluster_id
         if pool.cluster_id == 0 and status.leader:
             # The first node that knows a leader determines which cluster this client uses. A node that knows no
-            # leader is not trusted with this, because it may have been started with a different member list.
+            # leader could be in the wrong cluster, because it may have been started with a different member list.
             pool.cluster_id = header.cluster_id
             pool.router.forget_leader()
         if pool.cluster_id:
-            for candidate in pool.endpoints:
-                self._exclude_if_in_other_cluster(candidate)
+            for known_endpoint in pool.endpoints:
+                self._exclude_if_in_other_cluster(known_endpoint)
             if endpoint.is_in_other_cluster:
                 return
         if status.isLearner is not endpoint.is_learner:

@@ -19,7 +19,13 @@ from raftkv.recipes.sync_async_checks import check_client
 class RateLimit:
     """Allows `rate` tokens every `per` seconds across all processes. See `raftkv.recipes.RateLimit`.
 
-    `allow` runs in the calling thread unless it must contact the cluster.
+    `allow` runs in the calling thread. It uses the client's event-loop thread only if it must contact the cluster.
+
+    Args:
+        name: processes that use the same name share the limit.
+        burst: the capacity of the token bucket. Defaults to `rate`.
+        timeout: seconds without a response after which the cluster counts as unreachable.
+        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
     """
 
     def __init__(
@@ -56,7 +62,13 @@ class RateLimit:
 class Bulkhead:
     """One service's access to a common budget of permits. See `raftkv.recipes.Bulkhead`.
 
-    `permits` is the size of the budget, and `share` is how many of those permits this service may hold.
+    Args:
+        name: the name of the budget.
+        permits: the size of the budget.
+        service: the name of this service.
+        share: how many of the permits all processes of this service may hold together.
+        max_waiting: how many callers of this service may wait for a permit. None means no limit.
+        ttl: seconds after which an unresponsive holder loses its permit.
     """
 
     def __init__(
@@ -81,11 +93,14 @@ class Bulkhead:
         return BlockingHolding(self._client, self._wrapped.permit(owner=owner, timeout=timeout))
 
     def holders(self) -> tuple[KeyValue, ...]:
-        """Return the keys of the holders from all services, oldest first. Each value is the holder's `owner`."""
+        """Return one key-value pair per held permit, across all services, oldest first. Its value is the `owner`."""
         return self._client.loop_thread.run(self._wrapped.holders())
 
 
 def share_breaker(client: Client, breaker: CircuitBreaker) -> AbstractContextManager[CircuitBreaker]:
-    """Link `breaker` to all shared breakers of the same name for the duration of a `with` block."""
+    """Share `breaker` with other processes for the duration of a `with` block.
+
+    When a shared breaker opens in one process, all shared breakers of the same name open too.
+    """
     check_client(client, Client)
     return blocking_context(client, shared_breaker.share_breaker(client.async_client, breaker))

@@ -1,14 +1,17 @@
 """`Saga`: a sequence of steps that is either completed or compensated, even if workers crash.
 
-A saga that cannot proceed without an operator's decision is *stuck*. A saga that is neither finished nor stuck is
-*open*. At most one worker, the *owner*, runs a saga at a time.
+A `Saga` object defines the steps. Each execution of those steps is called a saga, and has its own id.
+
+A saga is *finished* once it is completed or compensated. A saga that cannot proceed without an operator's decision is
+*stuck*. Any other saga is *open*. At most one worker, the *owner*, runs a saga at a time.
 
     orders = Saga(client, "orders", [Step(reserve, release), Step(charge, refund, external=True), Step(ship)])
     state = await orders.run("order-17", {"item": "tea"})
     await orders.work()  # in each worker: resumes the sagas of dead workers
 
-A `Step` takes an action, and optionally a compensation that undoes it. Both are functions that receive a
-`StepAttempt`. An `external` action has side effects besides the writes that it queues with `StepAttempt.write`.
+A `Step` consists of an action, and optionally a compensation that undoes the action. Both are functions that receive a
+`StepAttempt`. They can queue writes to the cluster with `StepAttempt.write`. An `external` action also has other side
+effects.
 """
 
 from __future__ import annotations
@@ -59,12 +62,14 @@ ERROR_PAUSE_S: Final = 1.0  # delay before a worker retries a saga after a clust
 
 
 class Saga:
-    """Starts, runs and inspects the sagas stored under one name. Use the same steps in every process.
+    """Starts, runs and inspects the sagas stored under one name.
+
+    All processes that use the same `name` share its sagas, and must pass the same steps.
 
     Args:
-        steps: the steps in execution order. May be empty in a process that only reads and resolves sagas.
+        steps: the steps in execution order. May be empty in a process that only reads sagas or calls `resolve`.
         ttl: seconds after which other workers take over the sagas of a dead worker.
-        keep: seconds to retain a finished saga; None retains it forever. Afterwards its id can start a new saga.
+        keep: seconds to retain a finished saga; None retains it forever. Once a saga is deleted, its id can be reused.
     """
 
     def __init__(
@@ -81,7 +86,7 @@ class Saga:
         self._client = client
         self._keys = SagaKeys(name)
         self._ttl_s = ttl
-        self._retention_leases = RetentionLeases(client, keep)
+        self._retention_leases = RetentionLeases(client, keep)  # leases that delete finished sagas after `keep`
         self._steps: dict[str, Step] = {}
         for step in steps:
             if not isinstance(step, Step):
@@ -93,11 +98,11 @@ class Saga:
     async def start(self, id: SagaId, data: object = None) -> bool:
         """Store a new saga for `work` to run. Return False, and change nothing, if the id already exists.
 
-        `data` must be JSON-serializable. It is safe to retry after any error.
+        `data` is the input for the steps, and must be JSON-serializable. This call is safe to retry after any error.
         """
         new_state = self._initial_state(id, data)
         stored_state = await self._compare_and_swap(old_state=None, revision=0, new_state=new_state)
-        # Each new state gets a random `token`, so an equal token proves that this call created the saga.
+        # The `token` of an initial state is a random UUID, so an equal token proves that this call created the saga.
         return stored_state is not None and stored_state.token == new_state.token
 
     async def run(self, id: SagaId, data: object = None) -> SagaState:
@@ -139,13 +144,14 @@ class Saga:
             raise_on_timeout(timeout, DeadlineExceeded, f"saga {id!r} did not finish", code="DEADLINE_EXCEEDED"),
             contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,
         ):
-            async for keys in changes:  # `follow` reports the key's current value, and then each change
-                if keys.changed and not (state := saga_state.from_json(keys.changed[0].value)).open:
+            async for update in changes:  # `follow` reports the key's current value, and then each change
+                if update.changed and not (state := saga_state.from_json(update.changed[0].value)).open:
                     return state
         raise Closed("the client was closed")
 
     async def stuck(self) -> tuple[SagaState, ...]:
         """Return the stuck sagas, oldest first. The last history entry of each saga gives the reason."""
+        # Each stuck saga has a key under `stuck_prefix` that ends with the saga's id.
         index = await self._client.range(self._keys.stuck_prefix, prefix=True, sort="create", serializable=False)
         indexed_states = [await self.state(item.key.removeprefix(self._keys.stuck_prefix).decode()) for item in index]
         return tuple(state for state in indexed_states if state is not None and state.status == "stuck")
@@ -171,9 +177,9 @@ class Saga:
         if decision == "done":
             new_state = saga_state.after_success(new_state, result)
         elif decision == "compensate":
-            if old_state.undoing:
+            if old_state.undoing:  # the compensation has already begun
                 raise ConfigError("decision", f"saga {id!r} is stuck in a compensation: choose retry or done")
-            # `position` is the index of the stuck step.
+            # `position` is the index of the stuck step, so the compensation starts with the step before it.
             new_state = saga_state.start_compensation(
                 new_state, note or old_state.history[-1].detail, old_state.position - 1
             )
@@ -226,6 +232,7 @@ class Saga:
                 if isinstance(outcome, SagaState):
                     return outcome
                 # Another worker owns the saga. If the saga is still open, wait for that worker to release it.
+                # `outcome.record` is the key-value pair with the saga's state, if that exists.
                 if outcome.record is not None and not (state := saga_state.from_json(outcome.record.value)).open:
                     return state
                 await outcome.wait_for_release(self._client)
@@ -274,7 +281,8 @@ class Saga:
                 await self._claim_and_run(id, new_state=None, call_step=call_step)
             except Closed:
                 return
-            except (ConfigError, LookupError, TypeError, ValueError) as error:  # unknown steps, or no readable state
+            except (ConfigError, LookupError, TypeError, ValueError) as error:
+                # The saga has steps that this worker does not know, or its state is missing or unreadable.
                 LOG.warning("leaving saga %r to other workers: %s", id, error)
                 backlog.ignore(id)
             except RaftkvError as error:

@@ -1,12 +1,15 @@
 """`Lessor`: the leader's expiry timers for leases and for client sessions (which deduplicate retried writes).
 
 The timers start when a leader applies the first entry of its term, and stop when it loses leadership. In between, the
-leader regularly calls `Lessor.take_due` to learn what it should propose.
+leader regularly calls `Lessor.take_due`, which returns the log entries to propose, such as expiries.
 
 The log replicates the leases and their time to live (TTL), but not their deadlines; see `raftkv.state.leases`. Only the
 leader tracks deadlines, in memory and on a monotonic clock. Each keepalive extends a deadline:
 
     deadline = latest of (grant, last renewal, start of this leadership) + time to live + grace
+
+Clocks of different nodes are never compared. Only their rates matter. The *grace* is a little extra time that covers
+the difference between the rates.
 
 When the deadline has passed, the leader proposes to expire the lease (rule Z7 in docs/invariants.md). From then on the
 lease is reported as nonexistent and cannot be renewed. The proposal is postponed if a keepalive has arrived and is
@@ -22,9 +25,6 @@ still being processed; see `Lessor.postpone_expiry`.
   3. Once the leader of term T is deposed, its deadlines have no effect: its expiry commands are valid only in the term
      in which they were proposed.
 
-Clocks of different nodes are never compared. Only their rates matter. The *grace* is a little extra time that covers
-the difference between the rates.
-
 **Checkpoints ensure that every abandoned lease expires.** By the formula above, each new leader gives each lease its
 full time to live again. So frequent elections could keep an abandoned lease alive forever. To prevent that, the leader
 writes a *checkpoint* to the log when a lease was not renewed for half its time to live. The checkpoint records how much
@@ -37,14 +37,14 @@ If the lease is renewed after a checkpoint, the checkpoint understates the time 
 entry that clears the checkpoint, and only then acknowledges the renewal. A new leader can therefore trust any
 checkpoint that it finds.
 
-An abandoned lease expires within three times its TTL, however often leaders change. Two more rules ensure this:
+With two more rules, an abandoned lease expires within three times its TTL, however often leaders change:
 
   - If the previous term lasted less than half the TTL, the new leader checkpoints the lease immediately. Otherwise, in
     a series of such short terms, no checkpoint would ever become due. If the lease is still in use, its next renewal
     clears the checkpoint.
   - Leaders rewrite each checkpoint periodically, so that it never gets old. This matters after a restart, because the
     restarted node has forgotten when it applied the checkpoint. If that node becomes leader, it counts the time left
-    from the start of its leadership, which extends the lease by the age of the checkpoint.
+    from the start of its leadership. The lease thus gains the time that has passed since the checkpoint was written.
 
 The leases are never scanned. Their timers are kept in a heap (`Deadlines`), and each lease costs about two heap
 operations per TTL.
@@ -231,8 +231,8 @@ class Lessor:
         self._queued_sessions: set[int] = set()  # the same sessions as in _due_sessions
         self._expiry_tokens = _TokenBucket(EXPIRIES_PER_SECOND)
         self._checkpoint_tokens = _TokenBucket(CHECKPOINTS_PER_SECOND)
-        self._last_poll_at = 0.0  # when `take_due` was last called
-        self._no_expiry_before = 0.0  # gives delayed keepalives time to arrive; see PAUSE_S
+        self._last_take_due_at = 0.0  # when `take_due` was last called
+        self._no_expiry_before = 0.0  # until this time, expiries wait for delayed keepalives; see PAUSE_S
 
         # Used in every role.
         self._checkpoint_applied_at: dict[int, float] = {}  # lease id -> when its current checkpoint was applied
@@ -280,7 +280,7 @@ class Lessor:
         self.demote()
         self.term = term
         self._leases, self._session_ttls_ms = leases, session_ttls_ms
-        self._promoted_at = self._last_poll_at = self._clock()
+        self._promoted_at = self._last_take_due_at = self._clock()
         # Clients whose keepalives found no leader need time to send them again.
         self._no_expiry_before = self._promoted_at + GRACE_S
         self._expiry_tokens.refill(self._promoted_at)
@@ -394,12 +394,12 @@ class Lessor:
         if not self.term:
             return due_work
         now = self._clock()
-        if now - self._last_poll_at > PAUSE_S:
+        if now - self._last_take_due_at > PAUSE_S:
             # The process was paused, so new expiries must wait for unread keepalives. But first take the expiries that
             # were already due before the pause. Otherwise a node that is paused before every call would expire nothing.
-            self._take_expired(now, due_work, count_keys, due_by=self._last_poll_at)
+            self._take_expired(now, due_work, count_keys, due_by=self._last_take_due_at)
             self._no_expiry_before = now + GRACE_S
-        self._last_poll_at = now
+        self._last_take_due_at = now
         self._start_inherited_timers()
         for lease in self._wakeups.pop_due(now, TIMERS_PER_CALL_MAX):
             self._queue_lease(lease, now)
@@ -473,8 +473,8 @@ class Lessor:
             timer = self._timers.get(lease)
             if timer is None or timer.expiring or timer.checkpoint_at > now:
                 continue  # the lease is gone, or was renewed while it was queued
-            # If the remaining time equals the full TTL, the state machine stores no checkpoint. So record at most the
-            # TTL minus one millisecond. The grace period makes up for that millisecond.
+            # The state machine treats a checkpoint with the full TTL as no checkpoint. So record at most the TTL minus
+            # one millisecond. The grace period makes up for that millisecond.
             remaining_ms = min(int(timer.remaining_s(now) * 1000), round(timer.ttl_s * 1000) - 1)
             if remaining_ms > 0:
                 self._last_checkpoint_number += 1
@@ -526,8 +526,8 @@ class Lessor:
         self._timers.pop(lease, None)
         self._wakeups.discard(lease)
 
-    def _restart_session_timer(self, session: int, now: float) -> None:
-        """Give a session its full time to live, counted from `now`."""
+    def _restart_session_timer(self, session: int, start: float) -> None:
+        """Give a session its full time to live, counted from the time `start`."""
         ttl_ms = self._session_ttls_ms.get(session)
         if ttl_ms is not None:
-            self._session_deadlines.set(session, now + ttl_ms / 1000 + SESSION_GRACE_S)
+            self._session_deadlines.set(session, start + ttl_ms / 1000 + SESSION_GRACE_S)

@@ -1,9 +1,11 @@
 """Hashes and checks passwords with bcrypt, in a worker thread.
 
 One check takes about 60 ms of CPU time, so fifty checks per second would occupy three cores. Therefore the result of
-each check is cached, whether the password was correct or not. Wrong guesses that miss the cache are rate-limited.
+each check is cached, whether the password was correct or not. A password whose result is not cached counts as a
+*guess*, unless it turns out to be correct. Guesses are rate-limited.
 
-A `LoginAttempt` holds the client's address and the user's stored password hash.
+A `LoginAttempt` holds the client's address and the user's stored password hash. The hash is empty if the user does not
+exist or has no password.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ PENDING_CHECKS_MAX = 1_000
 """How many checks may wait for the worker thread."""
 CACHED_RESULTS_MAX = 10_000
 REPEATED_FAILURE_BATCH_S = 0.25
-"""Logins that repeat a known wrong password are delayed, and then continue together at multiples of this interval."""
+"""A login that repeats a known wrong password sleeps until the clock reaches a multiple of this interval."""
 _BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 
 
@@ -49,7 +51,9 @@ class Passwords:
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     async def hash(self, password: str, hashed: str) -> bytes:
-        """Return the hash to store for `password`. If `password` is empty, `hashed` may supply the hash, in base64.
+        """Return the hash to store for `password`.
+
+        If `password` is empty, the client may instead supply a ready-made bcrypt hash in `hashed`, in base64.
 
         Raises:
             InvalidField: the password is too long, or `hashed` is not a bcrypt hash.
@@ -80,7 +84,7 @@ class Passwords:
         """Return whether the password is correct.
 
         Raises:
-            TooManyRequests: the password was not checked.
+            TooManyRequests: the login exceeds a limit, so the password was not checked.
         """
         self._limits.check_guess_allowed(attempt)
         raw = password.encode()
@@ -103,8 +107,8 @@ class Passwords:
         return hmac.digest(self._digest_key, attempt.password_hash + password, "sha256")
 
     def _start_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> asyncio.Task[bool]:
-        # Count the guess even if the login is rejected below, before bcrypt runs. A cached correct password would have
-        # been accepted at once, so a rejection or a delay already tells the client that its guess was wrong.
+        # Count the guess first, because the client can learn something even if bcrypt never runs. If the correct
+        # password is cached, it is accepted at once. A rejection or a delay then reveals that the guess was wrong.
         self._limits.charge_guess(attempt)
         self._limits.check_bcrypt_allowed(attempt)
         # If too many checks are waiting, raise TooManyRequests with a retry delay of 1 s.
@@ -117,7 +121,7 @@ class Passwords:
     async def _run_check(self, attempt: LoginAttempt, password: bytes, digest: bytes) -> bool:
         try:
             async with self._bcrypt_lock:
-                self._limits.check_bcrypt_allowed(attempt)  # other checks may have used up the tokens meanwhile
+                self._limits.check_bcrypt_allowed(attempt)  # other checks may have reached the limit meanwhile
                 future = self._thread.submit(bcrypt.checkpw, password, attempt.password_hash)
                 is_correct = await asyncio.wrap_future(future)
         finally:

@@ -1,4 +1,4 @@
-"""Determines whether a node is serving requests, and gives the health service the reasons if it is not."""
+"""Determines whether a node is serving requests, and gives the gRPC health service the reasons if it is not."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from raftkv.raft.types import NodeId
 from raftkv.server.health.service import STOPPING
 
 DISK_STALLED_S = 1.0
-"""A node reports "disk stalled" when a disk write overruns its allowed time by this much. A write is allowed to take
-several times as long as the average write; see `RaftLogWriter.late_since`."""
+"""A disk write becomes *late* once it has taken several times as long as the average write. A node reports
+"disk stalled" when a write has been late for this long. `RaftLogWriter.late_since` computes when a write is late."""
 NO_LEADER_GRACE_FRACTION = 0.5
 """A node reports "no leader" once it has had no leader for this fraction of the election timeout. A normal election
 finishes sooner."""
@@ -27,7 +27,7 @@ class ServingStatus:
         Args:
             election_s: the election timeout.
         """
-        self._leaderless_max_s = election_s * NO_LEADER_GRACE_FRACTION
+        self._no_leader_grace_s = election_s * NO_LEADER_GRACE_FRACTION
         self._leaderless_since = time.monotonic()  # inf while there is a leader
         self._had_leader = False
         self.on_change: Callable[[frozenset[str]], None] = lambda reasons: None
@@ -49,12 +49,13 @@ class ServingStatus:
 
         Args:
             leader: the leader that this node knows, or 0.
-            disk_late_since: the monotonic time at which the current disk write overruns its allowed time, or None if
-                the disk is idle.
+            disk_late_since: the monotonic time at which the current disk write becomes late. None if the disk is idle.
             stopping: whether the node is stopping.
-            restoring: whether the state machine lags far behind the log, or is being replaced.
-            replica_problem: the reason to report if this node's votes are ignored or its state is corrupt, else "".
-            read_probe_problem: the reason to report if the node's periodic test read fails (see `read_probe`), else "".
+            restoring: whether the state machine lags far behind the log, or is being replaced by a snapshot.
+            replica_problem: the reason to report if this node's state is corrupt, or if the cluster ignores its votes
+                (the node was removed, or its data directory is not the registered one). Otherwise "".
+            read_probe_problem: the reason to report if the node's periodic test read fails (see the module
+                `read_probe`). Otherwise "".
         """
         reasons = {reason for reason in (replica_problem, read_probe_problem) if reason}
         if stopping:
@@ -86,4 +87,4 @@ class ServingStatus:
             self._had_leader = True
             return False
         self._leaderless_since = min(self._leaderless_since, time.monotonic())
-        return not self._had_leader or self.leaderless_s >= self._leaderless_max_s
+        return not self._had_leader or self.leaderless_s >= self._no_leader_grace_s

@@ -24,7 +24,8 @@ QUIET_S: Final = 30.0
 REMIND_S_MAX: Final = 600.0
 """The longest interval between reminders. The interval starts at `CHECK_S` and doubles."""
 COMBINATIONS_MAX: Final = 8
-"""At most this many distinct combinations of field values are logged immediately. Others wait for a reminder."""
+"""At most this many distinct combinations of field values are logged immediately. An occurrence with a further
+combination is only counted, and the next reminder includes it in `count`."""
 
 
 class RateLimitedLog:
@@ -54,9 +55,9 @@ class RateLimitedLog:
         self._level = level
         self._grace_period_s = grace_period_s
         self._count = 0
-        self._logged_count = 0  # the count in the last line
+        self._logged_count = 0  # the value of `_count` when the latest line was logged
         self._logged_combinations: set[tuple[object, ...]] = set()  # values of the `distinct_by` fields
-        self._last_fields: dict[str, object] = {}
+        self._last_fields: dict[str, object] = {}  # the fields of the latest occurrence
         self._first_seen_at = self._last_seen_at = self._next_reminder_at = 0.0  # by the loop's clock
         self._since_timestamp = ""  # the first occurrence, in ISO 8601 format
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -86,7 +87,7 @@ class RateLimitedLog:
     def end(self) -> dict[str, object]:
         """Mark the problem as resolved, and return log fields for the caller's recovery message.
 
-        The result is empty if the problem was never logged.
+        The field `after` holds the problem's event name. The result is empty if the problem was never logged.
         """
         fields = (
             {"after": self._event, "since": self._since_timestamp, "count": self._count} if self._logged_count else {}
@@ -117,6 +118,7 @@ class RateLimitedLog:
         if self._count > self._logged_count and (is_quiet or not self._logged_count or now >= self._next_reminder_at):
             self._logged_combinations.add(self._combination())
             self._write()
+            # Waiting as long as the problem has lasted so far makes the interval double.
             self._next_reminder_at = now + min(max(CHECK_S, now - self._first_seen_at), REMIND_S_MAX)
         if is_quiet:
             self._reset()

@@ -20,13 +20,13 @@ class IncomingStreams:
     """Tracks the streams that peers have opened to this node, as evidence that those peers are alive.
 
     The kernel closes all sockets of a process that exits. An open stream therefore indicates that the peer is running,
-    even if other connections to it fail. The arrival of part of a large message also shows that the peer is running.
+    even if this node cannot connect to the peer. A large message that is still arriving is further evidence.
     """
 
     def __init__(self) -> None:
         self._streams: dict[NodeId, Call] = {}  # the newest stream from each peer
         self._message_counts: dict[NodeId, int] = {}  # the number of messages received from each peer
-        self.received_bytes: dict[NodeId, int] = {}
+        self.received_bytes: dict[NodeId, int] = {}  # the total size of those messages
         self._last_check: tuple[NodeId, int, int] = (0, 0, 0)
         """(peer, message count, socket read count) as of the previous call to `is_receiving_message`."""
 
@@ -45,7 +45,7 @@ class IncomingStreams:
         self._message_counts[peer] = self._message_counts.get(peer, 0) + 1
 
     def cancel_removed_members(self, may_be_member: Callable[[NodeId], bool]) -> None:
-        """Cancel the streams of removed members.
+        """Cancel the streams of removed members: the peers for which `may_be_member` returns False.
 
         A removed node then reconnects and is rejected. The rejection tells the node that it was removed.
         """
@@ -87,7 +87,8 @@ class PeerService:
         Args:
             node_id: id of this node.
             cluster_id: id of its cluster.
-            may_be_member: returns whether a node id could belong to a member. Only such nodes may open streams.
+            may_be_member: returns False if a node is known to be neither a member nor about to become one. Such a node
+                may not open a stream.
             handler: receives the messages. It may reject a stream based on its greeting (the handshake metadata).
             streams: records each stream and message.
         """
@@ -104,6 +105,7 @@ class PeerService:
         try:
             sender = self.check_caller(call)
         except CallStatus as status:
+            # The header is unvalidated, so cut it to the length of a node id: 16 hex digits.
             self._refusal_log.add(peer=call.headers.get("raftkv-from", "")[:16], reason=status.reason)
             raise
         parse, handle_messages, count_message = (
@@ -114,6 +116,7 @@ class PeerService:
         try:
             greeting = Greeting.from_headers(call.headers)
         except ValueError as error:
+            # These headers describe the sender's data directory, its log, and its record of this node's data directory.
             raise CallStatus(
                 grpc.StatusCode.INVALID_ARGUMENT, f"raftkv-store, raftkv-log, raftkv-yours: {error}"
             ) from None
@@ -158,7 +161,7 @@ class PeerService:
         elif receiver != self._node_id:
             reason = f"this is node {self._node_id:x}, not {receiver:x}"
         elif not self._may_be_member(sender):
-            reason = f"node {sender:x} {NOT_A_MEMBER_SUFFIX}"
+            reason = f"node {sender:x} {NOT_A_MEMBER_SUFFIX}"  # the sender recognizes this rejection by the suffix
         if reason:
             raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, reason)
         return sender

@@ -3,9 +3,9 @@
 1. The limit on in-flight requests. A request beyond this limit is rejected.
 2. The caller's rate limits. A request beyond these limits is rejected.
 3. The *budget*: how many writes, reads or watches may start in one event-loop iteration. A request beyond the budget
-   waits for a later iteration. The request counts as in flight while it waits, so step 1 bounds the queue.
+   waits for a later iteration. It counts as in flight meanwhile, so step 1 limits how many requests can wait.
 
-Keepalives bypass all three steps, so an overloaded node still renews leases.
+Lease keepalives bypass all three steps, so an overloaded node still renews leases.
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ from raftkv.server.token_buckets import TokenBuckets
 
 
 class RateLimiter:
-    """Limits the requests and bytes per second of each user or IP address. The burst is one second's worth."""
+    """Limits the requests and bytes per second of each user or IP address. The burst is one second's worth.
+
+    A rate of 0 means no limit.
+    """
 
     def __init__(self, requests_per_s: int, bytes_per_s: int) -> None:
         self._requests = TokenBuckets(requests_per_s, burst=requests_per_s)
@@ -39,6 +42,7 @@ class RateLimiter:
             TooManyRequests: the caller has exceeded a rate. The request was not counted.
         """
         account = caller.rate_limit_key  # the user id, or the IP address if there is no user
+        # `wait_s` returns the time until the account's bucket holds a token; 0 if it holds one already.
         requests_wait_s, bytes_wait_s = self._requests.wait_s(account), self._bytes.wait_s(account)
         if requests_wait_s or bytes_wait_s:
             limit = "client_requests_per_s" if requests_wait_s > bytes_wait_s else "client_bytes_per_s"
@@ -51,9 +55,10 @@ class RateLimiter:
         self._bytes.take(caller.rate_limit_key, size)
 
     async def charge_and_throttle(self, caller: Caller, size: int, requests: int = 0) -> None:
-        """Count a stream message as `size` bytes and `requests` requests. Sleep while the caller exceeds its rates.
+        """Count a message of a streaming call, such as a watch, as `size` bytes and `requests` requests.
 
-        The message is delayed instead of rejected, because a rejection would close the stream.
+        Sleep while the caller exceeds its rates. The message is delayed instead of rejected, because a rejection would
+        close the stream.
         """
         account = caller.rate_limit_key
         self._requests.take(account, requests)
@@ -70,16 +75,18 @@ class Admission:
         rates = (config.client_requests_per_s, config.client_bytes_per_s)
         self.rate_limiter = RateLimiter(*rates) if any(rates) else None
         self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max)
-        self.inflight_reads = InflightShare(self.inflight, "inflight_reads")  # reads may use only part of the limit
+        # Reads may use only part of the in-flight limit.
+        self.inflight_reads = InflightShare(self.inflight, kind="inflight_reads")
         self.intake_budget = Budget(budgets.INTAKE_PER_ITERATION)
-        """Limits how many requests from the SDK's request streams go through steps 1 and 2 in one iteration."""
+        """Limits how many requests from session streams go through steps 1 and 2 in one iteration. A *session stream*
+        is the gRPC stream over which raftkv's SDK sends its requests."""
         self.write_budget = Budget(budgets.WRITES_PER_ITERATION)
         self.read_budget = Budget(budgets.READS_PER_ITERATION)
         self.watch_budget = Budget(budgets.WATCHES_PER_ITERATION)
 
 
 def to_session_error(error_status: ErrorStatus) -> SessionError:
-    """Convert a gRPC status and its trailers to a `SessionError`, the form that the SDK's request stream uses."""
+    """Convert a gRPC status and its trailers to a `SessionError`, the form that a session stream uses."""
     details = dict(error_status.details)
     return SessionError(
         code=error_status.code.value[0],
@@ -87,7 +94,7 @@ def to_session_error(error_status: ErrorStatus) -> SessionError:
         reason=error_status.name,
         executed=error_status.executed,  # whether the request took effect: "no" or "unknown"
         retry_after_ms=int(details.pop(RETRY_AFTER_TRAILER, 0)),
-        more=details,
+        more=details,  # the remaining trailers
     )
 
 

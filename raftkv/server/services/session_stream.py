@@ -1,5 +1,7 @@
 """Serves one session stream: the bidirectional gRPC stream over which raftkv's SDK sends batches of requests.
 
+Each gRPC message holds one batch. Each request in the batch is a nested protobuf message, a `SessionRequest`.
+
 Each request goes through these steps:
 
 1. `_admit` checks the node's limits, and rejects the request if it exceeds one.
@@ -8,13 +10,13 @@ Each request goes through these steps:
 
 A *budget* limits how much work the node starts per event-loop iteration. Excess work waits for a later iteration.
 Step 1 is charged to the *intake* budget, and step 2 to the read or write budget. A batch costs one unit per request,
-plus `MESSAGE_COST`.
+plus a fixed `MESSAGE_COST`.
 
 A request counts against the stream's capacity until its response is sent. So if a client stops reading responses, the
 node stops reading that client's requests.
 
 An asyncio task costs more than a typical request. So a request runs in its own task only if it might read many keys or
-must wait more than once. For all other requests, the result is delivered by a callback.
+must await several things in turn. For all other requests, the result is delivered by a callback.
 """
 
 from __future__ import annotations
@@ -105,7 +107,7 @@ class StreamRequest:
         self.range_request: RangeRequest | None = None  # set for a linearizable read that waits without a future
 
     def done(self) -> bool:
-        """Return False. The node never asks a cancelled request, because `_drop` makes the node forget that request."""
+        """Return False. The node calls this only while the request is in flight: it forgets cancelled requests."""
         return False
 
     def set_result(self, result: Result, /) -> None:
@@ -120,7 +122,7 @@ class StreamRequest:
         self.stream.fail(self, error)
 
     def cancel(self) -> None:
-        """Do nothing. By the time the node calls this, the stream has already cleaned up."""
+        """Do nothing. The node calls this when the stream abandons the request, and the stream does the cleanup."""
 
 
 RequestHandler = Callable[[StreamRequest, pb.SessionRequest, bytes], None]
@@ -145,6 +147,7 @@ def _refuse_unknown(request: StreamRequest, message: pb.SessionRequest, payload:
     raise NotSupported(f"the session stream has no method {request.method}")
 
 
+# The route for unknown methods. They have no metrics, so the metric labels are empty.
 _UNKNOWN_ROUTE = Route(
     _refuse_unknown, MethodCounts(labels=("", "", "")), inflight=unlimited_inflight(), rate_limiter=None
 )
@@ -167,7 +170,7 @@ class SessionStreamHandler:
     ) -> None:
         self._node = node
         self.caller = caller  # the client's identity and permissions
-        self._reads = reads
+        self._reads = reads  # reads keys from this node's state, in a thread if necessary
         self._admission = admission
         self._stream = stream
         self.routes = routes
@@ -184,7 +187,8 @@ class SessionStreamHandler:
         self._running_range_reads = 0  # the number of running multi-key reads
         self._responses: deque[tuple[int, bytes, pb.SessionError | None]] = deque()  # (request id, payload, error)
         self._responses_bytes = 0
-        self._has_unsent_rejections = False  # rejections are sent without waiting for the next event-loop iteration
+        # A rejection (the response to a request that exceeds a limit) need not wait for the next event-loop iteration.
+        self._has_unsent_rejections = False
         self._is_send_scheduled = False  # whether `_send` runs in the next event-loop iteration
         self._wake_writer = asyncio.Event()  # set when `_write_loop` has something to do
         self._message_error: Exception | None = None  # the error that an invalid message has caused
@@ -203,7 +207,7 @@ class SessionStreamHandler:
             async with asyncio.TaskGroup() as self._tasks:
                 self._tasks.create_task(self._write_loop())
                 try:
-                    # The read returns only the messages for which `_admit_immediately` returns False.
+                    # `_admit_immediately` gets each message first. Only if it returns False does the loop body run.
                     while (raw := await self._stream.read_until_declined(self._admit_immediately)) is not None:
                         if self._message_error is not None:
                             raise self._message_error
@@ -226,7 +230,7 @@ class SessionStreamHandler:
         No request is admitted if the batch exceeds the stream's capacity or `REQUESTS_PER_BUDGET_CHECK`, or if the
         intake budget is spent. `run_to_end` then falls back to `_admit_with_pauses`.
 
-        An invalid message sets `_message_error`.
+        If the message is invalid, store the error in `_message_error` and return False.
         """
         try:
             batch = pb.SessionRequests.FromString(raw)
@@ -254,9 +258,9 @@ class SessionStreamHandler:
 
     async def _admit_with_pauses(self, batch: pb.SessionRequests) -> None:
         """Admit the requests of a message, waiting for the intake budget and the stream's capacity as needed."""
-        for number, message in enumerate(batch.requests):
-            if number % REQUESTS_PER_BUDGET_CHECK == 0:
-                count = min(len(batch.requests) - number, REQUESTS_PER_BUDGET_CHECK)
+        for position, message in enumerate(batch.requests):
+            if position % REQUESTS_PER_BUDGET_CHECK == 0:
+                count = min(len(batch.requests) - position, REQUESTS_PER_BUDGET_CHECK)
                 await self._admission.intake_budget.wait(count + MESSAGE_COST)
                 has_budget = self._take_budget(message, count)
             while self._pending_count >= REQUESTS_MAX or self._pending_bytes >= BYTES_MAX:
@@ -281,7 +285,7 @@ class SessionStreamHandler:
             await budget.wait(charged_count + MESSAGE_COST)
             # Requests that arrived during the wait join the batch, so that their responses share a message.
             count = min(len(self._deferred), REQUESTS_PER_BUDGET_CHECK)
-            budget.overdraw(max(0, count - charged_count))
+            budget.overdraw(max(0, count - charged_count))  # charges for the added requests without waiting
             now = self._loop.time()
             for _ in range(count):
                 request, message = self._deferred.popitem(last=False)
@@ -324,6 +328,7 @@ class SessionStreamHandler:
             wait_s = timeout_ms / 1000
             # Time out slightly before the client does, so that the client still receives the error.
             request.deadline = self._loop.time() + wait_s - min(DEADLINE_MARGIN_S, wait_s / 10)
+        # A lease keepalive is never deferred, so that an overloaded node still renews leases.
         if has_budget or request.method == pb.SESSION_METHOD_LEASE_KEEP_ALIVE:
             self._start(request, message, payload)
             return
@@ -408,7 +413,7 @@ class SessionStreamHandler:
             self._node.submit_read_with_waiter(request, request.deadline)  # the node will call `request.set_result`
             return
 
-        # A traced read waits on a future instead.
+        # A traced read waits on a future instead, because only `submit_read` records the wait in the trace.
         def on_done(future: asyncio.Future[object]) -> None:
             if self._check_outcome(request, future):
                 self._queue_read(request, range_request)
@@ -445,7 +450,7 @@ class SessionStreamHandler:
     # Reads.
 
     def on_read_confirmed(self, request: StreamRequest, range_request: RangeRequest) -> None:
-        """Queue a linearizable read that may now run, and leave it to `_send`.
+        """Queue a linearizable read that may now run. The next call of `_send` runs it.
 
         The node calls this from its Raft processing, which would be delayed if the read ran here.
         """
@@ -460,7 +465,7 @@ class SessionStreamHandler:
     def _run_reads(self) -> None:
         """Run the reads in `_ready_reads`, as far as the limits allow."""
         if self._is_closed:
-            return  # after a disconnect, cancelling one read must not start the next
+            return  # a disconnect cancels the running reads, and queued reads must not take their place
         while (
             self._ready_reads
             and self._responses_bytes < UNSENT_BYTES_MAX
@@ -473,7 +478,7 @@ class SessionStreamHandler:
                 continue
             if range_request.range_end:
                 self._running_range_reads += 1
-                self.respond_in_task(request, self._read_range(range_request)).add_done_callback(self._on_range_read)
+                self.respond_in_task(request, self._read_range(range_request)).add_done_callback(self._on_range_done)
                 continue
             try:
                 self.caller.check_read(range_request.key, range_end=b"")
@@ -484,11 +489,11 @@ class SessionStreamHandler:
                 self._remove(request)
                 self._queue_response(request, payload, error=None)
 
-    async def _read_range(self, request: RangeRequest) -> bytes:
-        self.caller.check_read(request.key, request.range_end)
-        return await self._reads.range(request)
+    async def _read_range(self, range_request: RangeRequest) -> bytes:
+        self.caller.check_read(range_request.key, range_request.range_end)
+        return await self._reads.range(range_request)
 
-    def _on_range_read(self, _: asyncio.Task[None]) -> None:
+    def _on_range_done(self, _: asyncio.Task[None]) -> None:
         self._running_range_reads -= 1
         self._send_soon()
 

@@ -1,6 +1,6 @@
 """Finds the watches whose range contains a given key.
 
-A `Watcher` is one watch. Its range is [key, stop), and a `stop` of None means no upper bound.
+A `Watcher` is one watch. Its range is [watch.key, watch.stop), and a `stop` of None means no upper bound.
 """
 
 from __future__ import annotations
@@ -61,9 +61,9 @@ class Matcher:
             remove_from_group(self._ranges, (key, stop), watch)
 
     def watched_predicate(self) -> Callable[[bytes], bool]:
-        """Return a function that tests whether a key is watched. It is valid until a watch is added or removed.
+        """Return a function that tests whether a key is watched. Use it only until a watch is added or removed.
 
-        The function is called for every change, so the common cases get faster, specialized versions.
+        The function is called for every changed key, so the common cases get faster, specialized versions.
         """
         single_keys, prefixes, lengths, ranges = self._single_keys, self._prefixes, self._prefix_lengths, self._ranges
         if not lengths and not ranges:
@@ -94,8 +94,8 @@ class Matcher:
 def equivalent_prefix(key: bytes, stop: bytes | None) -> bytes | None:
     """Return the prefix that is equivalent to the range [key, stop), or None."""
     if stop is None:
-        return b"" if key in (b"", b"\0") else None
-    return key if stop == prefix_end(key) else None
+        return b"" if key in (b"", b"\0") else None  # b"\0" is the smallest valid key
+    return key if stop == prefix_end(key) else None  # `prefix_end` is the end of a prefix's range
 
 
 def remove_from_group(groups: dict[Any, dict[Watcher, None]], group: object, watch: Watcher) -> bool:

@@ -82,9 +82,10 @@ class Acceptor:
 
 
 class Proposer:
-    """A Paxos proposer. `numbers` holds the proposal numbers reserved for it.
+    """A Paxos proposer. `numbers` holds the proposal numbers that only this proposer may use.
 
-    The caller must persist `self.number` before sending a request, so that no number is used twice.
+    Each *attempt* runs the two phases with a new proposal number. So that no number is used twice, the caller must
+    persist `self.number` before sending a request, and pass the persisted value as `number` after a restart.
     """
 
     def __init__(self, preferred_value: str, numbers: range, majority: int, number: int = 0) -> None:
@@ -94,8 +95,8 @@ class Proposer:
         self.learned: str | None = None  # the chosen value
         self._numbers = numbers
         self._majority = majority  # how many acceptors form a majority
-        self._highest_seen = number
-        # Each acceptor that has promised -> its last accepted proposal. None until the first `prepare`.
+        self._highest_seen = number  # the highest proposal number that this proposer has used or heard of
+        # Each acceptor that has promised -> its last accepted proposal, if any. The first `prepare` creates the dict.
         self._promises: dict[str, Proposal | None] | None = None
         self._accepted_by: set[str] = set()
 

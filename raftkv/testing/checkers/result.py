@@ -12,7 +12,7 @@ SHOWN_MAX = 3  # maximum violations to display per checker; a single bug usually
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A violated guarantee, with the operations as evidence."""
+    """A violated guarantee, with the recorded client operations that show the violation."""
 
     text: str
     operations: tuple[Operation, ...] = ()
@@ -25,7 +25,7 @@ class Violation:
 class CheckResult:
     """The result of one checker."""
 
-    name: str
+    name: str  # the checker's name
     checked: int  # number of items checked
     unit: str  # plural noun for those items, such as "puts"
     violations: tuple[Violation, ...]
