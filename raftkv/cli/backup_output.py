@@ -3,9 +3,11 @@
 The behaviour depends on what FILE is:
 
 - A path that does not exist: the backup is written to FILE.part, which is renamed to FILE once it is complete.
-- An existing file: the command fails unless --overwrite is given. If FILE is a symlink, its target is replaced.
+- An existing file: the command fails, unless --overwrite replaces the file. For a symlink, its target is replaced.
 - "-", /dev/stdout, /dev/fd/N, or a symlink to such a path: the backup is written to the already open file descriptor.
 - A named pipe or a device: the command writes to it directly.
+
+In the last two cases, FILE is called a *stream*.
 """
 
 from __future__ import annotations
@@ -45,7 +47,8 @@ def backup_writer(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
     with _translate_os_errors(path):
         file = None
         try:
-            # `NewFile` creates FILE.part. Delay signals until `file` is assigned, so that `finally` can remove it.
+            # `NewFile` creates FILE.part. If a signal such as Ctrl-C interrupted this code before `file` was assigned,
+            # `finally` could not remove FILE.part.
             with signals_delayed():
                 file = NewFile(path, replace=overwrite)
             yield file.write
@@ -56,7 +59,7 @@ def backup_writer(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
 
 
 def is_stream(path: Path) -> bool:
-    """Return whether `path` is a *stream*: stdout, another open file descriptor, a pipe or a device."""
+    """Return whether `path` is a stream: stdout, another open file descriptor, a pipe or a device."""
     return str(path) == "-" or _descriptor_of(path) is not None or (path.exists() and not _is_file_or_directory(path))
 
 

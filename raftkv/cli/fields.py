@@ -205,7 +205,10 @@ def format_alarms(
 
 
 def format_backup(hash_: int, revision: int, keys: int, size: int) -> Iterator[str]:
-    """Format the result of `snapshot status`. `keys` is the number of keys, and `size` is in bytes."""
+    """Format the result of `snapshot status`.
+
+    `hash_` is a checksum of the backup file, `keys` is the number of keys, and `size` is in bytes.
+    """
     yield _line("Hash", hash_)
     yield _line("Revision", revision)
     yield _line("Keys", keys)

@@ -1,6 +1,7 @@
 """Formats the report printed by `raftkv recover`, which builds a new cluster from a surviving node's data.
 
-The report has three parts: the recovered data, the writes that may be missing, and the operator's next steps.
+The report has four parts: the recovered data, the writes that may be missing, the new node and its effects on clients,
+and the operator's next steps.
 """
 
 from __future__ import annotations
@@ -87,6 +88,7 @@ def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
         f"sessions   {survivor.sessions}, closed; their in-flight writes are not retried and fail with OutcomeUnknown"
     )
     yield "watches    fail because their revision is compacted; clients must read again and watch from there"
+    # `restored` describes the new cluster. The cluster id is derived from the members and --initial-cluster-token.
     if recovered.restored.cluster_id == survivor.cluster_id:
         yield "clients    find the new cluster automatically: it has the same members and token as the old one"
     else:
@@ -109,7 +111,7 @@ def _start_command(survivor: OldClusterSummary, config: RestoreConfig) -> Iterat
     yield from ("raftkv", "node", "--name", config.name, "--data-dir", str(config.data_dir.absolute()))
     members = ",".join(f"{name}={address}" for name, address in config.initial_cluster.items())
     yield from ("--initial-cluster", members)
-    if config.initial_cluster_token != "raftkv-cluster":
+    if config.initial_cluster_token != "raftkv-cluster":  # the default token
         yield from ("--initial-cluster-token", config.initial_cluster_token)
     yield from ("--listen-peer", config.initial_cluster[config.name])
     member = survivor.members.get(config.name)
@@ -117,5 +119,5 @@ def _start_command(survivor: OldClusterSummary, config: RestoreConfig) -> Iterat
         yield from ("--listen-client", member.client_urls[0].removeprefix("http://"))
 
 
-def _format_time(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds).astimezone().isoformat(" ", "seconds")
+def _format_time(unix_time: float) -> str:
+    return datetime.fromtimestamp(unix_time).astimezone().isoformat(" ", "seconds")

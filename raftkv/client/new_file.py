@@ -1,6 +1,6 @@
 """Atomic file creation: the file appears under its final name only when it is complete and durable.
 
-The data for FILE is first written to `FILE.part`. That file is locked, and only its owner can read it. `finish` syncs
+The data for FILE is first written to `FILE.part`. That file is locked with `flock` and has mode 0600. `finish` syncs
 the file and renames it to FILE. `discard` deletes the file.
 
 If the writing process is killed, the system releases the lock, and the next writer of FILE reuses `FILE.part`.
@@ -24,7 +24,7 @@ except ImportError:  # on Windows
 class NewFile:
     """A file that is being written. The caller must eventually call `finish` or `discard`.
 
-    The methods are thread-safe. A cancelled task may call `discard` while its worker thread is still in `write`.
+    The methods are thread-safe. For example, a cancelled task may call `discard` while a thread is still in `write`.
     """
 
     def __init__(self, path: Path, *, replace: bool = False) -> None:
@@ -44,7 +44,7 @@ class NewFile:
         if replace and self._path.exists() and not self._path.is_file():
             raise FileExistsError(errno.EEXIST, "is not a file, so it cannot be replaced", str(path))
         self._part_path = self._path.with_name(self._path.name + ".part")
-        self._descriptor = _open_locked(self._part_path)
+        self._descriptor = _open_locked(self._part_path)  # -1 once the file is closed
 
     def write(self, data: bytes) -> None:
         """Append all of `data`. Raises OSError, for instance if the disk is full."""
@@ -108,8 +108,8 @@ def _open_locked(part: Path) -> int:
                         os.fchmod(descriptor, 0o600)
                         os.ftruncate(descriptor, 0)
                         return descriptor
-                    # A writer was killed after linking the file to its final name. Truncating the file would destroy
-                    # that writer's result, so remove only the `.part` name and start again.
+                    # The file also has its final name, because a writer was killed in `_move_without_overwrite`.
+                    # Truncating the file would destroy that writer's result, so remove only the `.part` name and retry.
                     part.unlink()
         except BaseException:
             os.close(descriptor)

@@ -35,7 +35,7 @@ LIST_S_PER_LEASE = 0.0005
 
 class _PolledLease(NamedTuple):
     info: LeaseInfo
-    read_at: float
+    read_at: float  # from `dashboard_time`: a monotonic clock that counts seconds since 1970
 
 
 class _LeaseTracker:
@@ -45,7 +45,7 @@ class _LeaseTracker:
         self._client = client
         self.lease_count = 0  # the number of leases in the cluster, shown or not
         self._leases: dict[int, _PolledLease] = {}  # by lease id
-        self._locks: dict[bytes, dict[str, Any]] = {}  # rows by lock name
+        self._locks: dict[bytes, dict[str, Any]] = {}  # lock name -> its row in the browser's table
         self._stale_ids: set[int] = set()  # leases to read at the next update
         self._change_count = 0  # watch events since the last update
 
@@ -55,6 +55,7 @@ class _LeaseTracker:
         while True:
             with contextlib.suppress(RaftkvError):  # the user may lack permission to watch everything
                 async with self._client.watch(start, end, prev=True) as watch:
+                    # After a pause, rereading all leases would burden a busy cluster, so rely on polling instead.
                     if not has_paused:
                         self._stale_ids.update(self._leases)  # the leases may have changed before the watch began
                     async for event in watch:
@@ -83,17 +84,17 @@ class _LeaseTracker:
         if least_recently_read_id and dashboard_time() > leases[least_recently_read_id].read_at + REFRESH_S:
             self._stale_ids.add(least_recently_read_id)
         stale_ids, self._change_count = list(self._stale_ids), 0
-        # A new lease stays stale, so the next update reads it again. The watch tracks only the leases in `leases`, so
-        # it misses any change during the first read of a lease.
+        # The watch tracks only the leases in `leases`, so it misses any change during the first read of a new lease.
+        # Therefore keep the new leases marked as stale, and the next update reads them again.
         self._stale_ids = self._stale_ids - leases.keys()
         changed_leases = [leases[lease_id].info for lease_id in stale_ids if lease_id in leases]
         infos = await asyncio.gather(*(_read_lease(self._client, lease_id) for lease_id in stale_ids))
-        for lease, info in zip(stale_ids, infos, strict=True):
+        for lease_id, info in zip(stale_ids, infos, strict=True):
             if info is None:
-                leases.pop(lease, None)
-                self._stale_ids.discard(lease)
+                leases.pop(lease_id, None)
+                self._stale_ids.discard(lease_id)
             else:
-                leases[lease] = _PolledLease(info, dashboard_time())
+                leases[lease_id] = _PolledLease(info, dashboard_time())
                 changed_leases.append(info)
         changed_names = {name for info in changed_leases for key in info.keys if (name := _lock_name(key, info.id))}
         names = [
@@ -119,15 +120,19 @@ class _LeaseTracker:
 
 
 async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) -> AsyncGenerator[dict[str, Any], None]:
-    """Yield the leases and locks now and whenever they change. `commit_index` returns the cluster's commit index."""
+    """Yield the leases and locks now and whenever they change.
+
+    `commit_index` returns the cluster's commit index. The list of leases is reread only after that index has changed.
+    """
     tracker, load_key = _LeaseTracker(client), load.KEY.encode()
-    # Watch all keys except the key of the dashboard's test load, which changes often and has no lease.
+    # The dashboard's test traffic writes `load_key`, which changes often and has no lease. Watch the keys before it and
+    # the keys after it. As in etcd, b"\0" leaves a range open at that side.
     watches = [asyncio.create_task(tracker.watch(*span)) for span in ((b"\0", load_key), (load_key + b"\0", b"\0"))]
-    listed_commit, next_list_at = -1, 0.0
+    commit_at_last_list, next_list_at = -1, 0.0
     try:
         while True:
-            if must_list := commit_index() != listed_commit and dashboard_time() >= next_list_at:
-                listed_commit = commit_index()
+            if must_list := commit_index() != commit_at_last_list and dashboard_time() >= next_list_at:
+                commit_at_last_list = commit_index()
                 await tracker.read_list()
                 next_list_at = dashboard_time() + tracker.lease_count * LIST_S_PER_LEASE
             if await tracker.update() or must_list:
@@ -138,26 +143,26 @@ async def follow_leases(client: AsyncClient, commit_index: Callable[[], int]) ->
             task.cancel()
 
 
-async def _read_lease(client: AsyncClient, lease: int) -> LeaseInfo | None:
+async def _read_lease(client: AsyncClient, lease_id: int) -> LeaseInfo | None:
     try:
         with contextlib.suppress(PermissionDenied):  # the user is not allowed to read the keys of this lease
-            return await client.lease_info(lease, keys=True)
-        return await client.lease_info(lease)
+            return await client.lease_info(lease_id, keys=True)
+        return await client.lease_info(lease_id)
     except LeaseNotFound:
         return None  # the lease has just expired or been revoked
 
 
-def _lock_name(key: bytes, lease: int) -> bytes:
+def _lock_name(key: bytes, lease_id: int) -> bytes:
     """Return the name of the lock that this key contends for, or b"" for an ordinary key."""
     name, _, suffix = key.rpartition(b"/")
-    return name if lease and suffix == b"%x" % lease else b""
+    return name if lease_id and suffix == b"%x" % lease_id else b""
 
 
 def _lease_row(lease: LeaseInfo, read_at: float) -> dict[str, Any]:
     return {
         "id": f"{lease.id:x}",
         "ttl": lease.granted_s,
-        "ends": read_at + lease.remaining_s,
+        "ends": read_at + lease.remaining_s,  # when the lease expires unless it is renewed
         "keys": [as_text(key) for key in lease.keys[:KEYS_PER_LEASE]],
         "keyCount": len(lease.keys),
     }
@@ -166,4 +171,5 @@ def _lease_row(lease: LeaseInfo, read_at: float) -> dict[str, Any]:
 async def _read_lock(client: AsyncClient, name: bytes) -> dict[str, Any]:
     result = await client.range(name + b"/", prefix=True, sort="create", limit=QUEUE_SHOWN)
     queue = [contender_row(item) for item in result.items if _lock_name(item.key, item.lease) == name]
-    return {"name": as_text(name), "queue": queue, "more": result.count - len(result.items)}
+    unread_key_count = result.count - len(result.items)
+    return {"name": as_text(name), "queue": queue, "more": unread_key_count}

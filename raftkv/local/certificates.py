@@ -48,7 +48,7 @@ def cluster_certificates(directory: Path, host: str) -> tuple[CertificateFiles, 
     node, client = CertificateFiles.named(directory, NODE_NAME), CertificateFiles.named(directory, "root")
     if not all(path.exists() for path in (node.ca, node.cert, node.key, client.cert, client.key)):
         authority = Authority(directory)
-        authority.issue(NODE_NAME, hosts=(*LOOPBACK, host.strip("[]")))
+        authority.issue(NODE_NAME, hosts=(*LOOPBACK, host.strip("[]")))  # an IPv6 address may come in brackets
         authority.issue("root", hosts=())
     return node, client
 

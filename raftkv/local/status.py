@@ -32,7 +32,7 @@ _AUTH_ERROR_CODES = ("UNAUTHENTICATED", "PERMISSION_DENIED")
 # `Probe.check_write` grants a test lease and revokes it. If the revocation fails, the lease expires after this time.
 _TEST_LEASE_TTL_S = 10
 
-M = TypeVar("M", bound="Message")
+ResponseT = TypeVar("ResponseT", bound="Message")
 
 
 class NoAnswer(LocalClusterError):
@@ -69,7 +69,7 @@ class NodeRow:
     """The exit code, or -N if signal N killed the process.
 
     The value is None while the process runs. It is also None if another supervisor started the process, as happens
-    during an upgrade.
+    during an upgrade, because only a process's parent learns its exit code.
     """
     starts: int = 0
     """How many times the supervisor has started the node."""
@@ -158,7 +158,7 @@ class Probe:
                 request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member_alarm.memberID, alarm=NOSPACE)
                 await self._call("Maintenance/Alarm", request, AlarmResponse, timeout_s)
 
-    async def _call(self, method: str, request: Message, response_type: type[M], timeout_s: float) -> M:
+    async def _call(self, method: str, request: Message, response_type: type[ResponseT], timeout_s: float) -> ResponseT:
         """Call a unary method such as "Maintenance/Status" and return its response. Raise NoAnswer on failure."""
         import grpc
 
@@ -172,7 +172,7 @@ class Probe:
             response_deserializer=response_type.FromString,
         )
         loop = asyncio.get_running_loop()
-        result: asyncio.Future[M] = loop.create_future()
+        result: asyncio.Future[ResponseT] = loop.create_future()
 
         def on_done(call: Any) -> None:
             # gRPC calls this function from its own thread, possibly after the loop has closed.

@@ -1,9 +1,9 @@
 """The leader's part of `Raft.tick`: schedule heartbeats and decide whether to step down.
 
-A leader steps down if no majority has responded for `election_ticks` (check-quorum). It transfers leadership if its own
-disk has stalled and another voter has a faster disk (see `Raft.disk_latencies`).
+A leader steps down if no majority has responded for `election_ticks` (check-quorum). It also steps down if its own
+disk has stalled and another voter has a faster disk (see `Raft.disk_latencies`). That voter is told to campaign.
 
-See: Ongaro 3.4, 6.2.
+See: Ongaro's Raft thesis, 3.4 and 6.2.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 def tick(raft: Raft) -> None:
     """Advance the leader's timers by one tick."""
     config = raft.config
-    faster_voters = raft.disk_latencies.voters_with_better_disk()
+    faster_voters = raft.disk_latencies.voters_with_better_disk()  # empty unless this leader's disk has stalled
     if faster_voters:
-        # This leader's disk has stalled. Entries still commit while the followers alone form a majority. But the
-        # cluster would hang as soon as a commit also needed the leader's disk (hashicorp/raft #503). So step down now.
+        # Entries still commit while the followers alone form a majority. But the cluster would hang as soon as a commit
+        # also needed the leader's disk (hashicorp/raft #503). So step down now, and send TimeoutNow to a faster voter.
         transfer.hand_over(raft, "disk stalled", among=faster_voters)
         return
     transfer.tick(raft)
@@ -33,10 +33,10 @@ def tick(raft: Raft) -> None:
         return
     raft.heartbeat_elapsed = 0
     if config.check_quorum and not _quorum_active(raft):
-        raft.event("quorum_lost")
+        raft.event("quorum_lost")  # reports the event for logging
         raft.become_follower(raft.term, leader=0, why="no quorum answers")
         return
-    raft.heartbeat_due = True
+    raft.heartbeat_due = True  # the heartbeats go out with Raft's next batch of messages
     transfer.send_timeout_now(raft)  # during a transfer, resend TimeoutNow in case it was lost
     automatic_changes.tick(raft)  # proposes conf changes that are due, such as promoting a learner
 
@@ -46,8 +46,8 @@ def _quorum_active(raft: Raft) -> bool:
     cutoff_tick = raft.now - raft.config.election_ticks
     if raft.leader_since > cutoff_tick:
         return True  # a majority has just elected this node; with slow disks, the first replies take a while
-    # Give each active node the value 1, and each other node 0. A quorum reaches 1 only if the active nodes form one.
-    # `stores` leaves out any voter whose data directory was replaced.
+    # Give each active node the value 1, and each other node 0. `value_reached_by_quorum` then returns 1 only if the
+    # active nodes form a quorum. It does not count a voter whose data directory (*store*) was replaced.
     active_flags = {peer: int(progress.last_reply_tick > cutoff_tick) for peer, progress in raft.progress.items()}
     own_flag = 1
     return stores.value_reached_by_quorum(raft, own_flag, active_flags) == 1

@@ -1,8 +1,10 @@
 """The entry table of a cache, bounded by item count and by size.
 
-Eviction uses the second-chance algorithm: a hit only sets the entry's `recently_used` flag, and the oldest unflagged
-entry is evicted. A hit never reorders the table, so any thread can look up entries without a lock. (The `cachetools`
-library would need a lock, because it reorders on every hit.)
+Eviction uses the second-chance algorithm: a hit only sets the entry's `recently_used` flag. To make room, the oldest
+entry is evicted. But if that entry is flagged, it gets a *second chance*: it loses the flag and becomes the newest.
+
+A hit never reorders the table, so any thread can look up entries without a lock. (The `cachetools` library would need a
+lock, because it reorders on every hit.)
 """
 
 from __future__ import annotations
@@ -22,11 +24,11 @@ class CacheEntry(Generic[V]):
 
     value: V | None  # None if the source (the system being cached) has no such key
     size: int  # in bytes
-    revision: int  # the value includes all changes that were reported up to this cluster revision
-    fresh_until: float
+    revision: int  # the value includes all changes that the cache's watch reports up to this cluster revision
+    fresh_until: float  # when the value expires
     stale_until: float  # until this time, the expired value may be served if its source is down
     recently_used: bool = False  # set by a hit, and cleared when the entry gets its second chance
-    failed_at: float | None = None  # the time of the last failed reload
+    failed_at: float | None = None  # when reloading the expired value from the source last failed
 
 
 class EntryTable(Generic[V]):

@@ -71,7 +71,7 @@ async def try_to_own(
     while True:
         # A `WorkerLease` is reference-counted. Once it is `retired`, it is revoked as soon as the count drops to 0.
         lease = worker_lease(client, ttl_s) if share_lease else WorkerLease(client, ttl_s)
-        lease.retired = not share_lease
+        lease.retired = not share_lease  # an unshared lease ends with this ownership
         await lease.add_reference()  # also waits until the lease is granted
         try:
             return await Ownership(client, lease, owner_key, record_key).try_claim(only_if_new)
@@ -83,6 +83,7 @@ class Ownership:
     """The right to write one record, until it is released or the worker's lease expires.
 
     Attributes:
+        token: the random value that this ownership stores in the owner key.
         record: the value of the record; None if it does not exist.
     """
 
@@ -91,7 +92,7 @@ class Ownership:
         self._worker_lease = lease
         self._owner_key = owner_key
         self._record_key = record_key
-        self._record_revision = 0
+        self._record_mod_revision = 0
         self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
         self._is_released = False
         self.token: Final = secrets.token_hex(12)
@@ -119,12 +120,13 @@ class Ownership:
             return NotOwned(self._owner_key, record, result.revision)
         self._claim_revision = owner.create_revision
         if record is not None:
-            self.record, self._record_revision = record.value, record.mod_revision
+            self.record, self._record_mod_revision = record.value, record.mod_revision
         return self
 
     @property
     def held(self) -> bool:
         """Whether this worker is guaranteed to own the record now. Checks the local clock only."""
+        # `remaining` returns the seconds for which the lease is certainly still alive.
         return not self._is_released and self._worker_lease.lease.remaining() > 0
 
     @property
@@ -150,7 +152,9 @@ class Ownership:
         release: bool = False,
         retention_leases: RetentionLeases | None = None,
     ) -> bool:
-        """Write the record and execute `ops` in one transaction, at most once. Retry while the lease is valid.
+        """Write the record and execute `ops` in one transaction, at most once.
+
+        If the cluster does not respond, retry for as long as the worker's lease is valid.
 
         Args:
             value: the new record. Each write of the record must use a different value. If a response is lost, this
@@ -162,26 +166,26 @@ class Ownership:
             False if one of `conditions` does not hold. In that case, nothing was written.
         Raises:
             LockLost: the ownership was lost. Nothing was written.
-            OutcomeUnknown: the cluster did not respond before the lease expired.
+            OutcomeUnknown: the cluster did not respond before the worker's lease expired.
         """
         comparisons = (
             Key(self._owner_key).value == self.token,
-            Key(self._record_key).mod_revision == self._record_revision,
+            Key(self._record_key).mod_revision == self._record_mod_revision,
             *(condition for condition in conditions if isinstance(condition, Comparison)),
         )
         guards = [condition for condition in conditions if isinstance(condition, Guard)]
         extra_ops = (*ops, Delete(self._owner_key)) if release else tuple(ops)
-        lease_replaced = False
+        record_lease_replaced = False
         while True:
             try:
                 put = Put(self._record_key, value, lease=await retention_leases.lease_id() if retention_leases else 0)
                 revision = await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value)
                 break
             except LeaseNotFound:
-                if retention_leases is None or lease_replaced:
-                    raise  # it is not the record's lease that is missing, but a lease named in `ops`
-                retention_leases.discard_current_lease()
-                lease_replaced = True
+                if retention_leases is None or record_lease_replaced:
+                    raise  # the record has no lease or a brand-new one, so the missing lease is one that `ops` names
+                retention_leases.discard_current_lease()  # the next `lease_id` call grants a new lease
+                record_lease_replaced = True
             except (Unavailable, OutcomeUnknown) as error:
                 if error.code == "NO_SPACE":
                     raise  # waiting does not help
@@ -190,7 +194,7 @@ class Ownership:
                     raise OutcomeUnknown(text, code=error.code) from error
                 await asyncio.sleep(RETRY_DELAY_S)
         if revision:
-            self.record, self._record_revision = value, revision
+            self.record, self._record_mod_revision = value, revision
             if release:
                 self._mark_released()
         return revision != 0
@@ -207,7 +211,7 @@ class Ownership:
         revision = record.mod_revision if record is not None else 0
         if record is not None and record.value == value:
             return revision  # an earlier attempt committed, but its response was lost
-        if owner is None or owner.text != self.token or revision != self._record_revision:
+        if owner is None or owner.text != self.token or revision != self._record_mod_revision:
             raise self.lost_error()
         return 0
 
@@ -216,14 +220,14 @@ class Ownership:
         if not self._is_released:
             self._mark_released()
             if self._worker_lease.lease.remaining():
-                in_background(self._delete_key())
+                in_background(self._delete_owner_key())
 
     def _mark_released(self) -> None:
         if not self._is_released:
             self._is_released = True
             self._worker_lease.drop_reference()
 
-    async def _delete_key(self) -> None:
+    async def _delete_owner_key(self) -> None:
         # Keep retrying. The owner key would not expire by itself while other ownerships keep the same lease alive.
         while self._worker_lease.lease.remaining():
             with contextlib.suppress(RaftkvError):

@@ -3,8 +3,8 @@
     async with Semaphore(client, "database", 5).permit() as permit:
         ...                       # if the permit is lost, the body is cancelled and the block raises LockLost
 
-Each process puts a key `<name>/.semaphore/place/<lease id in hex>`. The processes with the oldest keys hold the
-permits. When a holder leaves, only two waiters wake, regardless of the queue's length:
+Each process takes a *place* in a queue, by putting the key `<name>/.semaphore/place/<lease id in hex>`. The processes
+with the oldest keys hold the permits. When a holder leaves, only two waiters wake, however long the queue is:
 
 1. The first waiter watches all keys, so it sees the deletion. It takes the permit and rewrites its own key.
 2. The second waiter watches only the first waiter's key, sees the rewrite, and becomes the first waiter.
@@ -65,7 +65,7 @@ class Semaphore:
         return self._key_prefix + b"place/"
 
     async def agree(self) -> None:
-        """Raise ConfigError if other processes use a different number of permits."""
+        """Store the number of permits in the cluster. Raise ConfigError if a different number is already stored."""
         if not self._is_count_verified:
             await store_or_check_setting(
                 self._client, self._key_prefix + b"permits", self._permits, parameter="permits"
@@ -106,6 +106,7 @@ class Permit(RecipeLock):
         semaphore = self._semaphore
         await semaphore.agree()
         queue_prefix, permits = semaphore.places, semaphore.permits
+        # Put our key under `queue_prefix`, and count all keys there, including ours.
         queue_length = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
         if queue_length <= permits:
             return

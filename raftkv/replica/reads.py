@@ -1,4 +1,4 @@
-"""Linearizable reads that wait for a read index (Ongaro 6.4).
+"""Linearizable reads that wait for a read index (section 6.4 of Ongaro's Raft thesis).
 
 A *round* is one request to Raft for a read index. A read can only use a round that began after the read arrived.
 All reads that arrive during a round share the next round, so more readers do not cause more rounds.
@@ -41,7 +41,7 @@ class PendingReads:
         # Maps a round's id (its *context*) to its reads. At most one round is in flight.
         self.in_round: dict[int, list[PendingRead]] = {}
         self._round_tick = 0  # when the in-flight round began
-        self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()  # (read index, reads), sorted by index
+        self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()  # (read index, reads), oldest round first
         self._next_context = 1
 
     def __len__(self) -> int:
@@ -60,7 +60,7 @@ class PendingReads:
         """Start a round for all waiting reads. Do nothing if a round is in flight and has not timed out.
 
         Args:
-            tick: the current time.
+            tick: the current time, in ticks.
             read_index: asks Raft for a read index. It is called with the round's id (the context).
         """
         if self.in_round and tick - self._round_tick > self._retry_ticks:

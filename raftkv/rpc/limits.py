@@ -1,4 +1,4 @@
-"""`Limits`: the size limits, flow-control windows and keepalive settings of a connection."""
+"""`Limits`: the size limits, flow-control windows and keepalive settings of a gRPC connection."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """The limits that this side of a connection sets for its peer."""
+    """The settings of this side of a connection. The *peer* is the other side, and a *call* is one gRPC stream."""
 
     message_bytes_max: int = 64 << 20
     """The largest message that the peer may send. A larger message fails its call."""
@@ -17,16 +17,16 @@ class Limits:
     window_bytes: int = 16 << 20
     """The flow-control window of the connection, which all its calls share."""
     frame_bytes: int = 1 << 20
-    """The longest frame that the peer may send."""
+    """The longest HTTP/2 frame that the peer may send."""
     calls_max: int = 16
-    """The maximum number of concurrent calls. A node needs two per peer: for Raft traffic and for a snapshot."""
+    """The maximum number of concurrent calls. A node needs two to each other node: for Raft and for a snapshot."""
     keepalive_s: float = 1.0
     """Ping the peer after it has been silent for this long."""
     ping_timeout_s: float = 1.0
     """If nothing arrives within this time after the ping, the connection is dropped."""
     ping_interval_min_s: float = 0.0
     """The minimum interval between the peer's pings while we send no data. A peer that keeps pinging faster is
-    disconnected with `too_many_pings`."""
+    disconnected with gRPC's standard reason, `too_many_pings`."""
     batches_writes: bool = False
     """Whether to combine the output of one event-loop iteration into one write, rather than write immediately."""
     stops_reading_when_blocked: bool = False

@@ -1,6 +1,7 @@
 """Adapts a node's Raft state, peers and data directory for `CorruptionCheck`, which detects diverged replicas.
 
-The check compares the hashes of the nodes' states at one log index. A `Finding` is the result of one comparison.
+The check compares the hashes of the nodes' states at one log index. A `Finding` is the result of one comparison. A
+node whose hash differs from the majority's is sent a `StateHashVerdict`.
 
 A *store* is a data directory with a unique id. The Raft membership records the store of each voter, and a voter is *on
 record* while it still uses that store.
@@ -68,7 +69,7 @@ class NodeCorruptionHost:
     @property
     def is_leader(self) -> bool:
         """Whether this node is the leader and the cluster has finished bootstrapping."""
-        # `conf.founders` is non-empty only while a new cluster is bootstrapping.
+        # `conf.founders` lists the initial members while a new cluster is bootstrapping, and is empty afterwards.
         return self._raft.role is Role.LEADER and not self._raft.conf.founders
 
     def members(self) -> Collection[NodeId]:
@@ -113,7 +114,7 @@ class NodeCorruptionHost:
         future.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     def readmit(self, member: NodeId) -> None:
-        """Demote a voter to a learner because its store has changed. It is promoted again once it has caught up."""
+        """Make `member`, a voter whose store has changed, a learner. It is promoted again once it has caught up."""
         with contextlib.suppress(RaftRefused):  # a later check retries
             # JOIN makes the member a learner that the leader promotes automatically.
             self._raft.propose_conf_change(ConfChange(((ConfChangeKind.JOIN, member),)))
@@ -136,34 +137,34 @@ class NodeCorruptionHost:
         storage, raft = self._storage, self._raft
         # `verdict.hash` is the majority's state hash at the log index `verdict.index`.
         local_hash = storage.machine.hashes.at(verdict.index) or 0
-        # A repair restarts this node with an empty store, so the node forgets its vote and could vote twice in a term.
-        # The repair is safe if the membership records the voters' stores, because the cluster then ignores votes from
-        # the new store. Otherwise this node keeps its data until an operator intervenes. A learner is never repaired.
-        can_repair = bool(raft.store_records) and raft.conf.is_voter(self.node_id)
+        # A rebuild restarts this node with an empty store, so the node forgets its vote and could vote twice in a term.
+        # That is safe if the membership records the voters' stores, because the cluster then ignores votes from the new
+        # store. Without such records, or as a learner, this node keeps its data until an operator intervenes.
+        can_rebuild = bool(raft.store_records) and raft.conf.is_voter(self.node_id)
         structlog.get_logger().error(
             "replica_differs",
             index=verdict.index,
             own=f"{local_hash:x}",
             right=f"{verdict.hash:x}",
             detail="this node's state differs from the majority's; the node will not serve clients"
-            + (" until it has received a fresh copy of the state" if can_repair else ""),
+            + (" until it has received a fresh copy of the state" if can_rebuild else ""),
         )
-        if can_repair:
+        if can_rebuild:
             # Write a marker file. At the next start, the marker makes the node move its data to another directory. The
-            # node then rejoins the cluster with the ids and members that are stored in the marker.
+            # node then rejoins the cluster with the cluster id, node id and members that are stored in the marker.
             mark_for_rebuild(
                 storage.directory,
                 {
                     "term": verdict.term,
                     "index": verdict.index,
                     "own": f"{local_hash:x}",
-                    "right": f"{verdict.hash:x}",
+                    "right": f"{verdict.hash:x}",  # the correct hash
                     "cluster": f"{storage.identity.cluster_id:x}",
                     "node": f"{self.node_id:x}",
                     "members": self._describe_members(),
                 },
             )
-        self._on_corrupt_state(can_repair)
+        self._on_corrupt_state(can_rebuild)
 
     def _describe_members(self) -> dict[str, list[str]]:
         """Return {hex member id: [name, peer address]} for all members whose address is known."""

@@ -67,7 +67,7 @@ class Measures:
         """How late the event loop ran each Raft tick."""
         self.failovers = Histogram()
         """The time from the old leader's last message until a new leader is known."""
-        self.leader_changes = 0
+        self.leader_changes = 0  # the first leader that this node learns of counts too
         self.events: Counter[str] = Counter()
         """The number of Raft events of each kind, such as "became_leader"."""
         self.snapshots: Counter[str] = Counter()

@@ -25,7 +25,7 @@ def tune() -> None:
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # A full garbage collection of a large heap delays heartbeats, so make collections rare. Little garbage builds up,
     # because a node creates few reference cycles.
-    gc.freeze()
+    gc.freeze()  # later collections skip all objects that exist now, such as the imported modules
     gc.set_threshold(50_000, 20, 100)
     with contextlib.suppress(OSError, AttributeError):  # the C library may not be glibc
         mallopt = ctypes.CDLL(None).mallopt

@@ -1,7 +1,7 @@
 """Simulated time: one queue of events for the whole cluster, and a clock for each node.
 
 Time is a whole number of *units*. A node's clock ticks every `UNITS_PER_TICK` units, unless it runs fast or slow.
-Events with the same time run in the order in which they were scheduled, so a run depends only on its seed.
+Events with the same time run in the order in which they were scheduled, so simulations are reproducible.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@
 command on its general path, and then calls `apply_plain_puts` again.
 
 Nodes of different versions may treat different commands as plain, so both paths must have byte-identical effects. The
-two paths must produce the same pending writes, results, sessions and session events. They must also feed the same
-bytes, in the same order, to the hash of all changes that replicas compare. tests/unit/state/test_state_plain_puts.py
-checks this.
+two paths must produce the same store writes, results and client sessions, and report the same sessions as used.
+Replicas compare a rolling hash of their changes, so both paths must also append the same bytes, in the same order, to
+`Overlay.hash_input`. tests/unit/state/test_state_plain_puts.py checks all this.
 
 Function calls would dominate the cost of a put. Therefore this module is a single loop over local variables, and
 inlines the logic of two classes:
@@ -73,7 +73,7 @@ def apply_plain_puts(
 ) -> CommandFields | None:
     """Apply commands as long as they are plain puts, and append their results to `results`.
 
-    Preconditions: no alarm is active, and the previous command's revision has been closed in `overlay`.
+    Preconditions: no alarm is active, and `overlay.close_revision` has ended the previous command's revision.
 
     A put that must be rejected is left to the general path.
 
@@ -81,10 +81,10 @@ def apply_plain_puts(
         The first command that is not plain, or None if all were plain. The command has been consumed from `commands`.
         This function may have begun to process that command, but only with steps that the general path can repeat.
     """
-    pending = overlay.pending
+    pending = overlay.pending  # store key -> its buffered value, or None if the key was deleted
     hash_input = overlay.hash_input
     get_from_store = overlay.get_from_store
-    # `listings` caches the keys under directory-like prefixes, and must see each put.
+    # `listings` caches the keys under the prefixes that clients have recently listed. Each put must update it.
     put_in_listings = overlay.listings.put if overlay.listings.has_listings else None
     changed_answers = sessions.unwritten_answers  # by session; these will be written to the store
     revision = overlay.revision + 1  # the revision of the next put
@@ -93,10 +93,11 @@ def apply_plain_puts(
     answers: SessionAnswers
     command: CommandFields | None
     is_auth_enabled = auth.enabled
-    quota_prefixes = quotas.prefixes
+    quota_prefixes = quotas.prefixes  # the key prefixes that have a limit on their number of keys or bytes
     quota_hash_input: list[bytes] | None = None  # set only while a put under a quota is being applied
     last_user_header = b""  # the user identity and the wrapped kind in the previous AS_USER command
-    writable_start, writable_stop = _NO_KEYS  # a range of keys that this user may write
+    # A range of keys that the user in `last_user_header` may write. A stop of None means no upper bound.
+    writable_start, writable_stop = _NO_KEYS
     for command in commands:
         _, kind, data = command
         if is_auth_enabled:
@@ -122,8 +123,8 @@ def apply_plain_puts(
             if session != last_session:
                 if is_auth_enabled and sessions.owners.get(session) != user_id:
                     break
-                session_answers = sessions.record_call(session)
-                if session_answers is None:
+                session_answers = sessions.record_call(session)  # marks the session as used
+                if session_answers is None:  # the session does not exist, or its answers are not cached
                     break
                 answers, last_session = session_answers, session
                 # All answers below the sequence number `acknowledged` have been deleted.
@@ -166,7 +167,7 @@ def apply_plain_puts(
         # From here on, this does the same as `Overlay.put`.
         current_key = b"c" + key
         old_meta = pending.get(current_key, NOT_PENDING)
-        if old_meta is NOT_PENDING:
+        if old_meta is NOT_PENDING:  # no change of this key is buffered
             old_meta = get_from_store(current_key)
         if old_meta is None:  # the key does not exist
             replaced_id, create_revision, version = NO_CHANGE_ID, revision, 1

@@ -16,7 +16,7 @@ REPLACE_NODE_ADVICE = (
     "check the disk, move the data directory aside, restart the node with an empty one, and run "
     "`raftkv member replace NAME`"
 )
-"""Advice for replacing one node in a running cluster. The node's name replaces NAME in the output."""
+"""Advice for replacing one node in a running cluster. The code that prints it fills in the node's name for NAME."""
 
 DAMAGED_STORE_ADVICE = (
     f"nothing was changed; {REPLACE_NODE_ADVICE}; "

@@ -12,7 +12,7 @@ _KEEP_SIZE, _PUNCH_HOLE = 1, 2  # fallocate flags from <linux/falloc.h>
 def punch_hole_at_start(descriptor: int, length: int) -> None:
     """Punch a hole over the first `length` bytes of a file.
 
-    Do nothing if the OS or file system does not support this.
+    Failures are ignored, for example if the OS or file system does not support holes.
     """
     if (fallocate := _fallocate()) is not None:
         fallocate(descriptor, _KEEP_SIZE | _PUNCH_HOLE, 0, length)
@@ -20,6 +20,7 @@ def punch_hole_at_start(descriptor: int, length: int) -> None:
 
 @functools.cache
 def _fallocate() -> Callable[[int, int, int, int], int] | None:
+    """Return the C library's `fallocate` function, or None if there is none."""
     library = ctypes.CDLL(None)
     # Lengths must be 64-bit. If a C library lacks `fallocate64`, its `fallocate` is already 64-bit.
     for name in ("fallocate64", "fallocate"):

@@ -8,6 +8,8 @@ interrupted call must not leak a lease or lock, or lose a watch event. Two mecha
 
 - If a call succeeds but its caller was interrupted, `LoopThread.run` reverts the call with its `undo` callback.
 - If a release is interrupted, the wrapped object's `abandon` method finishes the release in the background.
+  `LoopThread.schedule_release` arranges that. It does nothing if it is passed a raftkv error or a cancellation, because
+  the failed call has then cleaned up by itself.
 
 A thread cannot be cancelled. When a lock is lost, the body of its `with` block therefore keeps running. LockLost is
 raised when the block exits. The body can detect the loss earlier through `check()`, `remaining()` or `lost`. These
@@ -47,7 +49,9 @@ class BlockingLease:
     def __init__(self, twin: Lease, call: LoopThread) -> None:
         self._wrapped = twin
         self._loop_thread = call
-        self.lost: Final = LostEvent(lambda: bool(twin.id) and twin.state is LeaseState.LOST, twin.remaining)
+        self.lost: Final = LostEvent(
+            is_lost=lambda: bool(twin.id) and twin.state is LeaseState.LOST, remaining=twin.remaining
+        )
         """A `threading.Event` that is set when the lease is lost or explicitly revoked."""
 
     def grant(self) -> Self:
@@ -145,6 +149,7 @@ class BlockingWatch:
 
     def get(self, timeout: float | None = None) -> Event | None:
         """Return the next event, or None if `timeout` seconds pass or the watch was closed."""
+        # If this call is interrupted, `_put_back` saves the event for the next call.
         return self._loop_thread.run(self._get(timeout), undo=self._wrapped._put_back)
 
     async def _get(self, timeout_s: float | None) -> Event | None:
@@ -193,7 +198,8 @@ class BlockingBaseLock:
     def __init__(self, twin: BaseLock[Any], call: LoopThread) -> None:
         self._wrapped = twin
         self._loop_thread = call
-        self._before_acquire: Callable[[], object] = lambda: None  # this hook runs in the loop thread and may raise
+        # Recipes may replace this hook. It runs in the loop thread, and can abort an acquisition by raising an error.
+        self._before_acquire: Callable[[], object] = lambda: None
         self.lost: threading.Event = threading.Event()
         """Set when the lock is lost; each acquisition has its own event."""
 
@@ -338,7 +344,7 @@ class BlockingElection:
 
 
 class BlockingCoordination:
-    """The lease, watch, lock and election calls of `Client`."""
+    """The lease, watch, lock and election calls of `Client`, which inherits them and sets the two attributes below."""
 
     _wrapped: AsyncClient
     _loop_thread: LoopThread

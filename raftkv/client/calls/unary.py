@@ -5,6 +5,9 @@ adds a few microseconds to the cost of grpc.aio (see bench/client_overhead.py). 
 code, because most of the work is switching endpoints and waiting for connections under one deadline.
 
 The `Pool` holds a client's endpoints, routing state and call counters. A `Fault` says why one attempt failed.
+
+Each endpoint has a circuit breaker. A half-open breaker admits only a few *trial calls*, and picking the endpoint may
+reserve one of them.
 """
 
 from __future__ import annotations
@@ -75,9 +78,8 @@ async def invoke(
     pool.call_count += 1
     router = pool.router
     deadline = None if timeout.total is None else loop.time() + timeout.total
-    is_mutation = (
-        purpose is RoutingPurpose.WRITE or purpose is RoutingPurpose.LEADER
-    )  # LEADER: a transfer of leadership
+    # LEADER is the purpose of a request that transfers leadership.
+    is_mutation = purpose is RoutingPurpose.WRITE or purpose is RoutingPurpose.LEADER
     retry_state: _RetryState | None = None
     trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
     needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
@@ -96,7 +98,7 @@ async def invoke(
                 timeout_s = timeout.total if deadline is None else deadline - loop.time()
             else:
                 timeout_s = _next_timeout_s(pool, endpoint, is_mutation, timeout, deadline, retry_state)
-            # This counter increases on a reconnect. The circuit breaker ignores results from earlier connections.
+            # The epoch increases on each reconnect, so that the breaker can ignore results from earlier connections.
             connection_epoch = endpoint.breaker.connection_epoch
             if pool.monitor.is_idle:
                 pool.monitor.wake()  # resumes the background check for stalled calls
@@ -111,7 +113,7 @@ async def invoke(
                 _raise_if_closed(pool, endpoint, is_mutation, retry_state)
                 raise
             else:
-                endpoint.record_response(connection_epoch)
+                endpoint.record_response(connection_epoch)  # counts as a success for the breaker
                 pool.record_response_header(endpoint, response.header)
                 return response
             finally:
@@ -156,7 +158,10 @@ def _next_timeout_s(
 
 
 async def wait_for_endpoint(pool: Pool, purpose: RoutingPurpose, timeout: Timeout, deadline: float | None) -> Endpoint:
-    """Wait for a connected endpoint and return it. Raise Unavailable on a timeout."""
+    """Wait for a connected endpoint and return it.
+
+    Raise DeadlineExceeded if `deadline` passes, or Unavailable if `timeout.connect` runs out first.
+    """
     assert pool.loop is not None
     timeouts_s = [limit for limit in (timeout.connect,) if limit is not None]
     if deadline is not None:
@@ -178,8 +183,7 @@ async def _log_in(pool: Pool, purpose: RoutingPurpose, timeout: Timeout, deadlin
     # If no endpoint is connected, wait for a connection before the login, so that `Timeout.connect` applies.
     if not pool.router.any_ready():
         endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
-        # A half-open circuit breaker admits only a few trial calls, and picking the endpoint may have reserved one.
-        # No call is sent here, so release that reservation.
+        # Picking the endpoint may have reserved a trial call. No call is sent here, so release that reservation.
         endpoint.breaker.release_trial(endpoint.breaker.connection_epoch)
     await pool.login.ensure_logged_in(deadline)
 
@@ -316,4 +320,5 @@ def _raise_if_closed(pool: Pool, endpoint: Endpoint, is_mutation: bool, retry_st
     task = asyncio.current_task()
     if pool.closed and (task is None or not task.cancelling()):
         attempts = 1 if retry_state is None else retry_state.failure_count + 1
+        # A mutation that was in flight may have been executed (`perhaps_done`).
         raise closed_in_flight_error(perhaps_done=is_mutation, endpoint=endpoint.address, attempts=attempts) from None

@@ -2,7 +2,7 @@
 
 In this file, all of them are called locks.
 
-Acquiring a lock moves it from IDLE to WAITING. The lock becomes HELD when a linearizable read confirms the ownership.
+Acquiring a lock moves it from IDLE to WAITING. The lock becomes HELD when a linearizable read shows that we own it.
 If the renewals of its lease fail, the lock becomes AT_RISK and then LOST (see `LockState`).
 
 An `Acquisition` is a lease and a key attached to it. It is lost when the lease expires or is revoked, or when the key
@@ -24,7 +24,7 @@ from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
-from raftkv.client.options import DEFAULT, TimeoutArg
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's own timeout
 from raftkv.client.txn import Guard
 
 KEY_GONE_REASON: Final = "its key is gone"  # a reason for losing a lock, used in error messages
@@ -66,7 +66,7 @@ class Acquisition(abc.ABC):
         Args:
             value: the value of the key, for information only.
             key: the key that represents the lock, or b"" if it is chosen later.
-            namespace: the prefix that `key` has on the server.
+            namespace: the prefix to put before `key` to get the key on the server; b"" if `key` is already complete.
             lost_error_class: the exception class to raise when the lock is not held.
         """
         self.lease: Final = lease
@@ -159,7 +159,7 @@ class Acquisition(abc.ABC):
                     revision = await self.verify_key_exists()
                     continue
             except LockLost:
-                pass
+                pass  # `verify_key_exists` found that the key is gone
             except Closed:
                 return  # the lease is lost too, and its callback marks the lock lost
             except RaftkvError:
@@ -167,6 +167,7 @@ class Acquisition(abc.ABC):
                 await asyncio.sleep(min(WATCH_RETRY_MAX_S, self.lease.ttl_s / 10))
                 continue
             reason = await self.lease.why_key_is_gone()  # asks the cluster whether the lease still exists
+            # If the lease has reported a loss meanwhile, `why_lost` must return the lease's reason.
             self._lost_reason = "" if self.lease.lost.is_set() else reason
             self.mark_lost(reason)
 
@@ -195,7 +196,7 @@ class Acquisition(abc.ABC):
         await self.lease.revoke(timeout=timeout)
 
     async def release_after_body(self, error: BaseException | None) -> None:
-        """Release the lock after the body of an `async with` has raised `error`.
+        """Release the lock after the body of an `async with` has ended. `error` is what the body raised, if anything.
 
         A failed release is ignored, because the lease will expire anyway.
         """
@@ -239,6 +240,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     _noun_in_errors = "lock"  # what error messages call an object of this class
 
     def __init__(self, name: Text, ttl_s: float, owner: Text) -> None:
+        # All users of one `name` compete for the same lock. `ttl_s` is the TTL of each acquisition's lease.
         check_ttl(ttl_s)
         self._name = name
         self._ttl_s = ttl_s
@@ -287,7 +289,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     def key(self) -> bytes:
         """The key that represents the lock.
 
-        The key includes the client's namespace prefix. The subclasses in `raftkv.recipes` omit that prefix.
+        The key includes the client's namespace prefix, except in the subclasses in `raftkv.recipes`.
 
         Raises LockLost before the lock is acquired and after it is released.
         """
@@ -411,6 +413,7 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         if acquisition.state is LockState.LOST:
             acquisition.abandon()
             cancelled = isinstance(error, asyncio.CancelledError)
+            # `uncancel` withdraws the request of `cancel_body`, and returns how many cancellation requests remain.
             cancelled_by_others = body_task is None or not self._cancelled_body or body_task.uncancel() > 0
             if cancelled and cancelled_by_others:
                 return  # another cancellation takes precedence over the loss

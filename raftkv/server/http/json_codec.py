@@ -41,7 +41,7 @@ class IncompleteJson(InvalidJson):
 
 
 def text_of(body: bytes) -> str:
-    """Decode a request body. The body may come from a file, so accept UTF-16 and a byte-order mark."""
+    """Decode a request body. Accept UTF-16 and a byte-order mark too, because some editors save files that way."""
     try:
         return as_utf8(body).decode()
     except ValueError:
@@ -76,7 +76,8 @@ def parse(text: str, message_class: type[Message]) -> tuple[bytes, str]:
 def render(raw: bytes, message_class: type[Message]) -> bytes:
     """Convert a serialized response of type `message_class` to JSON."""
     fields = json_format.MessageToDict(message_class.FromString(raw), preserving_proto_field_name=True)
-    # Drop the header fields that etcd lacks: the leader's id and the steps of a trace. Only raftkv's SDK uses them.
+    # Drop the header fields that etcd lacks, because only raftkv's SDK uses them. `leader` is the leader's id, and
+    # `steps` lists the processing steps of a traced request.
     for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
     return orjson.dumps(fields)
@@ -96,46 +97,46 @@ def _validate_message(value: object, descriptor: Any, path: str, depth: int) -> 
         field_value = value.get(field.name, value.get(field.json_name))
         if field_value is None:
             continue
-        name = f"{path}.{field.name}" if path else field.name
+        field_path = f"{path}.{field.name}" if path else field.name
         if not field.is_repeated:
-            valid_fields[field.name] = _validate_field(field_value, field, name, depth)
+            valid_fields[field.name] = _validate_field(field_value, field, field_path, depth)
         elif isinstance(field_value, list):
             valid_fields[field.name] = [
-                _validate_field(item, field, f"{name}[{index}]", depth) for index, item in enumerate(field_value)
+                _validate_field(item, field, f"{field_path}[{index}]", depth) for index, item in enumerate(field_value)
             ]
         else:
-            raise InvalidJson(f"{name} must be a JSON array")
+            raise InvalidJson(f"{field_path} must be a JSON array")
     return valid_fields
 
 
-def _validate_field(value: object, field: Any, name: str, depth: int) -> object:
+def _validate_field(value: object, field: Any, path: str, depth: int) -> object:
     if field.message_type is not None:
-        return _validate_message(value, field.message_type, name, depth + 1)
+        return _validate_message(value, field.message_type, path, depth + 1)
     if field.enum_type is not None and isinstance(value, str) and not _INTEGER.fullmatch(value):
         if value not in (names := list(field.enum_type.values_by_name)):
-            raise InvalidJson(f"{name} must be one of {', '.join(names)}")
+            raise InvalidJson(f"{path} must be one of {', '.join(names)}")
         return value
     if field.cpp_type in _INTEGER_RANGES:
-        return _parse_integer(value, _INTEGER_RANGES[field.cpp_type], name)
+        return _parse_integer(value, _INTEGER_RANGES[field.cpp_type], path)
     if field.cpp_type == FieldDescriptor.CPPTYPE_BOOL:
         if not isinstance(value, bool):
-            raise InvalidJson(f"{name} must be true or false")
+            raise InvalidJson(f"{path} must be true or false")
         return value
     if not isinstance(value, str):
-        raise InvalidJson(f"{name} must be a string")
-    return _normalize_base64(value, name) if field.type == FieldDescriptor.TYPE_BYTES else value
+        raise InvalidJson(f"{path} must be a string")
+    return _normalize_base64(value, path) if field.type == FieldDescriptor.TYPE_BYTES else value
 
 
-def _parse_integer(value: object, valid_range: range, name: str) -> int:
+def _parse_integer(value: object, valid_range: range, path: str) -> int:
     is_exact_float = isinstance(value, float) and value.is_integer() and abs(value) < 1 << 53
     if isinstance(value, str | float) and (is_exact_float or _INTEGER.fullmatch(str(value))):
         value = int(value)
     if type(value) is not int or value not in valid_range:
-        raise InvalidJson(f"{name} must be a whole number from {valid_range.start} to {valid_range.stop - 1}")
+        raise InvalidJson(f"{path} must be a whole number from {valid_range.start} to {valid_range.stop - 1}")
     return value
 
 
-def _normalize_base64(text: str, name: str) -> str:
+def _normalize_base64(text: str, path: str) -> str:
     """Validate base64 text, and return it without padding or line breaks.
 
     Both the standard and the URL-safe alphabet are accepted, and padding is optional. Line breaks are allowed because
@@ -146,6 +147,6 @@ def _normalize_base64(text: str, name: str) -> str:
     invalid_match = _NOT_BASE64.search(unpadded)
     if invalid_match or len(unpadded) % 4 == 1 or (len(text) > len(unpadded) and len(text) % 4):
         raise InvalidJson(
-            f"illegal base64 data at input byte {invalid_match.start() if invalid_match else len(unpadded)} of {name}"
+            f"illegal base64 data at input byte {invalid_match.start() if invalid_match else len(unpadded)} of {path}"
         )
     return unpadded

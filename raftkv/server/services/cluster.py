@@ -1,7 +1,8 @@
 """The Cluster service, which lists and changes the members. It is etcd's v3 Cluster API plus `MemberReplace`.
+`MemberReplace` readmits a member whose disk was lost: the member becomes a learner, catches up, and votes again.
 
 Any node accepts a membership change and forwards it to the leader. If leadership is moving or another change is
-pending, the node retries until the caller's deadline or `request_timeout_s`, whichever comes first.
+pending, the node retries until the caller's deadline or the configured `request_timeout_s`, whichever comes first.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
-from raftkv.raft import errors as raft
+from raftkv.raft import errors as raft_errors
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout
 from raftkv.server.grpc_errors import RelayedError
@@ -24,7 +25,7 @@ RETRY_S = 0.05
 CATCH_UP_S = 0.5
 """After forwarding a change, a follower waits at most this long until the change is applied locally. The client's next
 MemberList on this follower then shows the change."""
-_RETRYABLE_ERRORS = (raft.NotLeader, raft.ConfChangePending, raft.TransferInProgress)
+_RETRYABLE_ERRORS = (raft_errors.NotLeader, raft_errors.ConfChangePending, raft_errors.TransferInProgress)
 """The errors that cause a retry when this node is the leader."""
 _RETRYABLE_ERROR_NAMES = ("NOT_LEADER", "LEADER_CHANGED", "CONF_CHANGE_PENDING", "NO_LEADER")
 """The names of the errors that cause a retry when they come from another node, to which the change was forwarded."""
@@ -43,6 +44,7 @@ class ClusterService:
 
     def service(self) -> Service:
         """Return the definition of the etcd-compatible methods, registered under raftkv's and etcd's service names."""
+        # Anyone may list the members, without a login. No method here is subject to the limits on in-flight requests.
         method_names = [name for name in self._changes.handlers_by_method if name != "MemberReplace"]
         return Service(
             ("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
@@ -66,6 +68,7 @@ class ClusterService:
         """List the members. A linearizable request sees every change that was committed before the call."""
         request = MemberListRequest.FromString(raw)
         if request.linearizable:
+            # Wait until this node has applied everything that is committed.
             await self._node.read_barrier(deadline_of(context))
         response = MemberListResponse(members=members_to_wire(self._node))
         fill_header(self._node, response.header)  # as in etcd, this header has no revision
@@ -89,13 +92,13 @@ class ClusterService:
                 if node.leader == node.node_id:
                     caller.check_root()
                     return await self._changes.handlers_by_method[method_name](raw, retry_deadline)
-                if node.leader:
+                if node.leader:  # 0 while no leader is known
                     # The leader does not check the permissions of a forwarded request. So this node checks them, after
                     # `read_barrier` has brought its users and roles up to date.
                     await node.read_barrier(retry_deadline)
                     caller.check_root()
                     response = await node.ask_leader(method_name, raw, retry_deadline)
-                    with contextlib.suppress(RequestError):  # the read fails if the change has removed this node
+                    with contextlib.suppress(RequestError):  # the barrier fails if the change has removed this node
                         await node.read_barrier(min(retry_deadline, loop.time() + CATCH_UP_S))
                     return response + self._encode_local_header()
             except _RETRYABLE_ERRORS as error:

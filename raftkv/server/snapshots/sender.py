@@ -31,7 +31,7 @@ from raftkv.storage.state_copy import StateCopy
 
 
 class OnSent(Protocol):
-    """Called after a transfer. `index` is the snapshot's index, and `ok` is whether the peer built its new state."""
+    """Called after a transfer. `index` is the snapshot's index. `ok` is whether the peer built a state from it."""
 
     def __call__(self, peer: NodeId, index: Index, ok: bool) -> None: ...
 
@@ -116,6 +116,7 @@ class SnapshotSender:
             try:
                 return await self._write_in_worker()
             except WorkerFailed as error:
+                # Fall back to writing the file here, in a thread of this process.
                 structlog.get_logger().warning("snapshot_written_here", reason=str(error))
             meta, view = self._current_meta(), storage.state.view()  # a point-in-time view
             try:
@@ -124,22 +125,27 @@ class SnapshotSender:
                 view.close()
 
     async def _write_in_worker(self) -> SnapshotFile:
-        """Copy the current state, and let a worker process write a snapshot file from the copy."""
+        """Copy the current state, and let a worker process write a snapshot file from the copy.
+
+        If a thread of this process wrote the file, it would hold the GIL and delay requests.
+        """
         state, meta = self._storage.state, self._current_meta()
         # `STATE_KEY` is the key of the state's header record, which changes with every write. The worker uses that
         # record to check that the copy is at `meta.index`.
-        version_record = (STATE_KEY, state.get(STATE_KEY) or b"")
+        header_record = (STATE_KEY, state.get(STATE_KEY) or b"")
         try:
             copy = StateCopy(state, self._storage.directory / COPY_NAME)  # a temporary subdirectory
         except OSError as error:
             raise WorkerFailed(str(error)) from error
         worker = WorkerProcess()
-        try:  # on cancellation, `worker.cancel` kills the worker to unblock the thread
+        # In a thread, `create_with` calls the lambda to write the file, and adds the file to the spool. If this task is
+        # cancelled, `worker.cancel` kills the worker to unblock the thread.
+        try:
             return await in_stoppable_thread(
                 worker.cancel,
                 self._spool.create_with,
                 meta,
-                lambda path: worker.write(copy, version_record, path, meta),
+                lambda path: worker.write(copy, header_record, path, meta),
             )
         finally:
             await to_thread_uncancellable(copy.close)
@@ -174,6 +180,7 @@ class SnapshotSender:
             raise SnapshotFailed("the peer is no longer a member")
         connection = await self._peers.dial(address, DIAL_TIMEOUT_S)
         try:
+            # `SNAPSHOT_PATH` names the gRPC method that receives snapshots.
             transfer = OutgoingTransfer(connection.open(SNAPSHOT_PATH, self._peers.metadata(peer)), file)
             await transfer.run(term)
             return transfer.sent_bytes

@@ -1,4 +1,4 @@
-"""`Stage`, the base class of the Raft and Paxos playground simulations.
+"""`Stage`, the base class of the Raft and Paxos simulations in the *playground*, a web page that shows small runs.
 
 It handles time, message delivery and faults, and produces the recording that the web page plays back. Normally, timers
 start the election campaigns, and automatic clients issue the writes. To demonstrate a particular scenario, a *script*
@@ -25,7 +25,7 @@ DROP_FRACTION = 0.3  # fraction of messages lost under the "drop" fault
 WRITE_MS, SLOW_WRITE_MS = 1, 100  # duration of a write: normally, and under the "slow-disk" fault
 FAST_CLOCK_RATE = 4.0  # clock rate under the "clock" fault
 
-# kind of fault -> narration template
+# kind of fault -> template of the *narration*, the text that tells the viewer what is happening
 FAULTS = {
     "partition": "{nodes} and the others cannot reach each other",
     "cut": "Messages from {first} to {last} are lost",
@@ -40,8 +40,8 @@ _NODE_ACTIONS = {
     "restart": (("down",), "up", "{} restarts from the data on its disk"),
     "pause": (("up",), "paused", "{} is paused"),
     "resume": (("paused",), "up", "{} resumes"),
-    "campaign": (("up",), "up", ""),
-    "write": (("up",), "up", ""),
+    "campaign": (("up",), "up", ""),  # the node starts an election
+    "write": (("up",), "up", ""),  # a client sends a write to the node
 }
 ACTIONS = (*_NODE_ACTIONS, *FAULTS, "heal")
 
@@ -83,7 +83,7 @@ class Stage(abc.ABC):
         return self.scheduler.now / UNITS_PER_MS
 
     def narrate(self, text: str, node: str = "", *, major: bool = False) -> None:
-        """Add a line of narration to the recording. `major` marks an important event."""
+        """Add a line of narration (a *step*) to the recording. If `major` is set, the web page highlights the line."""
         self.recording["steps"].append(RecordedStep(at=self.now_ms, node=node, text=text, major=major))
 
     def record_states(self) -> None:
@@ -152,6 +152,7 @@ class Stage(abc.ABC):
                 if self.process_states[name] in allowed_states:
                     self.process_states[name] = new_state
                     if text:
+                        # Do not highlight the action during a script, which highlights its own explanations instead.
                         self.narrate(text.format(name), name, major=not self.scripted)
                     self.act_on_node(action, name)
         else:
