@@ -1,6 +1,6 @@
-"""The workload of one client in a chaos run. Its operations are recorded in a history for the checkers.
+"""The workload of one client in a chaos run. Its operations are recorded in a `History` for the checkers.
 
-`history.call` records an operation, and `call.answer` records its result. The clients use these keys:
+`with history.call(...) as call` records an operation, and `call.answer` records its result. The clients use these keys:
 
 registers/N    a few keys that all clients read, put, compare-and-swap and delete
 tallies/NAME   a key that one client puts repeatedly, so the key's version equals the number of applied puts
@@ -26,12 +26,12 @@ LAST_KEY = f"{DATA_PREFIX}last"
 CALL_TIMEOUT_S = 3.0
 _REGISTER_COUNT = 5
 _LOCK_COUNT = 2
-_TTL_S = 2.0
-_PAUSE_S = 0.02  # the average pause between a task's rounds, which limits history size and CPU use
+_TTL_S = 2.0  # of locks and leases
+_PAUSE_S = 0.02  # the average pause between the iterations of a task; it limits history size and CPU use
 
 
 class Worker:
-    """One client. `mistakes` names deliberate bugs, from `--mistake`, that the checkers should detect."""
+    """One client. `mistakes` holds the `--mistake` options: deliberate bugs that the checkers should detect."""
 
     def __init__(
         self, name: str, client: AsyncClient, history: History, seed: int, mistakes: Sequence[str] = ()
@@ -53,6 +53,7 @@ class Worker:
                 await asyncio.sleep(self._rng.uniform(0, 2 * _PAUSE_S))
 
         async with asyncio.TaskGroup() as tasks:
+            # Two tasks run `_use_register` concurrently.
             for one_round in (self._use_register, self._use_register, self._read, self._put_tally, self._hold_lock):
                 tasks.create_task(repeat(one_round))
             tasks.create_task(repeat(lambda: self._keep_lease(stop)))
@@ -62,7 +63,7 @@ class Worker:
         record_event = self._history.watch(DATA_PREFIX, start_revision, self.name)
         if "late-watch" in self._mistakes:  # start late and at the current revision, which misses changes
             await asyncio.sleep(1)
-            start_revision = 0
+            start_revision = 0  # 0 means the current revision
         async with self._client.watch(DATA_PREFIX, prefix=True, start_revision=start_revision, timeout=None) as watch:
             async for event in watch:
                 record_event(event)
@@ -119,8 +120,8 @@ class Worker:
 
             write_task = asyncio.ensure_future(write())
             try:
-                # Keep recording that the client believes it holds the lock. A wrong belief is most likely while a write
-                # hangs.
+                # `history.held` records the client's belief that it holds the lock. Keep recording during the
+                # write, because the client is most likely to lose the lock unnoticed while a write hangs.
                 while not write_task.done():
                     self._history.held(name, lock, self.name)
                     await asyncio.sleep(_PAUSE_S)
@@ -140,6 +141,7 @@ class Worker:
         try:
             await self._put(f"{DATA_PREFIX}leased/{self._new_value()}", lease=lease.id)
             renew_until = self._history.clock() + self._rng.uniform(0, 2 * _TTL_S)
+            # `lease.remaining()` is the number of seconds for which the lease is certainly alive, or 0 if it is lost.
             while self._history.clock() < renew_until and lease.remaining() and not stop.is_set():
                 self._history.alive(lease, self.name)  # records how long the lease is guaranteed to stay alive
                 await asyncio.sleep(5 * _PAUSE_S)
@@ -157,4 +159,5 @@ class Worker:
         return call.revision
 
     def _new_value(self) -> str:
+        """Return a unique value, so that the checkers can trace each value back to its put."""
         return f"{self.name}-{next(self._value_numbers)}"

@@ -15,8 +15,13 @@ PACKAGE_DIRECTORY = Path(__file__).parents[1]
 def run(nodes: int, kills: int, base_port: int, stay: bool) -> int:
     """Run the example and return the exit code.
 
-    The arguments are the options of `raftkv demo`. The example is a web shop. It runs `kills` rounds, and each round
-    kills one of the shop's workers, the leader and a follower. `stay` leaves the cluster running until Ctrl-C.
+    The example is a web shop on a local cluster. The arguments are the options of `raftkv demo`.
+
+    Args:
+        nodes: the number of nodes.
+        kills: the number of rounds. Each round kills three processes: a worker of the shop, the leader, and a follower.
+        base_port: the first port that the nodes use, or 0 to pick free ports.
+        stay: whether to leave the cluster running until Ctrl-C.
     """
     wheel_examples, checkout_examples = (
         PACKAGE_DIRECTORY.with_name("raftkv_examples"),

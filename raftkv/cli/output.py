@@ -93,8 +93,8 @@ def print_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> N
 
 def framed_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a table in etcdctl's style, without a trailing newline."""
-    lines = [list(row) for row in rows]
-    widths = [max(len(cell) for cell in column) for column in zip(column_names, *lines, strict=True)]
+    body_rows = [list(row) for row in rows]
+    widths = [max(len(cell) for cell in column) for column in zip(column_names, *body_rows, strict=True)]
     border = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
     table = [
         border,
@@ -102,7 +102,8 @@ def framed_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> 
         border,
     ]
     table += [
-        "|" + "|".join(f" {cell.rjust(width)} " for cell, width in zip(row, widths, strict=True)) + "|" for row in lines
+        "|" + "|".join(f" {cell.rjust(width)} " for cell, width in zip(row, widths, strict=True)) + "|"
+        for row in body_rows
     ]
     return "\n".join([*table, border])
 
@@ -128,7 +129,7 @@ def plain_table(
 
 
 def format_size(count: int | None) -> str:
-    """Format a size in decimal units like etcdctl, such as "20 kB" or "1.5 MB". Return "-" for None."""
+    """Format a byte count in decimal units like etcdctl, such as "20 kB" or "1.5 MB". Return "-" for None."""
     if count is None:
         return "-"
     size = float(count)

@@ -36,6 +36,7 @@ class _MessageStream(WatchStream):
     header = common_pb2.ResponseHeader()  # header of the most recent response, with or without events
 
     async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
+        """Handle a response from the node at `address`. Return False if the node has cancelled the watch."""
         self.header = response.header
         return await super()._handle(response, address)
 
@@ -94,7 +95,10 @@ def _with_hint(error: Compacted) -> click.ClickException | RaftkvError:
 def show(
     events: Sequence[common_pb2.Event], header: common_pb2.ResponseHeader, settings: Settings, *, revision: int
 ) -> None:
-    """Show one response of the watch as etcdctl does. A response without events is a progress notification."""
+    """Show one response of the watch as etcdctl does. A response without events is a progress notification.
+
+    `revision` is the revision up to which the watch has received all events.
+    """
     if settings.output == "json":
         output.print_json(_response_json([output.as_json(event) for event in events], header))
     elif settings.output == "fields":

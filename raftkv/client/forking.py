@@ -3,7 +3,8 @@
 The handlers are designed for the synchronous gRPC stack. With grpc.aio, the handlers run only partially. As a result,
 about a third of forked children segfault before running any of their own code. (Measured with grpcio 1.85.1: 7 of 20
 children crashed with the handlers, and none of about 50 crashed without them.) This even affects `multiprocessing`
-children that never use raftkv. A child that uses its parent's client should get a clear error, not a crash.
+children that never use raftkv. A child that uses its parent's client must also survive the fork, so that the
+client can raise a clear error.
 
 gRPC reads GRPC_ENABLE_FORK_SUPPORT once, at import. If the user has set that variable, this module leaves it alone.
 Otherwise this module sets the variable during the import and then removes it, so that subprocesses do not inherit it.

@@ -59,7 +59,10 @@ class Disk:
 
 
 class _SyncJournal:
-    """A JSON-lines file that records the size of each LevelDB write-ahead log at every sync.
+    """A JSON-lines file that records how much of each file is synced. It has two kinds of records:
+
+        {"database": PATH}             the LevelDB database in this directory is tracked from here on
+        {"inode": N, "size": BYTES}    a file, such as a LevelDB write-ahead log, was synced at this size
 
     To simulate a power cut, `raftkv.local.faults.power` reads this journal and discards unsynced log data.
     """

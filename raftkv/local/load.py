@@ -1,7 +1,7 @@
 """A load generator that writes and reads continuously, and verifies that no acknowledged write is lost.
 
 Each writer puts new keys, one at a time, and remembers the revision of each acknowledged write. Readers check that
-acknowledged keys exist. At the end, `verify` reads all keys back.
+acknowledged keys exist. At the end, `Load.verify` reads all keys back.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ class Gap:
     """
 
     start: float
-    """The time of the last acknowledgement before the gap, or the start of the window if there is none."""
+    """The time of the last acknowledgement before the gap. Without such an acknowledgement, the window's start."""
     end: float
-    """The time of the first acknowledgement after the gap, or the end of the window if there is none."""
+    """The time of the first acknowledgement after the gap. Without such an acknowledgement, the window's end."""
 
     @property
     def length_ms(self) -> float:
@@ -38,7 +38,7 @@ class Gap:
 
 @dataclasses.dataclass(slots=True)
 class LoadVerdict:
-    """The result of `verify`."""
+    """The result of `Load.verify`."""
 
     acknowledged: int = 0
     """The number of acknowledged writes."""
@@ -113,7 +113,7 @@ class Load:
     async def stop(self) -> None:
         """Stop all tasks, and re-raise any exception that a task raised.
 
-        The tasks count SDK errors in `self.errors` instead of raising them.
+        SDK errors are not among those exceptions, because the tasks only count them in `self.errors`.
         """
         for task in self._tasks:
             task.cancel()
@@ -217,10 +217,10 @@ class Load:
             if item is None or (item.value, item.mod_revision) != (value, revision):
                 self.errors["get: an acknowledged write was missing"] += 1
 
-    def _count_error(self, call: str, error: Exception) -> None:
-        self.errors[f"{call}: {type(error).__name__}"] += 1
+    def _count_error(self, method_name: str, error: Exception) -> None:
+        self.errors[f"{method_name}: {type(error).__name__}"] += 1
         if len(self.error_texts) < 20:
-            self.error_texts.append(f"{call}: {type(error).__name__}: {error}")
+            self.error_texts.append(f"{method_name}: {type(error).__name__}: {error}")
 
 
 def percentile(values: list[float], share: float) -> float:

@@ -92,7 +92,7 @@ def conf(value: ConfState) -> str:
         text += f" learners_next=({nodes(value.learners_next)})"
     if value.joining:  # learners that are promoted once they have caught up
         text += f" joining=({nodes(value.joining)})"
-    if value.founders:  # while the cluster bootstraps, every election and commit needs these members
+    if value.founders:  # set only while the cluster bootstraps; elections and commits then need all of them
         text += f" founders=({nodes(value.founders)})"
     return text
 
@@ -137,6 +137,7 @@ def message(value: Message) -> str:
 def event(value: RaftEvent) -> str:
     """Format an event, for example `vote_granted by=2`. The number after `by=` is the other node involved."""
     parts = [value.kind]
+    # "leader_doubted" means that a peer suspects a failure of the leader, which this node still hears from.
     if value.kind in ("leader_changed", "leader_doubted"):
         parts.append(f"leader={value.leader or 'none'}")
     if value.peer:
@@ -155,7 +156,11 @@ def status(value: RaftStatus) -> str:
 
 
 def progress(value: RaftStatus) -> list[str]:
-    """Format the replication progress as one line per follower."""
+    """Format the replication progress as one line per follower.
+
+    `paused` means that the leader waits for a reply before it sends more entries. `inactive` means that the follower
+    has not replied within the last election timeout.
+    """
     return [
         f"{peer}: {follower.state} match={follower.match} next={follower.next}"
         + (" paused" if follower.paused else "")

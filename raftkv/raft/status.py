@@ -22,7 +22,7 @@ class ProgressStatus:
     paused: bool  # True while the leader waits for an answer before sending more entries
     inflight_appends: int  # the number of append messages that are not acknowledged yet
     inflight_bytes: int
-    pending_snapshot: Index  # a lower bound on the index of the snapshot in transit, or 0 if there is none
+    pending_snapshot: Index  # the snapshot being sent covers at least this index; 0 if none is being sent
     active: bool
     """Whether the follower has responded within the last election timeout."""
     learner: bool
@@ -39,7 +39,7 @@ class RaftStatus:
     id: NodeId
     role: Role
     term: Term
-    vote: NodeId
+    vote: NodeId  # Raft's votedFor; 0 if the node has not voted in this term
     leader: NodeId
     """0 if no leader is known."""
     commit: Index

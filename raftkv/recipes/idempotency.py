@@ -7,9 +7,10 @@ A *worker* is a process that calls the function, and an *attempt* is one run of 
 writes with `current_attempt().write`. It can also make the commit of those writes depend on conditions
 (`Attempt.require`) or on a lock (`Attempt.hold`).
 
-A first transaction either finds the answer at `<name>/.once/answers/<id>`, or claims the id for this worker. After the
-function has run, a second transaction stores the answer and the function's buffered writes. That transaction fails if
-this worker has lost the id.
+A first transaction either finds the answer at `<name>/.once/answers/<id>`, or *claims* the id: this worker then owns
+the id under a lease, and other calls with that id wait. After the function has run, a second transaction stores the
+answer and the function's buffered writes. That transaction fails if this worker has lost the id, for example because
+its lease expired.
 """
 
 from __future__ import annotations
@@ -73,13 +74,13 @@ def once(
         fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
             The data must be JSON-serializable, and equal in all calls with the same id.
         keep: seconds to keep an answer; None keeps it forever.
-        ttl: seconds after which the ids of a dead worker are released.
+        ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
         timeout: seconds to wait for another call with this id; None waits forever. It does not limit the function.
         codec: encodes the answer. Every caller gets the decoded answer, including the first caller.
         wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
-            The call still waits for the write in two cases: the function used `Attempt.write`, `require` or `hold`, or
-            the renewal of this worker's lease is overdue.
+            The call still waits for the write if the function used `Attempt.write`, `require` or `hold`. It also waits
+            if the renewal of this worker's lease is overdue.
 
     The decorated function raises:
         ConfigError: the function called itself with the same id, which would deadlock.
@@ -165,7 +166,7 @@ class Request:
         self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
         if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
             raise ConfigError("key", f"request {self._id!r} called itself with the same id, which would deadlock")
-        self._must_release = False
+        self._must_release = False  # True from the claim until `store` takes over releasing the id
         self._fingerprint = ""
         if config.fingerprint_of is not None:
             data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True)
@@ -187,7 +188,7 @@ class Request:
                     self._ownership, self._attempt = claim, Attempt(self._id, claim.guard)
                     self._must_release = True
                     return None
-                if claim.record is not None:
+                if claim.record is not None:  # the claim failed because another call has already finished
                     return claim.record.value
                 await claim.wait_for_release(config.client)
 
@@ -231,6 +232,7 @@ class Request:
         """
         self._must_release = False
         store_task = in_background(self._store(record))
+        # `_queued_ops` are the function's buffered writes. `_conditions` come from `Attempt.require` and `hold`.
         if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
             try:
                 async with enforce_deadline():

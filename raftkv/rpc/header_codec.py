@@ -25,8 +25,8 @@ CACHE_ENTRIES_MAX: Final = 512
 CACHE_ENTRY_BYTES_MAX: Final = 512
 """The maximum size of a header or block that is cached."""
 SHORT_BLOCK_BYTES: Final = 200
-"""Blocks up to this size cannot exceed the 1 MiB limit on decoded headers, so they skip that check. In the worst case,
-each byte refers to a table entry of 4 KiB. So 200 bytes decode to at most 800 KiB."""
+"""Blocks up to this size skip the check of the connection's 1 MiB limit on decoded headers. In the worst
+case, each byte refers to a table entry of 4 KiB. So 200 bytes decode to at most 800 KiB."""
 _VARYING_HEADERS: Final = ("grpc-timeout", RETRY_AFTER_TRAILER)
 """These headers have so many different values that they would fill the encoder's cache."""
 
@@ -45,14 +45,14 @@ class HeaderEncoder:
 
     def __init__(self) -> None:
         self.header_table_size = 0
-        """h2 stores the peer's table size limit here. This encoder uses no table, so it ignores the limit."""
+        """The h2 library stores the peer's table size limit here. This encoder uses no table, and ignores the limit."""
         self.pending_table_size_update = _EMPTY_TABLE
         """These bytes must start the first block. They set the size of the dynamic table to 0. Empty once sent."""
 
     def encode(self, headers: Iterable[tuple[str, str]]) -> bytes:
         """Return the next header block of the connection."""
-        prefix, self.pending_table_size_update = self.pending_table_size_update, b""
-        return prefix + encode_block(headers)
+        size_update, self.pending_table_size_update = self.pending_table_size_update, b""
+        return size_update + encode_block(headers)
 
 
 def encode_block(headers: Iterable[tuple[str, str]]) -> bytes:
@@ -94,7 +94,7 @@ class HeaderDecoder(hpack.Decoder):
         passing an already decoded block to h2, because decoding a block twice would corrupt the dynamic table."""
 
     def cache_text_headers(self, block: bytes, headers: Mapping[str, str]) -> None:
-        """Add the block that was just decoded to `text_headers_by_block`, if it may be cached."""
+        """Add the block that was just decoded to `text_headers_by_block`, but only if `decode` has cached it too."""
         if block in self._decoded_blocks:
             self.text_headers_by_block[block] = headers
 
@@ -128,18 +128,20 @@ class HeaderDecoder(hpack.Decoder):
         All the other headers in those blocks are table references.
         """
         headers: HeaderList = []
-        table_entry, offset = self.header_table.get_by_index, 0
+        get_table_entry, offset = self.header_table.get_by_index, 0
         while offset < len(block):
             first_byte = block[offset]
             if first_byte == 0xFF:  # a reference whose index continues in further bytes
-                index, size = decode_integer(block[offset:], prefix_bits=7)
-                header = table_entry(index)
+                index, field_bytes = decode_integer(block[offset:], prefix_bits=7)
+                header = get_table_entry(index)
             elif first_byte & _INDEXED:
-                header, size = table_entry(first_byte - _INDEXED), 1
+                header, field_bytes = get_table_entry(first_byte - _INDEXED), 1
             elif first_byte & _ADD_TO_TABLE or not first_byte & _TABLE_SIZE:
-                header, size = self._decode_literal(block[offset:], should_index=bool(first_byte & _ADD_TO_TABLE))
+                header, field_bytes = self._decode_literal(
+                    block[offset:], should_index=bool(first_byte & _ADD_TO_TABLE)
+                )
             else:
                 raise HPACKDecodingError("a new table size must come before the first header")
             headers.append(header)
-            offset += size
+            offset += field_bytes
         return headers

@@ -1,15 +1,16 @@
 """Leases: the keys attached to a lease are deleted together when it is revoked or expires.
 
 Leases are replicated, but their deadlines are not. The leader tracks the deadlines in memory and proposes LEASE_EXPIRE.
-That command names the term in which it was proposed, and replicas ignore it if it was logged in another term. A deposed
-leader therefore cannot expire a lease based on an outdated deadline. The leader also replicates *checkpoints*, which
-record the remaining time of leases for the next leader.
+That command carries the proposer's term. If the term of its log entry (`entry_term`) differs, replicas ignore the
+command. A deposed leader therefore cannot expire a lease based on an outdated deadline. The leader also replicates
+*checkpoints*, which record the remaining time of leases for the next leader.
 
 Leases are stored under `LEASE_PREFIX`. The metadata of a key names its lease, and a reverse index under
 `KEYS_BY_LEASE_PREFIX` lists the keys of each lease. The metadata and the index always agree, and every lease that a key
 refers to exists.
 
-All changes go to an `Overlay`, a write buffer over the store. Its `pending` dict holds the buffered writes.
+All changes go to an `Overlay`, a write buffer over the store. Changes to keys share one *open* revision until
+`Overlay.close_revision` is called.
 """
 
 from __future__ import annotations
@@ -45,9 +46,8 @@ TTL_S_MAX = 9_000_000_000
 """etcd's maximum. Nodes refuse requests for a longer TTL."""
 TTL_MS_MAX = TTL_S_MAX * 1000
 
-_USER_KEY_OFFSET = (
-    len(KEYS_BY_LEASE_PREFIX) + LEASE_ID.size
-)  # where the user's key begins in an entry of the reverse index
+# A key of the reverse index consists of the prefix, the lease id, and the user's key.
+_USER_KEY_OFFSET = len(KEYS_BY_LEASE_PREFIX) + LEASE_ID.size
 
 
 class LeaseRecord(NamedTuple):
@@ -92,7 +92,7 @@ def keys_of(source: ReadableStore, lease: int) -> list[bytes]:
 
 def _keys_from(source: ReadableStore, lease: int, start: bytes) -> Iterator[bytes]:
     prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease)
-    end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")
+    end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")  # the end of the prefix's key range
     return (store_key[_USER_KEY_OFFSET:] for store_key, _ in source.iterate(prefix + start, end))
 
 
@@ -105,7 +105,7 @@ class Leases:
             for key, value in store.iterate(LEASE_PREFIX, LEASE_END)
         }
         """The leases as of the applied index, by id."""
-        self._lease_keys = lease_keys  # caches which keys are attached to recent leases
+        self._lease_keys = lease_keys  # caches which keys are attached to recently granted leases
         self._events: list[LeaseEvent] | None = None  # None until `take_events` is first called
 
     def keys_of(self, source: ReadableStore, lease: int) -> list[bytes]:
@@ -154,7 +154,7 @@ class Leases:
             return RefusalCode.LEASE_NOT_FOUND
         self._remove(overlay, request.ID, LeaseChange.REVOKED)
         response = LeaseRevokeResponse()
-        response.header.revision = overlay.read_revision  # this revision includes the pending deletes
+        response.header.revision = overlay.read_revision  # the open revision if keys were deleted, else the latest
         return response
 
     def expire(self, overlay: Overlay, request: LeaseExpire, entry_term: int) -> RefusalCode | None:
@@ -171,14 +171,14 @@ class Leases:
         """Store how much time each lease in `request` has left."""
         if request.proposer_term != entry_term:
             return RefusalCode.STALE_TERM
-        for lease in request.leases:
-            record = self.records.get(lease.id)
+        for checkpoint in request.leases:
+            record = self.records.get(checkpoint.id)
             if record is not None:
                 # The full time to live is stored as 0.
-                remaining_ms = lease.remaining_ms if 0 < lease.remaining_ms < record.ttl_ms else 0
+                remaining_ms = checkpoint.remaining_ms if 0 < checkpoint.remaining_ms < record.ttl_ms else 0
                 if remaining_ms != record.remaining_ms:
                     self._store_record(
-                        overlay, lease.id, LeaseRecord(record.ttl_ms, remaining_ms), LeaseChange.CHECKPOINTED
+                        overlay, checkpoint.id, LeaseRecord(record.ttl_ms, remaining_ms), LeaseChange.CHECKPOINTED
                     )
         return None
 

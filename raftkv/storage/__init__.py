@@ -5,10 +5,11 @@ The *state* is the state machine's data. A node's data directory contains:
     Path            Managed by       Contents
     log/            LogStore         A LevelDB with the cluster and node ids, the hard state and the log entries.
                                      Writes of terms, votes and entries are synced.
-    log.watermark   Watermark        The sequence number of the last synced write to log/.
+    log.watermark   Watermark        The writes to log/ are numbered, and this file has the number of the last synced
+                                     one. A lower number in log/ reveals lost writes.
     store           store_identity   A random id of this data directory, which changes if the directory is copied.
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
-                                     The database in log/ records which <n> is current.
+                                     Each received snapshot gets a new number <n>. log/ records which one is current.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.
     snapshots/      SnapshotSpool    The newest snapshot, for sending to other nodes.
     incoming/       ReceivedFile     The snapshot that is being received. The transfer can be resumed.

@@ -5,14 +5,14 @@ A snapshot consists of a header, *blocks* of sorted key-value records, and a tra
 1. `open` takes the sender's block list, which has the digest of each block of the snapshot.
 2. `next_wants` copies locally available blocks to incoming/<id>.part, and returns a `Want` for each missing range.
 3. `add` writes the sender's responses to the file.
-4. `finish` builds the node's new state database, the directory state-<n>/, from the file.
+4. `finish` builds the node's new state database from the file, in the next numbered directory state-<n>/.
 
 Local blocks come from an earlier unfinished transfer (of any snapshot) or from this node's current state. If the local
 version of a block differs, the receiver splits it into *pieces* and sends their digests. The sender responds with a
 *recipe*, which describes how to build the block from those pieces and some new bytes (see `snapshot_blocks`).
 
 The .part file is never synced, and no progress is recorded. Instead, a resumed transfer checks the digest of each block
-in the file. After a power loss, some blocks may therefore have to be sent again. Only the new state is synced.
+in the file. After a power loss, some blocks may therefore have to be sent again. `finish` does sync the new database.
 
 All methods do blocking I/O. Call them from a worker thread, one at a time.
 """
@@ -69,9 +69,10 @@ class AssembledSnapshot(ReceivedFile):
         self, data_dir: Path, snapshot_id: str, meta: SnapshotMeta, total: int, block_list: bytes, state: Records
     ) -> None:
         super().__init__(data_dir, snapshot_id, meta, total)
+        # `_blocks` iterates over the blocks that `next_wants` has not checked yet.
         first_block_offset, self._blocks = decode_block_list(block_list, total)
         self._state = state
-        self._unsent_wants = [Want(offset=0, length=first_block_offset)]  # the snapshot's header
+        self._unsent_wants = [Want(offset=0, length=first_block_offset)]  # initially, the snapshot's header
         self._requested_wants: deque[Want] = deque()  # in flight; responses arrive in this order
         self._received_bytes = 0  # bytes received for `_requested_wants[0]`
         self._checked_offset = first_block_offset  # the end of the last block that `next_wants` has checked
@@ -96,11 +97,11 @@ class AssembledSnapshot(ReceivedFile):
         Raises:
             SnapshotFailed: the id, size or list is invalid, there is too little space, or the disk fails.
         """
-        name = validated_snapshot_id(snapshot_id, meta, total)
+        id_text = validated_snapshot_id(snapshot_id, meta, total)
         directory = data_dir / "incoming"
         try:
             directory.mkdir(parents=True, exist_ok=True)
-            incoming = cls(data_dir, name, meta, total, block_list, state)
+            incoming = cls(data_dir, id_text, meta, total, block_list, state)
             incoming._reuse_blocks(directory, block_list)
             file_stat = os.fstat(incoming._descriptor)
         except OSError as error:
@@ -108,7 +109,7 @@ class AssembledSnapshot(ReceivedFile):
         incoming._initial_file_bytes = file_stat.st_size
         try:
             # The file is sparse, so only its disk usage shows how much has been received.
-            check_space(directory, total, min(total, file_stat.st_blocks * 512))
+            check_space(directory, total, received_bytes=min(total, file_stat.st_blocks * 512))
         except SnapshotFailed:
             incoming.discard()
             raise
@@ -183,6 +184,8 @@ class AssembledSnapshot(ReceivedFile):
     def finish(self, builder: BuildStateFunction = build_state) -> str:
         """After the last chunk, verify the snapshot and build the state directory. Return the directory's name.
 
+        Args:
+            builder: runs `build_state`, in this process or in another one.
         Raises:
             SnapshotFailed: chunks are missing, or `ReceivedFile.build_state_dir` failed.
         """
@@ -205,7 +208,7 @@ class AssembledSnapshot(ReceivedFile):
 
         Return None on success. Otherwise return a `Want` for the block.
         """
-        length = BLOCK_HEADER.size + block.length
+        length = BLOCK_HEADER.size + block.length  # `block.length` counts only the payload, the encoded records
         # This node may have far more data in the block's key range, so stop reading at twice the block's length.
         payload = pack_payload(_readable_records(self._state, block), 2 * block.length)
         if not payload:
@@ -217,8 +220,8 @@ class AssembledSnapshot(ReceivedFile):
 
     def _reuse_blocks(self, directory: Path, block_list: bytes) -> None:
         """Copy the blocks that other unfinished transfers share with this one, and drop those transfers."""
-        name = self._part_path.stem
-        other_ids = {path.stem for path in directory.iterdir()} - {name}
+        own_id = self._part_path.stem
+        other_ids = {path.stem for path in directory.iterdir()} - {own_id}
         if other_ids:
             _, blocks = decode_block_list(block_list, self._total_bytes)
             offsets = {block.digest: block.offset for block in blocks}

@@ -1,4 +1,4 @@
-"""`Pipeline`: sends a client's mutations and linearizable reads over one gRPC stream, the *session stream*.
+"""`Pipeline`: sends a client's mutations and reads over one gRPC stream, the *session stream*.
 
 Concurrent calls are batched into one stream message, because the cost per message is much higher than the cost per
 request. A *session* is a Raft client session: the cluster caches the response to each mutation under its (session id,
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
 CALLS_MAX: Final = 10_000  # the limit on calls that are queued or in flight; further callers wait
-BATCH_CALLS_MAX: Final = 256  # in one message
+BATCH_CALLS_MAX: Final = 256  # the most calls in one message
 BATCH_BYTES_MAX: Final = 384 << 10
 """The maximum total size of the requests in one message. A larger request is sent on its own.
 
@@ -77,13 +77,10 @@ PROBE_TIMEOUT_S: Final = 0.1  # a node that does not respond to a probe within t
 TIMEOUT_FACTOR_MAX: Final = 128
 """The maximum multiplier for `SILENCE_S` and `PROBE_TIMEOUT_S`. At this factor, the two add up to 22 s.
 
-These timeouts grow when a call gets no response on several consecutive streams, because the node may be alive and just
+The multiplier grows when a call gets no response on several consecutive streams, because the node may be alive and just
 need more time. For example, on a slow network a probe has to wait behind a large write.
 """
-_AUTH_FAULTS: Final = (
-    FaultKind.TOKEN_REJECTED,
-    FaultKind.PERMISSION_DENIED,
-)  # these reject the client's credentials or permissions
+_AUTH_FAULTS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 _STREAM_ENDED: Final = Fault(
     FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the response arrived", not_executed=False
 )
@@ -101,7 +98,7 @@ class Pipeline:
         Args:
             pool: the client's endpoints, routing state and background tasks.
             purpose: determines which node the stream connects to. Use STALE_READ for a pipeline that carries
-                only stale reads, and SESSION otherwise.
+                only serializable reads, which any node can serve. Use SESSION for mutations and linearizable reads.
         """
         assert pool.loop is not None
         self._pool = pool
@@ -118,6 +115,7 @@ class Pipeline:
         self._stream_had_success = False  # whether any call has succeeded on the current stream
         self._reconnect_delay_s = 0.0  # the node asked us to wait this long before the next stream
         self._shutdown_error: Exception | None = None  # raised by all calls once the pipeline has stopped
+        # `_sessions.pending_open_ids` holds the ids of the unanswered requests to open a session.
         self._sessions = ClientSessions()
         self._largest_call: PendingCall | None = None  # the largest call in flight, if it exceeds BATCH_BYTES_MAX
         self._cancelled_ids: list[int] = []  # request ids to cancel in the next message
@@ -183,7 +181,7 @@ class Pipeline:
     def _on_deadline(self, call: PendingCall) -> None:
         if call.future.done():
             return
-        endpoint = self._endpoint.address if self._endpoint is not None and call.attempts else None
+        address = self._endpoint.address if self._endpoint is not None and call.attempts else None
         fault = call.fault
         if fault is None:
             fault = Fault(
@@ -193,7 +191,7 @@ class Pipeline:
                 not_executed=not call.is_in_flight,
             )
         if (call.is_in_flight and not call.is_read) or call.perhaps_done:
-            error: RaftkvError = outcome_unknown_error(fault, endpoint=endpoint, attempts=call.attempts)
+            error: RaftkvError = outcome_unknown_error(fault, endpoint=address, attempts=call.attempts)
         elif self._pool.login.is_required:  # the client is still waiting for a login
             error = self._pool.login.timeout_error()
         elif not call.attempts and self._endpoint is None:
@@ -202,7 +200,7 @@ class Pipeline:
             if fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and self._pool.all_nodes_not_serving():
                 text = "no node can serve requests: the cluster has no quorum"
                 fault = Fault(FaultKind.NO_LEADER, "NO_LEADER", text, not_executed=True)
-            error = error_from_fault(fault, endpoint=endpoint, attempts=call.attempts, time_is_up=True)
+            error = error_from_fault(fault, endpoint=address, attempts=call.attempts, time_is_up=True)
         call.future.set_exception(error)
         self._abandon(call)
 
@@ -283,9 +281,12 @@ class Pipeline:
             await self._pool.wait_ready(timeout_s=None)
 
     async def _run_stream(self, endpoint: Endpoint) -> bool:
-        """Send and receive on a stream to `endpoint` until the stream closes. Return whether the node responded."""
+        """Send and receive on a stream to `endpoint` until the stream closes. Return whether the node responded.
+
+        The stream's tasks raise EOFError to end the stream on purpose.
+        """
         pool = self._pool
-        # This counter increases on a reconnect. The circuit breaker ignores results from earlier connections.
+        # The epoch increases on each reconnect. The endpoint's circuit breaker ignores results from earlier epochs.
         connection_epoch = endpoint.breaker.connection_epoch
         responses_before = endpoint.response_count
         broken: StreamBroken | None = None
@@ -315,7 +316,7 @@ class Pipeline:
             self._stream = self._largest_call = None
             stream.close()
             endpoint.breaker.release_trial(connection_epoch)
-            self._sessions.pending_open_ids.clear()  # the ids of unanswered requests to open a session
+            self._sessions.pending_open_ids.clear()
             self._cancelled_ids.clear()
             self._requeue_unanswered(endpoint, broken.fault if broken is not None else _STREAM_ENDED)
         if being_cancelled():
@@ -366,7 +367,7 @@ class Pipeline:
     def _fail_queued(self, endpoint: Endpoint, queue: deque[PendingCall], fault: Fault) -> None:
         while queue:
             call = queue.popleft()
-            call.attempts = max(1, call.attempts)
+            call.attempts = max(1, call.attempts)  # even if the call was never sent, its error reports one attempt
             self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
 
     def _needs_new_token(self, fault: Fault) -> bool:
@@ -612,7 +613,7 @@ class Pipeline:
             self._on_session_expired(endpoint, call, fault)
             return
         if self._needs_new_token(fault):
-            call.attempts -= 1  # a login does not use up `Retry.attempts_max`
+            call.attempts -= 1  # a rejected token does not count against `Retry.attempts_max`
             self._pool.retry_count += 1
             self._awaiting_new_token.append(call)
             return
@@ -657,7 +658,7 @@ class Pipeline:
         if call.future.done():
             return
         if call.is_read or call.session is not None:
-            # Retry first: an unfinished mutation can keep its session from assigning further sequence numbers.
+            # Go to the front: an unfinished mutation can keep its session from assigning further sequence numbers.
             self._queue_of(call).appendleft(call)
         else:  # the call needs a sequence number, so it must not block the calls that already hold one
             self._queue.append(call)

@@ -1,11 +1,11 @@
 """Manages a client's auth token, and logs in whenever a new token is needed.
 
-A login is required before the first call, and again whenever a node rejects the token. Calls wait for that login. If
+A login is required before the first call, and again whenever a node rejects the token. Calls wait for the login. If
 the login fails because the cluster is unavailable, the client retries it. If it fails for another reason, the waiting
 calls fail too, and the next call starts a new login.
 
 All waiting calls share one background login, which continues even if every caller times out. The client does not track
-token expiry. A node rejects a call with an expired token without executing it, and the client resends the call.
+token expiry. If a call's token has expired, the node rejects the call unexecuted, and the client resends it.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ Authenticate: TypeAlias = Callable[["Pool"], Awaitable[str]]
 
 
 class Login:
-    """The auth token that a client shares with its `with_options` clones.
+    """The auth token that a client shares with the clones that its `with_options` method makes.
 
     Attributes:
         metadata: carries the latest token, which may have expired.
         is_required: whether calls have to wait for a login. Never true for a client without credentials.
         retry_after_s: the delay that a node requested when it rate-limited the latest login attempt, or 0.0.
-            `calls/unary.py` sets this value.
+            `calls/unary.py` sets this value, and `timeout_error` reports it.
     """
 
     __slots__ = (
@@ -98,7 +98,8 @@ class Login:
     def start_if_required(self) -> None:
         """Start a background login if one is required.
 
-        Do nothing if the cluster rejected the previous login. Only `ensure_logged_in` tries again in that case.
+        Do nothing if the previous login failed with an error other than `Unavailable`, such as a wrong password. Only
+        `ensure_logged_in` tries again in that case.
         """
         if (
             self.is_required

@@ -17,10 +17,16 @@ from raftkv.recipes.sync_async_checks import check_client
 
 
 class Ids:
-    """Blocking version of `raftkv.recipes.Ids`. Instances are thread-safe."""
+    """Blocking version of `raftkv.recipes.Ids`. Instances are thread-safe.
+
+    Args:
+        name: ids are unique across all processes that use this name.
+        ttl: seconds until a dead process's worker number is released. Each reservation also covers this long.
+        epoch: the zero point of the ids' timestamps. Must match in all processes.
+    """
 
     def __init__(self, client: Client, name: Text = "ids", *, ttl: float = 10.0, epoch: datetime = ids.EPOCH) -> None:
-        check_client(client, Client)
+        check_client(client, Client)  # rejects an async client
         self._loop_thread = client.loop_thread
         self._wrapped = ids.Ids(client.async_client, name, ttl=ttl, epoch=epoch)
 
@@ -34,7 +40,8 @@ class Ids:
         generator = self._wrapped
         while True:
             with generator._lock:
-                # Fast path: less than a millisecond ago, the clock was read and the worker number was still held.
+                # `_unused_ids` iterates over the remaining ids of one millisecond. Until `_next_check_at`, they may be
+                # used without reading the wall clock or checking that the worker number is still held.
                 if perf_counter() < generator._next_check_at:
                     for id in generator._unused_ids:  # the loop consumes at most one id
                         return id
@@ -42,11 +49,11 @@ class Ids:
                 if generator._refill_unused_ids():
                     for id in generator._unused_ids:
                         return id
-                    continue
+                    continue  # this millisecond's ids are used up, so spin until the next millisecond
             self._loop_thread.run(generator._reserve())
 
     def parts(self, id: int) -> ids.IdParts:
-        """Same as `raftkv.recipes.Ids.parts`."""
+        """Split an id into its fields. Same as `raftkv.recipes.Ids.parts`."""
         return self._wrapped.parts(id)
 
     def close(self) -> None:

@@ -1,8 +1,10 @@
 """`Execution`: runs the steps of one saga while this worker owns it.
 
 A *saga* is a sequence of steps. If a step fails for good, the earlier steps are undone (*compensated*) in reverse
-order. A *stuck* saga needs an operator. A saga is *open* until it finishes or gets stuck. If a worker dies or stops
-during a saga, another worker resumes the saga, which counts as a *takeover*.
+order. A *stuck* saga needs an operator. A saga is *open* until it finishes or gets stuck. A *worker* is a process
+that runs sagas. If a worker dies or stops during a saga, another worker resumes the saga, which counts as a *takeover*.
+
+The *caller's deadline* is the time limit of an enclosing `deadline(...)` block, if there is one.
 
 A step's writes and the saga's next state are committed in one transaction, which also verifies that this worker is
 still the owner. The writes therefore happen exactly once, even if the step function runs several times.
@@ -28,7 +30,7 @@ from raftkv.recipes.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.transactions import pause_after_conflict
 
 LOG: Final = logging.getLogger("raftkv")
-PAUSE_MAX_S: Final = 60.0
+PAUSE_MAX_S: Final = 60.0  # the backoff between the attempts at a step stops growing at this length
 # The time allowed for storing the result of a step that finished after the caller's deadline.
 STORE_RESULT_WAIT_S: Final = 1.0
 CONFLICTS_MAX: Final = 100  # this many consecutive conflicts count as one failure, so a step cannot retry forever
@@ -75,7 +77,7 @@ class Execution:
             )
         if state.status == "pending":  # newly started, or just resolved by an operator
             state = saga_state.move_to_step(state, state.position)  # `position` is an index into `state.steps`
-        elif state.takeovers + 1 >= TAKEOVERS_MAX:
+        elif state.takeovers + 1 >= TAKEOVERS_MAX:  # `takeovers` counts only those at the current step
             state = saga_state.mark_stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
         else:
             state = replace(saga_state.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
@@ -92,11 +94,11 @@ class Execution:
     async def _run_current_step(self, state: SagaState, step: Step) -> SagaState:
         """Attempt the current step once, then store and return the resulting state."""
         function = step.compensate if state.undoing else step.action
-        if function is None:
+        if function is None:  # the step has nothing to undo
             new_state = saga_state.move_to_step(state, state.position - 1)
         else:
-            if state.failures:
-                # `step.pause` is the longest backoff before the first retry, in seconds.
+            if state.failures:  # the number of failed attempts at this step
+                # The upper bound of the random backoff starts at `step.pause` seconds and doubles with each retry.
                 max_backoff_s = min(step.pause * 2 ** min(state.failures - 1, 30), max(step.pause, PAUSE_MAX_S))
                 await asyncio.sleep(random.uniform(max_backoff_s / 2, max_backoff_s))
             outcome = await self._attempt(state, function)
@@ -138,7 +140,7 @@ class Execution:
         """Call `_save` for a successful step.
 
         If the caller's deadline passed during the step, this task may be about to be cancelled. Delay that cancellation
-        by up to `STORE_RESULT_WAIT_S`. Otherwise the result would be lost, and the step would run again.
+        by up to `STORE_RESULT_WAIT_S`. Without the delay, the result would be lost, and the step would run again.
         """
         if remaining_s() > 0:
             return await self._save(new_state, attempt)
@@ -176,6 +178,7 @@ def _state_after_failure(state: SagaState, step: Step, error: Exception) -> Saga
     """Return the state after `step` raised `error`: ready for a retry, compensating, or stuck.
 
     `NeedsPerson` asks for an operator. `StepRefused` means that the step had no effect and should not be retried.
+    `step.attempts` is the maximum number of attempts. An `external` step has side effects in another system.
     """
     if isinstance(error, NeedsPerson) or (isinstance(error, StepRefused) and state.undoing):
         return saga_state.mark_stuck(state, str(error))
@@ -190,6 +193,6 @@ def _state_after_failure(state: SagaState, step: Step, error: Exception) -> Saga
     LOG.warning("saga %r: the last attempt at step %r failed", state.id, state.step, exc_info=error)
     if state.undoing or (step.external and step.compensate is None):
         return saga_state.mark_stuck(state, text)
-    # An `external` step has side effects in another system. They may have happened even though the step failed, so the
-    # step itself is compensated too.
+    # The side effects of an external step may have happened even though the step failed. So compensation starts with
+    # that step itself, and not with the previous one.
     return saga_state.start_compensation(state, text, state.position if step.external else state.position - 1)

@@ -6,11 +6,12 @@ Three token buckets apply, and a wrong password costs one token. From the narrow
    cannot empty bucket 2, and other connections from the same IP address can still log in as that user.
 2. Per IP address and user. This bucket stops a client that reconnects for each guess. A connection that has logged in
    as the user before may overdraw the bucket by one token, so that an established client can still renew its login.
-3. Per IP address, for all users. This bucket bounds the CPU time for bcrypt. Some of its tokens form a reserve. If
-   the address has recently sent a wrong password for a user, its logins as that user cannot use the reserve.
+3. Per IP address, for all users. This bucket bounds the CPU time for bcrypt. If the address has recently sent a
+   wrong password for a user, its logins as that user cannot take the last few tokens. This *reserve* lets the address
+   still log in as other users.
 
-When bucket 1 or 2 allows no more guesses, even the correct password is rejected. If the correct password were still
-accepted, a rejection would tell the client that its guess was wrong, so the client could keep guessing without limit.
+When bucket 1 or 2 allows no more guesses, even the correct password is rejected. Suppose it were accepted. Then every
+rejection would reveal that the guess was wrong, and the client could keep guessing without limit.
 """
 
 from __future__ import annotations
@@ -21,10 +22,9 @@ from raftkv.server.errors import TooManyRequests
 from raftkv.server.limits import RETRY_AFTER_S
 from raftkv.server.token_buckets import TokenBuckets
 
-# The sizes of buckets 1, 2 and 3.
-CONNECTION_GUESSES = 5
-USER_GUESSES = 10
-ADDRESS_GUESSES = 30
+CONNECTION_GUESSES = 5  # the size of bucket 1
+USER_GUESSES = 10  # the size of bucket 2
+ADDRESS_GUESSES = 30  # the size of bucket 3
 ADDRESS_RESERVE = 10
 """How many of the `ADDRESS_GUESSES` are reserved for users without a recent wrong password."""
 GUESSES_PER_S = 0.1
@@ -68,6 +68,7 @@ class GuessLimits:
 
     def check_guess_allowed(self, attempt: LoginAttempt) -> None:
         """Raise `TooManyRequests` unless buckets 1 and 2 allow another guess."""
+        # A connection that has logged in before may guess with an empty bucket 2, which overdraws that bucket.
         required_tokens = 0 if attempt in self._successful_logins else 1
         user_wait_s = self._by_address_and_user.wait_s(attempt.host_and_user, required_tokens)
         reject_if_must_wait(max(self._by_connection.wait_s(attempt), user_wait_s))
@@ -78,7 +79,7 @@ class GuessLimits:
         reject_if_must_wait(self._by_address.wait_s(attempt.host, reserved_tokens + 1))
 
     def charge_guess(self, attempt: LoginAttempt, tokens: int = 1) -> None:
-        """Take tokens from buckets 1 and 2. A negative number refunds them."""
+        """Take tokens from buckets 1 and 2. A negative number refunds them, which callers do for a correct guess."""
         self._by_connection.take(attempt, tokens)
         self._by_address_and_user.take(attempt.host_and_user, tokens)
 

@@ -2,7 +2,7 @@
 
     "" (liveness)                      SERVING until the node stops
     KV, Lease, Watch and most others   SERVING unless the node reports a problem, such as "no leader"
-    Maintenance, Auth                  SERVING until the node stops, because Maintenance works without a quorum
+    Maintenance, Auth                  SERVING until the node stops; Maintenance works even without a quorum
 
 Most services have two names here, one in raftkv's own package and one in etcd's.
 

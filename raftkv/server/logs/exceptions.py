@@ -38,9 +38,12 @@ _ExceptionFields = dict[str, Any]  # the log fields that describe one exception
 
 
 def has_safe_message(error: BaseException) -> bool:
-    """Return whether the exception's message is certain to contain no client data."""
+    """Return whether the exception's message is certain to contain no client data.
+
+    That holds for `_SAFE_MESSAGE_TYPES`, and for raftkv's own exception classes and their subclasses.
+    """
     return isinstance(error, _SAFE_MESSAGE_TYPES) or any(
-        kind.__module__.startswith(_MODULE_PREFIX) for kind in type(error).__mro__
+        error_class.__module__.startswith(_MODULE_PREFIX) for error_class in type(error).__mro__
     )
 
 
@@ -75,6 +78,7 @@ def describe_exception(error: BaseException) -> list[_ExceptionFields]:
 
 
 def _describe(error: BaseException, role: str) -> _ExceptionFields:
+    """Return the log fields for one exception. `role` is its relation to the others; see `_with_causes`."""
     frames = [
         {"filename": frame.f_code.co_filename, "lineno": line, "name": frame.f_code.co_name}
         for frame, line in walk_tb(error.__traceback__)

@@ -1,9 +1,9 @@
 """`Greeting`: the handshake metadata that a node (the caller) sends when it opens a stream to a peer.
 
 A *store* is a node's data directory, identified by an id. The cluster membership records which store each voter uses,
-so that a node with a lost or replaced disk can be detected.
+so that a node with a lost or replaced disk can be detected. A store gets a new id if it is copied or loses entries.
 
-The greeting consists of the gRPC headers below. Older versions send only the first four, and ignore unknown headers.
+The greeting consists of the gRPC headers below. Older versions send only the first group, and ignore unknown headers.
 
     raftkv-cluster, raftkv-from, raftkv-to    ids of the cluster, of the caller, and of the called node
     raftkv-incarnation                        a number that changes with each start of the caller
@@ -34,9 +34,9 @@ only after all members support the new level. The levels added these features:
 
     1    the membership records which store each voter uses
     2    leases with negative ids
-    3    restrictions: users, roles, and quotas for prefixes
+    3    users, roles, and quotas for key prefixes, together called *restrictions*
 """
-RESTRICTIONS_LEVEL = 3
+RESTRICTIONS_LEVEL = 3  # the feature level that added restrictions
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Greeting:
     recorded_store_id: StoreId = 0
     """The store id that the membership records for the called node, or 0 if unknown."""
     recorded_last_index: Index = 0
-    """The called node's last log index when its store was recorded. If its log is shorter now, it has lost entries."""
+    """The called node's last log index when its store was recorded. If that node's log is shorter, it lost entries."""
     version: str = ""
     """The caller's raftkv version; empty if the caller predates feature level 1."""
     address: str = ""

@@ -20,7 +20,8 @@ from raftkv.server.services.methods import Context, Service, ServiceMethod
 INTERVAL_S = 0.1  # the interval between reports
 SLOW_INTERVAL_S = 0.5  # the interval if the client asks for fewer reports
 DELAY_AFTER_EVENT_S = 0.02
-"""After an event, the next report waits this long. It then includes related events, and does not slow an election."""
+"""An event triggers a report after this delay. The delay lets related events join the same report, and keeps the work
+of reporting from slowing an election."""
 LOG_TERMS_REPORTED = 16
 """A report lists the Raft terms of this many entries at the end of the log."""
 
@@ -47,6 +48,7 @@ class _HistogramDelta:
             return []
         before, self._previous_counts = self._previous_counts, self._histogram.buckets.copy()
         bounds = self._histogram.bounds
+        # The last bucket counts durations above all bounds. It is reported with the last bound as both low and high.
         buckets = zip((0.0, *bounds), (*bounds, bounds[-1]), before, self._previous_counts, strict=True)
         return [LatencyBucket(low=low, high=high, count=new - old) for low, high, old, new in buckets if new > old]
 
@@ -71,7 +73,7 @@ class ActivityService:
         )
 
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
-        """Send reports until the client disconnects or the node stops."""
+        """Send reports until the client disconnects or the node stops. `raw` is a serialized FollowRequest."""
         interval_s = SLOW_INTERVAL_S if FollowRequest.FromString(raw).slow else INTERVAL_S
         loop, measures = asyncio.get_running_loop(), self._measures
         writes, reads = _HistogramDelta(measures.writes), _HistogramDelta(measures.reads)
@@ -85,7 +87,7 @@ class ActivityService:
                 reported_failures = measures.writes_failed
                 yield report.SerializeToString()
                 timer = loop.call_later(seconds_to_next_multiple(interval_s), subscription.report_due.set)
-                await subscription.report_due.wait()
+                await subscription.report_due.wait()  # set by the timer, or earlier by an event
                 timer.cancel()
                 if subscription.events:
                     await asyncio.sleep(DELAY_AFTER_EVENT_S)
@@ -95,7 +97,7 @@ class ActivityService:
         node, activity, raft = self._node, self._activity, self._activity.raft
         log = raft.log
         report = ActivityReport(
-            at=time.perf_counter(),
+            at=time.perf_counter(),  # `leader_since` and `written_at` use this clock too
             incarnation=activity.incarnation,  # identifies this start of the node
             role=raft.role.value,
             leader=raft.leader,
@@ -106,7 +108,7 @@ class ActivityService:
             log_terms=[
                 log.term(index) or 0 for index in range(max(log.first, log.last - LOG_TERMS_REPORTED + 1), log.last + 1)
             ],
-            written_at=activity.last_write_at,
+            written_at=activity.last_write_at,  # when this node last applied a write
             events=subscription.events,
             not_serving=sorted(node.not_serving_reasons),
             connected=filter(self._has_stream, raft.conf.members()),

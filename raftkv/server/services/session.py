@@ -64,6 +64,7 @@ class SessionService:
         self._admission = admission
         self._counts = counts
         for name in ("Open", "Close"):
+            # The metric labels are the call type, the service and the method.
             counts[f"raftkv.v1.Session/{name}"] = MethodCounts(labels=("unary", "raftkv.v1.Session", name))
 
     @cached_property
@@ -109,8 +110,11 @@ class SessionService:
         await SessionStreamHandler(self._node, caller, self._reads, self._admission, stream, self._routes).run_to_end()
 
     # Request handlers. `payload` is the serialized request, such as a PutRequest. `message` is the envelope in which
-    # the payload arrived. `request` tracks the call until the response is sent. The node's `submit_with_waiter`
-    # proposes a command and later passes the result to `request`, which responds with `request.encode_result(result)`.
+    # the payload arrived. `request` tracks the call until the response is sent.
+    #
+    # The node's `submit_with_waiter` proposes a command and later passes the result to `request`. The client then gets
+    # `request.encode_result(result)` as the response. `caller.wrap_with_identity` adds the user's identity to a
+    # command, so that the state machine can check that user's permissions.
 
     def _put(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._kv.validate_put(payload)
@@ -136,6 +140,7 @@ class SessionService:
 
         async def compact() -> bytes:
             result = await request.stream.caller.propose(kind, command, deadline)
+            # If the request sets `physical`, this also waits until the compacted data is removed from disk.
             return await self._kv.finish_compact(payload, result, deadline)
 
         request.stream.respond_in_task(request, compact())
@@ -144,7 +149,8 @@ class SessionService:
         request.stream.respond_with_range(request, self._kv.parse_range(payload))
 
     def _lease_grant(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        # `build_grant_command` may pick a random lease id. If that id is already in use, the grant is refused.
+        # If the request has no lease id, `build_grant_command` picks a random one. Should that id be in use already,
+        # the grant is refused.
         command = self._lease.build_grant_command(payload)
         self._mutate(request, message, CommandKind.LEASE_GRANT, command, self._lease.encode_result, uses_space=True)
 
@@ -154,9 +160,9 @@ class SessionService:
 
     def _lease_keep_alive(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         self._quota.check_not_corrupt()
-        lease = LeaseKeepAliveRequest.FromString(payload).ID
-        request.stream.caller.check_may_renew(lease)  # requires write permission for the lease's keys
-        renewal = self._node.ask_lease(lease, renew=True, deadline=request.deadline)
+        lease_id = LeaseKeepAliveRequest.FromString(payload).ID
+        request.stream.caller.check_may_renew(lease_id)  # requires write permission for the lease's keys
+        renewal = self._node.ask_lease(lease_id, renew=True, deadline=request.deadline)  # asks the leader
         request.stream.respond_when_done(request, renewal, self._lease.encode_keep_alive_response)
 
     def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
@@ -192,8 +198,8 @@ class SessionService:
 
         `message.perhaps_done` marks a retry whose earlier attempt may have been executed. Such a retry is submitted
         even if the store is full, because the client must learn the outcome. If the earlier attempt was executed, the
-        state machine returns the stored result. Otherwise the NOSPACE alarm rejects the command. These retries are
-        rare, so a log entry for each is acceptable.
+        state machine returns the stored result. Otherwise the NOSPACE alarm rejects the command. Each such retry adds
+        a log entry although the store is full. That is acceptable, because these retries are rare.
 
         Args:
             encode_result: encodes the result as the response.
@@ -203,23 +209,23 @@ class SessionService:
         auth = self._node.machine.auth
         # Authentication may become enabled between now and the time the command is applied. The state machine would
         # then reject a command that names no user. A client with a password recovers by logging in and retrying. A
-        # client that is known only by its certificate's common name cannot log in, so its identity is attached even
-        # while authentication is disabled.
+        # client that is known only by its certificate's common name cannot log in. So as soon as any user exists, such
+        # a client's identity is attached even while authentication is disabled.
         if auth.enabled or (auth.users and request.stream.caller.common_name):
             kind, payload = request.stream.caller.wrap_with_identity(kind, payload)
         if uses_space:
             perhaps_done = message.perhaps_done and message.session > 0
             try:
-                lacks_space = self._quota.may_lack_space()  # raises NoSpace if the alarm is already active
+                may_lack_space = self._quota.may_lack_space()  # raises NoSpace if the alarm is already active
             except NoSpace:
                 if not perhaps_done:
                     raise
-                lacks_space = False
-            if lacks_space:
-                call = self._wait_for_space_and_propose(
+                may_lack_space = False
+            if may_lack_space:
+                proposal = self._wait_for_space_and_propose(
                     request, kind, payload, encode_result, perhaps_done=perhaps_done
                 )
-                request.stream.respond_in_task(request, call)
+                request.stream.respond_in_task(request, proposal)
                 return
         request.encode_result = encode_result
         self._node.submit_with_waiter(request, kind, payload, request.deadline)

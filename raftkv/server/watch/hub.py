@@ -8,7 +8,8 @@ Each watch delivers into a bounded buffer, called its *sink*. A watch is in one 
 
 After entries are applied, the hub reads the new changes from the state once and delivers them to all synced watches.
 Unsynced watches are served round-robin from the history, one *chunk* of consecutive revisions at a time. Small chunks
-are read on the event loop and large ones in a thread. A watch that starts in the past is initially unsynced.
+are read on the event loop and large ones in a thread. A *pacer* limits the rate of this catching up. A watch that
+starts in the past is initially unsynced.
 
 The hub stores only the next revision that each watch needs, since missed changes can be read from the state again. A
 client that stops reading therefore costs no more than its buffer.
@@ -47,7 +48,10 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 
 BUFFERED_BYTES_MAX = 16 * 1024 * 1024
-"""The limit on the total bytes in the sinks of all client streams. An empty sink may still accept one response."""
+"""The limit on the total bytes in the sinks of all client streams.
+
+Even at the limit, an empty sink accepts one response, so that slow clients cannot starve a client that keeps up.
+"""
 
 
 class State(enum.Enum):
@@ -134,7 +138,7 @@ class WatchHub:
             machine: returns the current state machine. Installing a snapshot replaces the machine.
             in_thread: runs a function in a thread, on a read-only snapshot of the current state.
             fatal: called with any unexpected error, to terminate the node.
-            loop_revisions_max: the longest backlog that is read on the event loop instead of in a thread.
+            loop_revisions_max: a backlog of up to this many revisions is read on the event loop, not in a thread.
             on_watched: called with True when the first watch is added, and with False when the last one is removed.
         """
         self._get_machine = machine
@@ -150,7 +154,7 @@ class WatchHub:
         """The total bytes buffered for all client streams. Their sinks update this number."""
         self._watches: dict[Watcher, None] = {}  # dicts with None values serve as ordered sets
         self.key_bytes = 0
-        """The total length of all watched keys. The Watch service limits it, because keys can be very long."""
+        """The total length of all watched keys. Keys can be very long, so the gRPC Watch service limits this total."""
         self._synced = Matcher()  # the synced watches, indexed by key range
         self._prev_kv_watch_count = 0  # how many synced watches want previous values
         self._unsynced: dict[Watcher, None] = {}
@@ -244,12 +248,12 @@ class WatchHub:
         # compaction deletes data only later, in the background, and earlier batches compacted only older revisions.
         reader.compact_revision = min(reader.compact_revision, first_revision - 1)
         changes_by_watch: dict[Watcher, list[WatchChange]] = {}
-        match, is_watched = self._synced.match, self._synced.watched_predicate()
+        watches_of_key, is_watched = self._synced.match, self._synced.watched_predicate()
         count, prev_kv = revision - first_revision + 1, self._prev_kv_watch_count > 0
         for change_revision, events in reader.changes(first_revision, count, prev_kv=prev_kv, key_filter=is_watched):
             for event in events:
                 change = WatchChange(change_revision, event)
-                for watch in match(event.kv.key):
+                for watch in watches_of_key(event.kv.key):
                     if change_revision >= watch.next_revision and watch.wants(event):
                         changes_by_watch.setdefault(watch, []).append(change)
         for watch, changes in changes_by_watch.items():
@@ -311,13 +315,13 @@ class WatchHub:
         sink = watch.sink
         free_bytes = sink.free_bytes()
         deliver_count = len(changes) if free_bytes > 0 else 0
-        size, revision = 0, changes[0].revision
+        size, previous_revision = 0, changes[0].revision
         for index in range(deliver_count):
             change = changes[index]
-            if size >= free_bytes and change.revision != revision:
+            if size >= free_bytes and change.revision != previous_revision:  # stop only between revisions
                 deliver_count = index
                 break
-            revision = change.revision
+            previous_revision = change.revision
             size += len(change.encoded(watch.prev_kv))
         if deliver_count == len(changes):
             sink.add_changes(watch, changes, through_revision)
@@ -342,7 +346,10 @@ class WatchHub:
                 self._loop.call_soon(self._step)
 
     def _step(self) -> None:
-        """Do one step of catching up: read a chunk unless one is pending, and deliver as much as the pacer allows."""
+        """Do one step of catching up: deliver as much of the current chunk as the pacer allows.
+
+        If there is no current chunk, read the next one first.
+        """
         try:
             if self._delivery is None and not self._closed:
                 self._read_chunk()

@@ -2,8 +2,10 @@
 Algorithm".
 
 Each lesson runs a *script* on a *stage* (a simulated cluster). A script only injects faults, triggers timeouts and adds
-narration. The nodes' reactions come from the real algorithm. A script is a generator. To wait, it yields a predicate or
-a delay in milliseconds.
+narration. The nodes' reactions come from the real algorithm. A script is a generator. It yields a delay in milliseconds
+to sleep, or a predicate to wait until that predicate is true.
+
+The stage's timers and automatic clients are disabled until the script returns or calls `stage.end_script()`.
 
 `stage.act(action, "n1,n2")` applies an action to the named nodes. Actions include "kill", "campaign", and the
 network, disk and clock faults in `FAULTS`. The fault "cut" drops messages in one direction between two nodes.
@@ -35,17 +37,17 @@ class Lesson:
     title: str
     make_stage: Callable[[int], Stage]
     script: Callable[[Any], Script]
-    length_ms: int
+    length_ms: int  # the simulation runs for at least this much simulated time
 
 
 def _explain(stage: Stage, text: str) -> Script:
     """Add a line of narration, then wait briefly so that the line gets its own position on the timeline."""
-    stage.narrate(text, major=True)
+    stage.narrate(text, major=True)  # `major` marks an important line
     yield 5
 
 
 def _free_play(stage: Stage) -> Script:
-    stage.end_script()  # enables the timers and the automatic clients
+    stage.end_script()
     yield from _explain(
         stage,
         "Five nodes start. The ring around each is its election timer. The first node to time out asks for votes. "
@@ -60,7 +62,7 @@ def _random_faults(stage: Stage) -> Script:
     while stage.now_ms < 2000:
         yield random.randint(20, 250)
         action = random.choice(("kill", "kill", "pause", "mend", "mend", "mend", *FAULTS))
-        if action == "mend":
+        if action == "mend":  # undo all faults, including kills and pauses
             _heal_all(stage)
         else:
             stage.act(action, ",".join(random.sample(names, 2 if action in ("partition", "cut") else 1)))
@@ -81,7 +83,7 @@ def _elect(stage: RaftStage, name: str) -> Script:
 
 
 def _logs_equal(stage: RaftStage, leader: str) -> bool:
-    running = [name for name, process in stage.process_states.items() if process == "up"]
+    running = [name for name, process_state in stage.process_states.items() if process_state == "up"]
     return all(stage.log_terms(name) == stage.log_terms(leader) for name in running)
 
 
@@ -155,7 +157,7 @@ def _figure_8(stage: RaftStage, *, committed: bool) -> Script:
     _drop_appends(stage, allowed_receivers=("n2", "n3"), max_index=3 if committed else 2)
     yield ROUND_TRIP_MS
     yield from _elect(stage, "n1")
-    yield lambda: stage.raft("n1").progress[3].match >= 2  # n3 has acknowledged entry 2
+    yield lambda: stage.raft("n1").progress[3].match >= 2  # n3 (node id 3) has acknowledged entry 2
     yield from _explain(
         stage,
         "(c) n1 leads term 4 and has replicated its old entry 2 to n3. A majority now has the entry, but n1 does not "
@@ -235,8 +237,9 @@ def _paxos(stage: PaxosStage) -> Script:
     )
 
 
-# With PAPER_CONFIG, nodes skip pre-vote and send one entry per message.
+# `logs`, `term` and `commit` set the nodes' initial logs (as lists of entry terms), term and commit index.
 _FIVE_NODE_STAGE = partial(RaftStage, logs=[()] * 5, raft_config=RAFTKV_CONFIG)
+# With PAPER_CONFIG, nodes skip pre-vote and send one entry per message.
 _PAPER_STAGE = partial(RaftStage, raft_config=PAPER_CONFIG)
 _FIGURE_8_STAGE = partial(_PAPER_STAGE, logs=[(1,)] * 5, term=1, commit=1)
 

@@ -2,7 +2,7 @@
 
 `Evidence` holds the recorded operations, indexed by kind and by key. An operation of kind "event" is a watch event.
 
-A *change* (`ObservedChange`) is a put or delete that a client has made or seen. Its attributes include:
+A *change* (`ObservedChange`) is a put or delete that was reported to a client. Its attributes include:
 
     value               the new value, or None for a delete
     writer              the operation that caused the change, or None if no recorded write matches
@@ -12,9 +12,13 @@ A *change* (`ObservedChange`) is a put or delete that a client has made or seen.
 
 Each key has a `KeyHistory`, whose attributes include:
 
+    writes              all puts and deletes of the key, whatever their outcome
     changes             the key's changes, in revision order
     absences            the reads and deletes that found no key
     unobserved_writes   writes that have an unknown outcome and match no change
+
+Its `earliest_unobserved_delete` is the earliest time at which an unobserved write could have removed the key, or
+infinity if none could.
 
 A key is linearizable if each change can be assigned a time at which it took effect. These times must follow revision
 order and satisfy three rules:
@@ -37,7 +41,7 @@ from raftkv.testing.checkers.history import Operation
 from raftkv.testing.checkers.result import Violation
 
 _START, _END = attrgetter("start"), attrgetter("end")
-_NO_BOUND = Operation("get", "", -math.inf, math.inf)  # sentinel that imposes no time constraint
+_NO_BOUND = Operation("get", key="", start=-math.inf, end=math.inf)  # sentinel that imposes no time constraint
 
 
 def linearizable_keys(evidence: Evidence) -> Iterator[Violation]:
@@ -50,6 +54,7 @@ def linearizable_keys(evidence: Evidence) -> Iterator[Violation]:
     )
     for write in evidence.successful("put", "delete"):
         # Of the operations that ended before this write started, `earlier_op` has the highest revision.
+        # A write has revision 0 if it is a delete that found no key.
         if (earlier_op := highest_revision.before(write.start)) and 0 < write.revision <= earlier_op.revision:
             yield Violation(
                 "a write got a revision that the cluster had reached before the write began", (earlier_op, write)
@@ -79,7 +84,6 @@ def _check_changes(key_history: KeyHistory) -> Iterator[Violation]:
             # A conditional write requires the key's mod revision to equal `if_revision`, where 0 means absent.
             if writer.if_revision == 0:
                 # The key can be absent after an observed delete, a lease expiry, or an unobserved delete.
-                # `earliest_unobserved_delete` is a finite time only if an unobserved write can remove the key.
                 condition_possible = (
                     previous.value is None or previous.may_expire or key_history.earliest_unobserved_delete < math.inf
                 )
@@ -104,9 +108,9 @@ def _check_times(key_history: KeyHistory) -> Iterator[Violation]:
     # Each item (start, proof) means that the key may have been absent from `start` to `proof.end`.
     # The first period precedes the key's creation.
     absence_periods = [(-math.inf, earliest_proofs[0])]
-    not_before = -math.inf  # the earliest time at which the next change can have happened
+    not_before = -math.inf  # the changes that the loop has yet to visit cannot take effect before this time
     for index, change in enumerate(key_history.changes):
-        overwrite_proof = earliest_proofs[index + 1]
+        overwrite_proof = earliest_proofs[index + 1]  # by its end, the next change had replaced this one
         if change.writer is not None:
             not_before = max(not_before, change.writer.start)
             if change.writer.start > earliest_proofs[index].end:
@@ -158,6 +162,7 @@ def exactly_once_writes(evidence: Evidence) -> Iterator[Violation]:
     for key_history in evidence.keys.values():
         puts_by_value = {write.value: write for write in key_history.writes if write.kind == "put"}
         for change in key_history.changes:
+            # If a change has a put's value but no writer, that put has either failed or already caused another change.
             if change.writer is None and (put := puts_by_value.get(change.value)):
                 text = (
                     "a write was applied although it had failed"
@@ -177,7 +182,7 @@ def _check_versions(key_history: KeyHistory) -> Iterator[Violation]:
     """
     unobserved_starts = sorted(map(_START, key_history.unobserved_writes))
     for min_version, change in enumerate(key_history.changes, 1):
-        for witness in (op for op in change.witnesses if op.version):
+        for witness in (op for op in change.witnesses if op.version):  # 0 means that no version was reported
             max_version = min_version + bisect_right(unobserved_starts, witness.end)
             if not min_version <= witness.version <= max_version:
                 problem = (
