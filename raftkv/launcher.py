@@ -6,7 +6,7 @@ from raftkv import process_title
 
 
 def main() -> None:
-    """Hide the command-line arguments from tools such as `ps`, then run the CLI."""
+    """Hide the command-line arguments, which may contain secrets, from tools such as `ps`. Then run the CLI."""
     process_title.hide_arguments()
     from raftkv import cli  # this slow import must not delay hiding the arguments
 

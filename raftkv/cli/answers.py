@@ -50,14 +50,15 @@ def print_response(
 
 
 def _format_field(cell: Cell) -> str:
+    # A bool is an int too, and is printed as "true" or "false".
     return str(cell).lower() if isinstance(cell, int) else fields.quoted(cell)
 
 
-def _format_table_cell(cell: Cell, hex_: bool) -> str:
+def _format_table_cell(cell: Cell, bytes_as_hex: bool) -> str:
     if isinstance(cell, int):
         return _format_field(cell)
     return (
-        output.printable_text(cell, hex_=hex_)
+        output.printable_text(cell, hex_=bytes_as_hex)
         if isinstance(cell, bytes)
         else output.printable_text(cell.encode(), hex_=False)
     )

@@ -1,6 +1,7 @@
 """The `status`, `health` and `hash` commands, which query each endpoint directly, like `etcdctl endpoint …`.
 
-`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`. A command returns
+its exit code. Slow imports are inside the functions, so that `--help` is fast.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ def status(settings: Settings, all_members: bool) -> int:
             f"{response.header.member_id:x}",
             response.version,
             output.format_size(response.dbSize),
-            str(response.leader == response.header.member_id != 0).lower(),
+            str(response.leader == response.header.member_id != 0).lower(),  # a `leader` of 0 means no leader
             str(response.isLearner).lower(),
             str(response.raftTerm),
             str(response.raftIndex),
@@ -87,7 +88,7 @@ def health(settings: Settings, all_members: bool) -> int:
         try:
             call_endpoint(settings, endpoint, RANGE, kv_pb2.RangeRequest(key=b"health"))
         except AuthError as error:
-            if error.code == "AUTH_FAILED":
+            if error.code == "AUTH_FAILED":  # the user name or password is wrong
                 raise
             # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
             # linearizable MemberList call, which needs a quorum but no permissions.
@@ -123,7 +124,7 @@ def health(settings: Settings, all_members: bool) -> int:
     return 0 if all(entry["health"] for entry in entries) else 1
 
 
-@click.command("hashkv", cls=ClientCommand)  # both `raftkv hash` and `raftkv endpoint hashkv`
+@click.command("hashkv", cls=ClientCommand)  # runs as `raftkv hash` and as `raftkv endpoint hashkv`
 @click.option(
     "--rev",
     type=click.IntRange(min=0),
@@ -194,11 +195,11 @@ def _call_each_endpoint(
 
     responses: list[tuple[str, Any]] = []
     errors: list[tuple[str, RaftkvError]] = []
-    for endpoint, response in query_endpoints(_target_endpoints(settings, all_members), send_request):
-        if isinstance(response, RaftkvError):
-            errors.append((endpoint, response))
+    for endpoint, response_or_error in query_endpoints(_target_endpoints(settings, all_members), send_request):
+        if isinstance(response_or_error, RaftkvError):
+            errors.append((endpoint, response_or_error))
         else:
-            responses.append((endpoint, response))
+            responses.append((endpoint, response_or_error))
     for endpoint, error in errors:
         click.echo(f"Error: {endpoint}: {error.message}", err=True)
     return responses, 1 if errors else 0

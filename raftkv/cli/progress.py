@@ -49,6 +49,7 @@ def progress(
         if time.monotonic() < drawn_at + REDRAW_INTERVAL_S:
             return
         drawn_at = time.monotonic()
+        # `color=True` keeps click from stripping the escape sequence in CLEAR_LINE.
         click.echo(f"{CLEAR_LINE}{task} … {progress_text(done, total, format_amount)}", err=True, nl=False, color=True)
 
     draw(0, None)

@@ -1,4 +1,7 @@
-"""The client's methods for managing authentication, users, roles and permissions."""
+"""The client's methods for managing authentication, users, roles and permissions.
+
+A client's *namespace* is a prefix that the client adds to all its keys.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from raftkv._pb import auth_pb2
 from raftkv.client import methods
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.credentials import check_nonempty_text
-from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.routing import RoutingPurpose  # the kind of a call, which decides where it is sent
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
@@ -43,7 +46,7 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """A role's access to the keys in `[key, end)`. Both bounds are full keys, with any namespace prefix."""
+    """A role's access to the keys in `[key, end)`. Both bounds include the namespace, if there is one."""
 
     access: Access
     key: bytes
@@ -67,8 +70,8 @@ class Auth:
     All methods raise:
         ConfigError: a name or password is empty, or is not text.
         PermissionDenied: the client's user may not do this.
-        InvalidRequest: the cluster rejected the request. `code` is USER_EXISTS, USER_NOT_FOUND, ROLE_EXISTS,
-            ROLE_NOT_FOUND, or a code that the method documents.
+        InvalidRequest: the cluster rejected the request. The error's `code` is USER_EXISTS, USER_NOT_FOUND,
+            ROLE_EXISTS, ROLE_NOT_FOUND, or a code that the method documents.
         OutcomeUnknown: a change was sent and no response arrived.
     """
 
@@ -184,9 +187,9 @@ class Auth:
         prefix: bool = False,
         timeout: TimeoutArg = DEFAULT,
     ) -> None:
-        """Let a role read or write one key, `[key, end)`, or a prefix, inside the client's namespace.
+        """Let a role read or write `key`, the range `[key, end)`, or with `prefix` all keys that begin with `key`.
 
-        The namespace is the prefix that the client adds to all its keys.
+        The keys are relative to the client's namespace, which the client puts in front of all its keys.
 
         If the role already has a permission for exactly the same keys, that permission is replaced.
         """

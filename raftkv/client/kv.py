@@ -1,4 +1,13 @@
-"""The key-value methods of `AsyncClient`: get, range, scan, put, delete, transactions, update and compaction."""
+"""The key-value methods of `AsyncClient`: get, range, scan, put, delete, transactions, update and compaction.
+
+Terms used here:
+- The client's *namespace* is a prefix that the client adds to the keys in requests, and strips from those in results.
+- A call's *purpose* (`RoutingPurpose`) decides which node gets the call: READ is a linearizable read, STALE_READ is a
+  serializable read, and WRITE is a write.
+- A *guard* makes a write conditional on a lock that must still be held.
+- `Branches` is a whole transaction: its comparisons (`when`) and its two lists of operations (`then`, `otherwise`).
+  An expression such as `Key(key).mod_revision == 5` builds a comparison, which the cluster evaluates.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +73,7 @@ class KV:
             key: text is encoded as UTF-8.
             revision: read the store as of this revision; 0 is the latest one.
             serializable: True lets any node answer from its local state, even without a quorum. The data may be stale.
-                None uses the client's `consistency` setting.
+                None uses the client's `consistency` setting: "linearizable", "serializable" or "read-your-writes".
             max_staleness: lets a node answer from its local state if that state is at most this many seconds old. The
                 node then needs no quorum. The item's `age` is an upper bound on its staleness.
             min_revision: lets a node answer from its local state once it has applied this revision, for example the
@@ -304,9 +313,10 @@ class KV:
             ConditionFailed: `if_revision` or `if_absent` does not hold; `.current` is what the key holds.
             LeaseNotFound: there is no such lease.
             LockLost: a lock among `guards` is no longer held.
-            OutcomeUnknown: the request was sent, but no response arrived. With raftkv, the SDK has already used up its
-                retries. With etcd, the SDK does not retry, because etcd does not deduplicate requests. You can safely
-                retry a put that has `if_revision` or `if_absent`, because at most one of the requests takes effect.
+            OutcomeUnknown: the request was sent, but no response arrived. With a raftkv cluster, the client has already
+                used up its retries. With etcd, the client does not retry, because etcd does not deduplicate requests.
+                You can safely retry a put that has `if_revision` or `if_absent`, because at most one of the requests
+                takes effect.
             Unavailable: the request was not executed, so it is safe to retry.
             RequestTooLarge, InvalidRequest: the request can never succeed.
 
@@ -431,7 +441,7 @@ class KV:
         except ValueError as error:
             raise encoding_error(error) from None
         purpose = RoutingPurpose.WRITE if branches.writes() or guards else RoutingPurpose.READ
-        if guards and not context.pool.is_raftkv_cluster:
+        if guards and not context.pool.is_raftkv_cluster:  # the cluster is etcd, or its kind is not known yet
             return await self._commit_with_guards_as_comparisons(request, guards, timeout)
         request.guards.extend(guard.to_pb() for guard in guards)
         response = await context.call(TXN, request, purpose, timeout)

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from raftkv.client import AsyncClient, RaftkvError
 from raftkv.dashboard.call_statistics import CallStatistics
-from raftkv.dashboard.node_feed import dashboard_time
+from raftkv.dashboard.node_feed import dashboard_time  # a monotonic clock, in seconds
 
 KEY = "raftkv-dashboard/load"
 RATES = (0, 100, 1000)
@@ -20,7 +20,7 @@ RATES = (0, 100, 1000)
 BATCH_INTERVAL_S = 0.01
 WRITES_PER_READ = 4
 BACKLOG_S = 0.2
-"""At most this many seconds' worth of calls are in flight. While the rate is 0, it is rechecked at this interval."""
+"""At most this many seconds' worth of calls are in flight. Also the interval for polling the rate while it is 0."""
 
 
 async def run_load(client: AsyncClient, get_rate: Callable[[], int], call_statistics: CallStatistics) -> None:
@@ -31,7 +31,7 @@ async def run_load(client: AsyncClient, get_rate: Callable[[], int], call_statis
     calls_in_flight: set[asyncio.Task[None]] = set()
     call_numbers = itertools.count(1)
 
-    async def call(number: int) -> None:
+    async def write_and_maybe_read(number: int) -> None:
         started_at, error = dashboard_time(), ""
         try:
             await client.put(KEY, str(number))
@@ -50,10 +50,11 @@ async def run_load(client: AsyncClient, get_rate: Callable[[], int], call_statis
                 rate = get_rate()
                 free_slots = round(rate * BACKLOG_S) - len(calls_in_flight)
                 for _ in range(min(round(rate * BATCH_INTERVAL_S), free_slots)):
-                    task = tasks.create_task(call(next(call_numbers)))
+                    task = tasks.create_task(write_and_maybe_read(next(call_numbers)))
                     calls_in_flight.add(task)
                     task.add_done_callback(calls_in_flight.discard)
                 interval_s = BATCH_INTERVAL_S if rate else BACKLOG_S
+                # After a stall, make up for at most BACKLOG_S of missed batches.
                 next_batch_at = max(next_batch_at + interval_s, dashboard_time() - BACKLOG_S)
                 await asyncio.sleep(next_batch_at - dashboard_time())
     finally:

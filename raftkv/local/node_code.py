@@ -71,7 +71,7 @@ class NodeCode:
     """The copy of the raftkv package in the cluster's directory. None if the code is not copied."""
 
     def make_current(self, directory: Path, origin: CodeOrigin) -> None:
-        """Record that all nodes now run this code: save its origin and delete all other copies."""
+        """Record that all nodes run this code: save `origin` in the cluster's `directory`, and delete other copies."""
         folder = directory / CODE_FOLDER
         folder.mkdir(exist_ok=True)
         temporary = folder / f"{_ORIGIN_FILE}.new"
@@ -83,7 +83,7 @@ class NodeCode:
 
 
 def stored_origin(directory: Path) -> CodeOrigin:
-    """Return the origin saved by the last `make_current` call, or the default origin if none was saved.
+    """Return the origin that `make_current` last saved in the cluster's `directory`, or else the default origin.
 
     Raises:
         LocalClusterError: origin.json is damaged.
@@ -114,30 +114,32 @@ def _find_installation(python: str) -> tuple[str, Path]:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise LocalClusterError(f"--python: {python} cannot be run: {error}") from error
     output_lines = result.stdout.splitlines()[-2:]
-    if result.returncode or len(output_lines) < 2:  # the exit code is not enough: `python` may be any program
+    # Check the output too, because `python` may name some other program that also exits with 0.
+    if result.returncode or len(output_lines) < 2:
         errors = result.stderr.strip().splitlines() or ["no error output"]
         raise LocalClusterError(f"--python: {python} cannot import raftkv: {errors[-1]}")
     version, file = output_lines
     return version, Path(file).parent
 
 
-def _copy_package(package: Path, version: str, folder: Path) -> Path:
-    """Copy the package into `folder` atomically, and return the copy's path. Reuse an identical existing copy."""
+def _copy_package(package: Path, version: str, code_folder: Path) -> Path:
+    """Copy the package into `code_folder` atomically, and return the copy's path. Reuse an identical existing copy."""
     digest = _digest(package)
-    copy = folder / f"{version}-{digest[:12]}"
+    copy = code_folder / f"{version}-{digest[:12]}"
     if copy.exists():
         if _digest(copy / "raftkv") == digest:
             return copy
         shutil.rmtree(copy)  # the copy is corrupt, for example after a power failure
-    folder.mkdir(parents=True, exist_ok=True)
-    temporary = Path(tempfile.mkdtemp(prefix="new-", dir=folder))
+    code_folder.mkdir(parents=True, exist_ok=True)
+    temporary = Path(tempfile.mkdtemp(prefix="new-", dir=code_folder))
     try:
-        shutil.copytree(package, temporary / "raftkv")  # preserve mtimes, so that __pycache__ stays valid
+        shutil.copytree(package, temporary / "raftkv")  # this preserves mtimes, so __pycache__ stays valid
         (temporary / "__main__.py").write_text(_MAIN_SCRIPT)
         try:
             temporary.rename(copy)
         except OSError:
-            if not copy.exists():  # a concurrent command may have created the copy first
+            # Ignore the error if a concurrent command has created the copy first.
+            if not copy.exists():
                 raise
     finally:
         shutil.rmtree(temporary, ignore_errors=True)

@@ -8,15 +8,17 @@
     (PRE_)CANDIDATE  FOLLOWER       the voters refuse, or the node hears from a leader
     LEADER           FOLLOWER       the node sees a later term, hears from no quorum, has a stalled disk, or is removed
 
-A refused connection, for example, proves that the leader's process is dead. Voters with such proof do not wait for the
-election timeout. They campaign one after another, and a voter's position in that order is its *rank*.
+The leader is *known to be dead* if there is proof, such as a refused connection. Voters with such proof do not wait for
+the election timeout. They campaign one after another, and a voter's position in that order is its *rank*.
 
 A vote counts only once it is durable. This also applies to a candidate's vote for itself.
 
 A *store* is a node's data directory, identified by a random id. A store is *on record* if the conf state (the cluster's
 membership) lists its id. Normally, only votes from stores on record count. A copy of a store gets a new id, so the copy
 is not on record. A vote from a copy counts only in a *reunion*: an election in which all voters vote for the same
-candidate (see the `stores` module).
+candidate (see the `stores` module). While a message is being handled, `raft.sender_store` is the store of its sender.
+
+A follower's *learned timeout* is an election timeout that adapts to the gaps between the leader's messages.
 
 See: Ongaro 3.4, 3.6.1, 3.10, 6.2, 9.6.
 """
@@ -33,7 +35,7 @@ from raftkv.raft.types import ConfState, Index, NodeId, Role, Store, Term
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
 
-# Why a node campaigns, as reported in events.
+# Why a node campaigns. `raft.event` reports the reason to the server.
 TIMEOUT = "timeout"  # the election timeout expired
 LEADER_DEAD = "evidence"  # the leader's process is known to be dead
 TRANSFER = "transfer"  # the leader sent `TimeoutNow`
@@ -78,8 +80,8 @@ class Candidacy:
         self.leader_is_dead = False  # whether the last leader is proven dead; if so, failed campaigns retry quickly
         self.campaign_delay = -1  # ticks until a scheduled campaign; -1: none is scheduled
         self.pre_vote_retry_ticks = 0  # ticks until pre-votes are requested again
-        # A campaign is postponed until all committed conf changes are applied. This is its `reason`, or "" if none.
-        self.postponed_reason = ""
+        # A campaign is postponed while a committed conf change is not applied yet.
+        self.postponed_reason = ""  # the `reason` of the postponed campaign; "" if there is no such campaign
         self.postponed_last_index: Index = 0  # the last log index when that campaign was postponed
         self.ignored_pre_votes: dict[NodeId, IgnoredPreVote] = {}  # the latest request from each sender
 
@@ -103,8 +105,8 @@ def promotable(raft: Raft) -> bool:
     return (
         raft.conf.is_voter(raft.node_id)
         and raft.log.snapshot_to_install is None
-        # `founders` is non-empty only while a new cluster is being formed. If this node's disk was replaced, the
-        # cluster exists already, and this node must not form a second one.
+        # `founders` is non-empty only while a new cluster is being formed. A node whose disk was replaced may start
+        # in that state too, although its cluster exists already. Such a node must not form a second cluster.
         and not (raft.is_disk_replaced and raft.conf.founders)
         # This node's store must be on record, or be a copy of the store on record.
         and (raft.on_record or stores.is_recorded_or_copy(raft, raft.node_id, raft.store))
@@ -218,7 +220,7 @@ def has_live_leader(raft: Raft) -> bool:
         and raft.leader != 0
         and (
             raft.role is Role.LEADER
-            # The learned timeout adapts to the gaps between the leader's messages. It is 0 until the gaps are measured.
+            # The learned timeout is 0 until the gaps between the leader's messages have been measured.
             or raft.election_elapsed < (raft.learned_timeout.ticks or raft.config.election_ticks)
         )
     )
@@ -246,7 +248,7 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
         candidacy = raft.candidacy
         if not stores.is_on_record(raft, sender, raft.sender_store):
-            pass  # such a sender needs every vote to win, so do not delay our own campaign for it
+            pass  # a sender that is not on record needs every vote to win, so do not delay our campaign for it
         elif candidacy.campaign_delay >= 0:
             # The sender's log is at least as up to date as ours. Let its election finish first, because our campaign
             # would split the vote.
@@ -327,6 +329,7 @@ def on_vote_reply(raft: Raft, sender: NodeId, message: VoteReply) -> None:
     learn_commit(raft, message)
     if raft.role is Role.CANDIDATE:
         candidacy = raft.candidacy
+        # Count only a voter's first reply, unless a later reply comes from a different store.
         if sender not in candidacy.votes or candidacy.stores[sender] != raft.sender_store:
             candidacy.record_vote(sender, raft.sender_store, message.granted)
         _decide_vote(raft)
@@ -400,13 +403,13 @@ def tick(raft: Raft) -> None:
     if raft.leader:
         raft.election_elapsed += 1
         raft.learned_timeout.tick()
-        # Use the adaptive timeout once it is known.
+        # Use the learned timeout once it is known.
         if raft.election_elapsed < (raft.learned_timeout.ticks or timeout):
             return
         raft.learned_timeout.leader_suspected(raft.leader, raft.election_elapsed)
         if raft.learned_timeout.ticks:
             raft.election_elapsed = 0
-            # The adaptive timeout is not randomized, so all followers time out at about the same time. Stagger their
+            # The learned timeout is not randomized, so all followers time out at about the same time. Stagger their
             # campaigns by rank.
             _abandon_leader(raft, raft.leader)
             return

@@ -54,10 +54,10 @@ class ThriftyReplication:
         self._has_skipped_entries = False  # some followers have not been sent the newest entry yet
         self._has_skipped_heartbeats = False  # since the last tick, a heartbeat round for reads left out some followers
         self.last_index_sent_to_all: Index = 0
-        """Where the log ended at the latest broadcast to all followers. A follower that has not been sent this entry
-        yet is catching up, and is never skipped."""
+        """The leader's last log index at the latest broadcast to all followers. A follower that has not been sent the
+        entry at this index is catching up, and is never skipped."""
         self._waited_a_tick = False  # the in-flight entry was still uncommitted at the last tick
-        self._required_match = 0  # followers must reach this index by the next tick to stay preferred
+        self._required_match = 0  # a follower stays preferred if its `match` reaches this by the next tick
 
     @property
     def preferred(self) -> tuple[NodeId, ...]:
@@ -75,7 +75,7 @@ class ThriftyReplication:
 
     def include_in_next_append(self, peer: NodeId) -> None:
         """Include `peer` in the next append, because one of its clients is waiting for the newest entries."""
-        if self._has_skipped_entries or self._preferred:
+        if self._has_skipped_entries or self._preferred:  # followers have been skipped, or may be skipped
             self._required_peers.add(peer)
             self._raft.append_due = True  # send appends with the next Ready
 
@@ -138,7 +138,7 @@ class ThriftyReplication:
         # - `outgoing`: the configuration is joint.
         # - `founders`: the cluster is new, and all its founding members must have each entry.
         # - `copies_needed`: the cluster is new and has a single voter, so learners must have each entry too.
-        # - `reunion`: some voters run on copied data directories, so all voters must have each entry.
+        # - `reunion`: some voters' data directories were replaced by copies, so all voters must have each entry.
         if raft.conf.outgoing or raft.conf.founders or raft.conf.copies_needed or raft.reunion:
             return False
         commit, voters = raft.log.commit, raft.conf.voters
@@ -164,6 +164,7 @@ class ThriftyReplication:
             return
         progress, commit = raft.progress, raft.log.commit
         followers_needed = quorum.quorum_size(len(raft.conf.voters)) - 1
+        # `on_record`: the voter's data directory has not been replaced, so its acknowledgements count.
         up_to_date_voters = [
             peer
             for peer in raft.conf.voters

@@ -5,10 +5,11 @@ enough to cause a Raft election. Holding back a frame costs almost nothing. Ping
 messages of running calls, such as lease keepalives. Connections are served round-robin.
 
 Header blocks must reach the h2 library in their original order, because each block may change the HPACK table. So calls
-start in order. Some header blocks, such as request trailers, cannot be held. The connection releases all its held calls
-before it processes such a block.
+start in order. Only a header block that opens a call and fits into one frame can be held. Before the connection
+processes any other block, such as request trailers, it releases all its held calls.
 
-A `Budget` counts the work that may still start in this iteration. If it is overdrawn, later iterations repay the debt.
+A `Budget` counts the work that may still start in this iteration, in abstract *units*. If more units are spent than the
+budget has, the excess is deducted in later iterations.
 
 Some methods have an *overload check*. It rejects a call on arrival if the node has too many requests in flight.
 """
@@ -22,19 +23,19 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from raftkv.rpc.budget import Budget
-from raftkv.rpc.trailers import LIMIT_TRAILER
+from raftkv.rpc.trailers import LIMIT_TRAILER  # the trailer in which an overloaded node names the exceeded limit
 
 UNITS_PER_ITERATION: Final = 960
 """The budget of one iteration. Each new call costs one unit. A call that the overload check rejects costs nothing
-extra, unless `REJECTION_PENALTY` applies."""
+extra, unless rejections are very frequent (see `REJECTION_PENALTY`)."""
 CHECKED_CALL_UNITS: Final = 2
-"""The extra cost of a call that has passed the overload check. A low cost lets a burst of calls reach the in-flight
-limit quickly, so that the excess calls are rejected instead of held. A low cost is safe, because the handlers of these
-calls have their own per-iteration budget."""
+"""The extra cost of a call that has passed the overload check. This cost is low, so that a burst of calls reaches the
+in-flight limit quickly. The excess calls are then rejected instead of held. The low cost is safe, because the handlers
+of these calls have their own per-iteration budget."""
 UNCHECKED_CALL_UNITS: Final = 5
 """The extra cost of a call whose method has no overload check, such as Status or Watch."""
 RESERVE_PER_ITERATION: Final = 16
-"""How many additional calls may start on connections that have no held calls."""
+"""How many calls may still start after the budget is used up, on connections that have no held calls."""
 CALLS_PER_BATCH: Final = 8
 """How many held calls one connection starts before the next connection is served."""
 BYTES_MAX: Final = 1 << 20
@@ -116,8 +117,9 @@ class HeldCalls:
 
     async def _start_held_calls(self) -> None:
         while call_count := min(len(self.frames), CALLS_PER_BATCH):
-            # The calls' methods are not known yet, so wait for the highest cost. Otherwise the budget would wake too
-            # many connections at once. Then return the extra cost, because the server charges it as each call starts.
+            # `wait` waits until the budget has room, and charges it. The calls' methods are not known yet, so charge
+            # the highest possible cost. With a lower charge, the budget would wake too many connections at once.
+            # Then refund the extra units, because the server charges the actual extra cost as each call starts.
             extra_units = call_count * UNCHECKED_CALL_UNITS
             await self._budgets.shared.wait(call_count + extra_units)
             self._budgets.shared.refund(extra_units)

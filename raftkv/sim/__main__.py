@@ -50,7 +50,8 @@ def _print_summary(reports: list[Report], failed_count: int) -> None:
     for report in reports:
         fault_counts.update(report.faults)
         coordination_counts.update(report.coordination)
-    # `entries` counts applied log entries. `acknowledged`, `unknown` and `failed` count client operations by outcome.
+    # `events` counts scheduler events, `entries` counts applied log entries, and `terms` is a run's highest Raft term.
+    # Client operations are counted by outcome: `acknowledged`, `unknown` (perhaps applied) or `failed` (not applied).
     print(
         f"{len(reports)} seeds passed, {failed_count} failed; {sum(r.events for r in reports)} events, "
         f"{sum(r.entries for r in reports)} entries, {sum(r.acknowledged for r in reports)} acknowledged, "

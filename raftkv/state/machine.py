@@ -2,12 +2,16 @@
 
 The state is kept in the *store*, a local key-value database. The `keys` module defines its layout.
 
-An entry holds *commands*, such as puts. `apply_many` buffers the changes of several entries in an `Overlay`, and then
-writes them to the store atomically. Reads go through a `Reader`. The *sweep* deletes compacted data from the store in
-the background. The *rolling hash* is chained over all applied changes, and replicas compare it to detect divergence.
+An entry holds *commands*, such as puts. A *group* holds those commands of an entry that came from one node.
+`apply_many` buffers the changes of several entries in an `Overlay`, and then writes them to the store atomically. After
+each command, `overlay.close_revision` increments the revision if the command has changed keys.
 
-Two kinds of command wrap another command. AS_USER adds the user whose rights apply. SESSION_CALL adds a *session*.
-A session stores a client's results, so that a retried call is executed only once.
+Reads go through a `Reader`. The *sweep* deletes compacted data from the store in the background. The *rolling hash* is
+chained over all applied changes, and replicas compare it to detect divergence.
+
+Two kinds of command wrap another command. AS_USER names the user whose rights apply. SESSION_CALL names a *session*,
+and the call's sequence number (`seq`) in it. A session stores a client's results, so that a retried call is executed
+only once.
 
 Results and state depend only on the entries. A refused command is a normal result, not an exception. While entries are
 applied, only the store can raise, and a failed write is fatal to the node.
@@ -143,7 +147,7 @@ class StateMachine:
         self.compact_revision = -1  # never compacted, as in etcd
         self.rolling_hash = 0
         self.conf: bytes = store.get(CONF_KEY) or b""
-        """The membership as of the applied index, in the caller's encoding; empty until an entry changes it."""
+        """The membership as of the applied index, as bytes given to `apply_many`; empty until an entry changes it."""
         self.alarms: frozenset[tuple[int, int]] = frozenset(
             ALARM_ID.unpack_from(key, len(ALARM_PREFIX)) for key, _ in store.iterate(ALARM_PREFIX, ALARM_END)
         )
@@ -166,7 +170,7 @@ class StateMachine:
         self.write_observers: list[Callable[[Mapping[bytes, bytes | None], Sequence[bytes]], None]] = []
         """Called after each `apply_many` with the store keys and values that it wrote, where None marks a deletion.
         The second argument lists those store keys that describe leases or their attached keys."""
-        self._format = STATE_FORMAT
+        self._format = STATE_FORMAT  # the store's format; RESTRICTED_FORMAT after the first user, role or quota
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
         # The next change to sweep, as a packed (revision, position in the revision). None if the sweep is done.
         self._sweep_position: bytes | None = store.get(SWEEP_KEY)
@@ -198,8 +202,8 @@ class StateMachine:
     ) -> list[list[list[Result]]]:
         """Apply committed entries in log order, in one write. Each entry is an (index, term, groups) tuple.
 
-        A *group* holds the commands that came from one node. An entry without commands, such as a new leader's first
-        entry, has no groups. Pass such entries too, so that the applied index advances.
+        An entry without commands, such as a new leader's first entry, has no groups. Pass such entries too, so that the
+        applied index advances.
 
         Args:
             conf: the membership after these entries, if they change it. A change of membership takes effect when its
@@ -248,7 +252,7 @@ class StateMachine:
                 command = apply_plain_puts(commands, overlay, self._sessions, results, self.auth, self.quotas)
             if command is None:
                 return results
-            _, kind, payload = command
+            _, kind, payload = command  # the first field matters only to the node that proposed the command
             revision_before = overlay.revision
             try:
                 result = self._apply_with_rights(overlay, kind, payload)
@@ -290,6 +294,7 @@ class StateMachine:
         if kind == CommandKind.DELETE_RANGE:
             return rights.allow_delete(DeleteRangeRequest.FromString(payload))
         if kind == CommandKind.LEASE_REVOKE:
+            # Revoking deletes the lease's keys, so all of them must be within the ranges that the user may write.
             return lease_is_within(LeaseRevokeRequest.FromString(payload).ID, rights.write)
         return kind in (CommandKind.LEASE_GRANT, CommandKind.SESSION_OPEN, CommandKind.SESSION_EXPIRE)
 
@@ -310,9 +315,10 @@ class StateMachine:
     def _put(self, overlay: Overlay, payload: bytes) -> Result:
         request = _parse_put(payload)
         key, value = request.key, request.value
+        # An empty value is not encoded at all, so the overhead identifies a plain put only if there is a value.
         if value and len(payload) - len(key) - len(value) <= _PLAIN_PUT_OVERHEAD_MAX and not self.quotas.prefixes:
             overlay.put(key, value, lease=0)
-            return PutDone(overlay.revision + 1)
+            return PutDone(overlay.revision + 1)  # the revision that `close_revision` is about to complete
         return txn.apply_put(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
 
     def _apply_other(self, overlay: Overlay, kind: int, payload: bytes, user_id: int) -> Result:
@@ -387,6 +393,7 @@ class StateMachine:
         return result
 
     def _to_result(self, overlay: Overlay, result: Result | RefusalCode | None) -> Result:
+        """Turn None (a success without a response) into `Done`, and a refusal code into a `Refusal`."""
         if result is None:
             return Done(overlay.revision)
         if isinstance(result, RefusalCode):
@@ -466,8 +473,11 @@ class StateMachine:
         return any(alarm_type == CORRUPT and member not in self.diverged_members for member, alarm_type in self.alarms)
 
     def _alarm_refusal(self, kind: int, payload: bytes) -> RefusalCode | None:
-        # The node that received the request checked the alarms, but an alarm may have been activated since then.
-        # The retry of an executed SESSION_CALL does not reach this check: it gets the stored result despite any alarm.
+        """Return the code with which an active alarm refuses this command, or None if the command may run.
+
+        The node that received the request checked the alarms too, but an alarm may have been activated since then.
+        The retry of an executed SESSION_CALL does not reach this check: it gets the stored result despite any alarm.
+        """
         if kind in (CommandKind.ALARM, CommandKind.MEMBER_ATTR, CommandKind.MEMBER_GONE):
             return None
         if self.corrupt:
@@ -571,7 +581,7 @@ class StateMachine:
         """
         if self._sweep_position is not None:
             step = sweep_step(self.store, self._sweep_position, self.compact_revision, budget)
-            self.size.bytes -= step.bytes
+            self.size.bytes -= step.bytes  # the bytes that this step frees
             puts, deletes = [(SIZE_KEY, self.size.encode(self.applied_index))], step.deletes
             if step.next_change is None:
                 deletes.append(SWEEP_KEY)
@@ -583,7 +593,8 @@ class StateMachine:
 
     def store_split_keys(self) -> list[bytes]:
         """Return keys that split the store into parts of about 64 MiB, for processing the whole store incrementally."""
-        parts = 1 + (max(0, self.size.bytes) >> 26)  # `bytes` may be negative until a recount has finished
+        # If the saved size was unusable, `bytes` is only the change since the node started, and may be negative.
+        parts = 1 + (max(0, self.size.bytes) >> 26)
         revisions_per_part = -(-self.revision // parts)  # rounded up
         # Nearly all data is in the records of changes, whose store keys are ordered by revision.
         split_revisions = range(revisions_per_part, self.revision, revisions_per_part)

@@ -61,14 +61,15 @@ class Backup:
         self._snapshot_reader = _HashingReader(file, self.size, show_progress)
         with self._file_name_in_errors():
             self._parser = SnapshotParser(self._snapshot_reader)
-            if self.size % ALIGNMENT_BYTES != DIGEST_BYTES:  # only the trailing SHA-256 is unaligned
+            # The snapshot is padded to a multiple of ALIGNMENT_BYTES, so the remainder must be the trailing SHA-256.
+            if self.size % ALIGNMENT_BYTES != DIGEST_BYTES:
                 raise SnapshotFailed(
                     f"invalid backup size ({self.size} bytes): the file is truncated or has extra data"
                 )
 
     @property
     def meta(self) -> SnapshotMeta:
-        """The index and term of the last entry in the backup, and the membership after that entry."""
+        """The index and term of the last entry in the backup, and the cluster's membership as of that entry."""
         return self._parser.meta
 
     def __iter__(self) -> Iterator[list[tuple[bytes, bytes]]]:
@@ -91,7 +92,7 @@ class Backup:
 
     @contextlib.contextmanager
     def _file_name_in_errors(self) -> Iterator[None]:
-        """Add the file's name to errors."""
+        """Re-raise read and format errors as SnapshotFailed, with the file's name in the message."""
         try:
             yield
         except (SnapshotFailed, OSError) as error:

@@ -8,7 +8,7 @@ holding one key and its value. Sizes in bytes are in parentheses:
     record     key length (4) | value length (4) | key | value
     trailer    0 (4) | record count (8) | padding length (4) | zero padding | SHA-256 of all preceding bytes (32)
 
-The metadata is the index and term of the last entry that the snapshot includes, and the membership after that entry.
+The metadata is the index and term of the last entry that the snapshot includes, and the membership as of that entry.
 
 Records are sorted by key. Blocks use content-defined chunking. Once a block has reached BLOCK_BYTES_MIN, the key and
 size of each further record decide whether the block ends after that record. A block that reaches BLOCK_BYTES_MAX always
@@ -69,7 +69,7 @@ class Readable(Protocol):
 def write_snapshot(file: IO[bytes], view: Records, meta: SnapshotMeta) -> bytes:
     """Write a snapshot of `view`, and return the snapshot's SHA-256."""
     digest = hashlib.sha256()
-    size = count = 0
+    size = record_count = 0
 
     def write_and_hash(data: bytes) -> None:
         nonlocal size
@@ -85,15 +85,17 @@ def write_snapshot(file: IO[bytes], view: Records, meta: SnapshotMeta) -> bytes:
         parts += (RECORD_HEADER.pack(len(key), len(value)), key, value)
         record_bytes = RECORD_HEADER.size + len(key) + len(value)
         block_bytes += record_bytes
-        count += 1
+        record_count += 1
         if block_bytes >= BLOCK_BYTES_MIN and (block_bytes >= BLOCK_BYTES_MAX or _ends_block(key, record_bytes)):
             write_and_hash(_pack_block_parts(parts))
             parts, block_bytes = [], 0
-            time.sleep(0)  # let the event loop run; otherwise this thread would hold the GIL for 5 ms at a time
+            # Release the GIL. A background thread that runs this function would otherwise block the event loop's thread
+            # for 5 ms at a time.
+            time.sleep(0)
     if parts:
         write_and_hash(_pack_block_parts(parts))
     padding = -(size + _TRAILER.size + DIGEST_BYTES) % ALIGNMENT_BYTES
-    write_and_hash(_TRAILER.pack(0, count, padding) + bytes(padding))
+    write_and_hash(_TRAILER.pack(0, record_count, padding) + bytes(padding))
     file.write(digest.digest())
     return digest.digest()
 
@@ -208,7 +210,7 @@ def _parse_block(payload: bytes) -> list[tuple[bytes, bytes]]:
     records = []
     unpack, header_bytes, total = RECORD_HEADER.unpack_from, RECORD_HEADER.size, len(payload)
     offset = 0
-    with contextlib.suppress(struct.error):  # the payload ends within a record header
+    with contextlib.suppress(struct.error):  # a truncated record header is reported after the loop
         while offset < total:
             key_length, value_length = unpack(payload, offset)
             key_start = offset + header_bytes

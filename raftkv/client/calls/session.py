@@ -3,9 +3,12 @@
 Each mutation gets a sequence number within a session, and keeps that number when it is retried. The cluster executes
 the mutation once and returns the cached response to any retry. This module performs no I/O and reads no clock.
 
-The cluster caches `WINDOW` responses per session. `first_incomplete` is the lowest sequence number in flight, or
-`next_seq` if there is none. All numbers in flight must lie in [first_incomplete, first_incomplete + WINDOW). A
-session's window is *full* when `next_seq` lies outside this range.
+`next_seq` is the number that a session's next mutation gets. `first_incomplete` is the lowest number in flight, or
+equals `next_seq` if no mutation is in flight. The cluster caches `WINDOW` responses per session, so all numbers in
+flight must lie in the *window* [first_incomplete, first_incomplete + WINDOW). The window is *full* when `next_seq` lies
+outside it.
+
+A *request id* is not a sequence number. It only matches a response on the gRPC stream to its request.
 
 See section 6.3 of Ongaro's Raft thesis. docs/invariants.md lists the resulting guarantees, numbered X1 to X4.
 """
@@ -27,11 +30,12 @@ STREAM_METHODS: Final[dict[Method[Any, Any], session_pb2.SessionMethod.ValueType
     LEASE_GRANT: session_pb2.SESSION_METHOD_LEASE_GRANT,
     LEASE_REVOKE: session_pb2.SESSION_METHOD_LEASE_REVOKE,
 }
-"""The methods that the client can batch on one gRPC stream. All except RANGE need a sequence number."""
+"""The methods that the client can batch on one gRPC stream, each with its code in a `SessionRequest`. All except RANGE
+need a sequence number."""
 WINDOW: Final = 64  # mutations of one session that may be in flight
 TTL_MS: Final = 10 * 60 * 1000
 """An unused session expires after this time. The next mutation then opens a new session."""
-SESSIONS_MAX: Final = 8  # per client; when all sessions have a full window, further mutations wait
+SESSIONS_MAX: Final = 8  # per client; when this many sessions all have a full window, further mutations wait
 OPEN_TIMEOUT_MS: Final = 5_000  # for a request to open a session
 
 

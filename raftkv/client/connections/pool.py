@@ -6,14 +6,17 @@ raises an error.
 
 The pool's *router* chooses the endpoint for each call. It has a counter, the *generation*, which increases on each
 cluster event, such as a leader change. A node is *unproven* until it responds in the current generation. The pool's
-*monitor* sends health checks (*probes*) to such nodes.
+*monitor* sends gRPC health checks (*probes*) to such nodes. An endpoint's `alive_generation` is the last generation in
+which its node responded.
+
+The client belongs to the cluster that answers first. The router skips endpoints with `is_in_other_cluster` set.
 
 The client's `ConnectionState` changes as follows:
 
     from                 to           when
     LOST or SUSPENDED    CONNECTED    an endpoint is connected
     CONNECTED            SUSPENDED    no endpoint is connected
-    SUSPENDED            LOST         `lost_after_s` has passed
+    SUSPENDED            LOST         the state has been SUSPENDED for `lost_after_s` seconds
 """
 
 from __future__ import annotations
@@ -47,11 +50,11 @@ from raftkv.client.options import Routing
 LOG: Final = logging.getLogger("raftkv")
 
 HOLD_WRITES_S: Final = 3.0  # writes wait at most this long for an etcd election, which takes 1 to 2 s
-# How long `close` waits for tasks from `spawn_awaited_by_close`. Those tasks need up to 2 s to revoke a lease.
+# How long `close` waits for tasks from `spawn_awaited_by_close`. A task that revokes a lease needs up to 2 s.
 CLOSE_WAIT_S: Final = 2.5
 
 # The pid of the process that has used grpc.aio. gRPC's threads do not survive a fork, so calls in a forked child would
-# hang. The SDK raises an error instead.
+# hang. The client raises an error instead.
 _grpc_pid: int | None = None
 
 
@@ -91,14 +94,14 @@ class Pool:
         self,
         endpoints: Sequence[str],
         *,
-        routing: Routing,
+        routing: Routing,  # which nodes to prefer: "auto", "leader" or "any"
         breaker: BreakerConfig,
         hooks: Hooks,
         channel_options: Iterable[tuple[str, Any]],
         interceptors: Iterable[grpc.aio.ClientInterceptor],
         lost_after_s: float,
         tls: TLS | None = None,
-        authenticate: Authenticate | None = None,
+        authenticate: Authenticate | None = None,  # asks the cluster for an auth token
     ) -> None:
         self.addresses: Final = tuple(endpoints)  # each as `host:port`
         self.hooks: Final = hooks  # the user's event callbacks
@@ -130,7 +133,7 @@ class Pool:
         self.shared_objects: dict[str, Any] = {}  # named objects shared with clones, such as the lease renewer
         # `close` runs these callbacks first, while calls are still possible.
         self.close_start_callbacks: list[Callable[[], None]] = []
-        # `close` awaits these after it has begun to reject new calls, and before it cancels the background tasks.
+        # `close` awaits these callbacks once new calls are rejected, and before it cancels the background tasks.
         self.disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
         self._awaited_by_close: set[asyncio.Future[None]] = set()  # one for each unfinished `spawn_awaited_by_close`
         self._group: asyncio.TaskGroup | None = None
@@ -139,7 +142,7 @@ class Pool:
         self._background_task: asyncio.Task[None] | None = None  # runs `_group`
         self._failure: BaseException | None = None  # the error of a failed background task
         self._waiters: list[asyncio.Future[None]] = []  # calls that wait for a connection or a leader
-        self._listeners: list[Callable[[ConnectionState], None]] = []
+        self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
         self.login: Final = Login(self, authenticate)
         self.monitor: Final = ClusterMonitor(self)  # probes the nodes and finds the leader
 
@@ -188,27 +191,27 @@ class Pool:
         self._pid = os.getpid()
         if self._needs_grpc():
             _grpc_pid = self._pid
-        tls_settings = None if self.tls is None else self.tls.secured()
+        rpc_tls = None if self.tls is None else self.tls.secured()  # `tls`, converted for the `raftkv.rpc` transport
         default_name = None if self.tls is None else self.tls.server_name
         server_names = {address: self.server_names.get(address, default_name) for address in self.addresses}
         self.loop = loop
         self.endpoints = tuple(
             Endpoint(
-                endpoint,
+                address,
                 options=self._channel_options,
                 interceptors=self._interceptors,
                 breaker=self._breaker_config,
                 clock=loop.time,
                 on_breaker=self._breaker_changed,
-                tls=self.tls and replace(self.tls, server_name=server_names[endpoint]),
-                rpc_tls=tls_settings and replace(tls_settings, server_name=server_names[endpoint]),
+                tls=self.tls and replace(self.tls, server_name=server_names[address]),
+                rpc_tls=rpc_tls and replace(rpc_tls, server_name=server_names[address]),
             )
-            for endpoint in self.addresses
+            for address in self.addresses
         )
         self.router = EndpointRouter(self.endpoints, self._routing, self.random)
         self.monitor.add(self.endpoints)
         for endpoint in self.endpoints:
-            endpoint.connectivity(connect=True)
+            endpoint.connectivity(connect=True)  # starts to connect
         self._background_task = loop.create_task(self._run(), name="raftkv-client")
 
     async def _run(self) -> None:
@@ -220,6 +223,7 @@ class Pool:
                     self._spawn(coroutine, name, cancel_request)
                 self._to_spawn.clear()
                 self.monitor.run_in(group)
+                # This task turns the state SUSPENDED into LOST.
                 group.create_task(self._declare_lost(), name="raftkv-client lost")
         except Exception as failure:
             self._failure = failure
@@ -275,7 +279,7 @@ class Pool:
 
         Args:
             avoid: endpoints that just refused the stream; used only when there is no other.
-            prefer_leader: route the stream like a write. That prefers a healthy leader if the cluster is etcd.
+            prefer_leader: route the stream like a write. With etcd, writes go to a healthy leader if there is one.
         """
         while True:
             endpoint = self.router.pick(RoutingPurpose.WRITE if prefer_leader else RoutingPurpose.STALE_READ, avoid)
@@ -380,8 +384,8 @@ class Pool:
     def record_response_header(self, endpoint: Endpoint, header: common_pb2.ResponseHeader) -> None:
         """Update the revision, the endpoint's member id and the leader from a response header.
 
-        `client.cluster.status()` queries every endpoint, so a response may come from a node of a different cluster.
-        Such a response is ignored, because its term and member ids mean nothing in our cluster.
+        A response from a node of a different cluster is ignored, because its term and member ids mean nothing in our
+        cluster. Such responses occur because `client.cluster.status()` queries every endpoint.
         """
         if endpoint.is_in_other_cluster:
             return
@@ -566,9 +570,10 @@ class Pool:
     def _on_new_leader(self) -> None:
         self._leader_changes += 1
         leader = self.router.leader()
+        # The leader may be one of the endpoints whose member id is not known yet (0).
         if leader is None and any(candidate.member_id == 0 for candidate in self.endpoints):
             self.monitor.find_leader()
-        endpoint = leader.address if leader is not None else None
+        leader_address = leader.address if leader is not None else None
         LOG.debug("raftkv client: member %x leads term %d", self.router.leader_id, self.router.term)
         self.wake_waiters()
-        self.hooks.fire("leader", LeaderSeen(self.router.leader_id, self.router.term, endpoint))
+        self.hooks.fire("leader", LeaderSeen(self.router.leader_id, self.router.term, leader_address))

@@ -1,7 +1,10 @@
 """Blocking wrapper for `raftkv.recipes.Saga`, a sequence of steps that is either completed or compensated.
 
 The asyncio `Saga` runs in the client's event-loop thread (the *loop thread*), and hands each step function to another
-thread as a `_Job`. A saga is *stuck* if it needs an operator's decision.
+thread as a `_Job`. One call of a step function is an *attempt*. The function gets a `StepAttempt` as its argument.
+
+A *worker* is a `run` or `work` call, in any process. A worker *owns* a saga while running it. A saga is *stuck* if it
+needs an operator's decision.
 """
 
 from __future__ import annotations
@@ -33,9 +36,10 @@ POLL_MAX_S: Final = 3600.0  # `SimpleQueue.get` rejects an infinite timeout
 class Saga:
     """Works like `raftkv.recipes.Saga`, with synchronous functions as steps.
 
-    The methods of that class document the details.
+    See the methods of `raftkv.recipes.Saga` for details.
 
     Args:
+        name: the name under which the sagas are stored. Each saga under this name has its own id.
         ttl: seconds after which other workers take over the sagas of a dead worker.
         keep: seconds to retain a finished saga; None retains it forever.
     """
@@ -48,23 +52,23 @@ class Saga:
         self._wrapped = saga.Saga(client.async_client, name, steps, ttl=ttl, keep=keep)
         for step in steps:
             check_synchronous("steps", step.action)
-            check_synchronous("steps", step.compensate or step.action)
+            check_synchronous("steps", step.compensate or step.action)  # `compensate` may be None
         self._stopped = asyncio.Event()  # used only in the loop thread
 
     def start(self, id: SagaId, data: object = None) -> bool:
-        """Store a new saga for `work` to run. Return False if the id already exists."""
+        """Store a new saga for `work` to run, with `data` as its input. Return False if the id already exists."""
         return self._loop_thread.run(self._wrapped.start(id, data))
 
     def run(self, id: SagaId, data: object = None) -> SagaState:
         """Start a saga unless it exists, and return its state when it is completed, compensated or stuck.
 
         The steps run in the calling thread. Inside a `with deadline(...)` block, this method raises TimeIsUp when the
-        deadline passes. It does so whether or not the block sets `interrupt=True`.
+        deadline passes. Most raftkv calls do so only with `deadline(..., interrupt=True)`, but this one always does.
         """
         raise_if_expired()
         initial_state = self._wrapped._initial_state(id, data)
         jobs: SimpleQueue[_Job | None] = SimpleQueue()  # None signals that the saga's task has finished
-        tasks: list[asyncio.Task[SagaState]] = []
+        tasks: list[asyncio.Task[SagaState]] = []  # holds the saga's task once the loop thread has created it
 
         async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
             job = _Job(function, attempt)
@@ -104,7 +108,8 @@ class Saga:
                 while not job_future.done():
                     with contextlib.suppress(asyncio.CancelledError):
                         await asyncio.wait([job_future])
-                if job_future.exception() is not None:  # SystemExit must not reach the client's event loop
+                # `job.run` lets SystemExit through. Wrap the exception, so that it cannot stop the client's event loop.
+                if job_future.exception() is not None:
                     raise RuntimeError(f"the step raised {job_future.exception()!r}")
                 return await job.result
 
@@ -143,7 +148,14 @@ class Saga:
         return self._loop_thread.run(self._wrapped.stuck())
 
     def resolve(self, id: SagaId, decision: Resolution, *, note: str = "", result: object = None) -> None:
-        """Record an operator's decision about a stuck saga."""
+        """Record an operator's decision about a stuck saga.
+
+        Args:
+            decision: "retry" runs the stuck step again. "done" declares that the step has taken effect. "compensate"
+                declares that the step has not taken effect, and undoes the earlier steps.
+            note: a comment to record in the saga's history.
+            result: with "done", the value that later steps see as the step's result.
+        """
         self._loop_thread.run(self._wrapped.resolve(id, decision, note=note, result=result))
 
 

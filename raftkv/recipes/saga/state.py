@@ -8,11 +8,12 @@ the action. A saga's status changes as follows:
                   v
              compensating -> compensated
 
-A running or compensating saga can also become *stuck*, which means that it needs an operator's decision.
+A running or compensating saga can also become *stuck*, which means that it needs an operator's decision. After that
+decision, the saga is pending again, unless the decision has finished it.
 
-All keys are under `<name>/.saga/`. `states/<id>` holds the state as JSON. Two index keys are updated in the same
-transaction as the state: `work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is
-stuck.
+Sagas with the same steps are stored under a *name* that the user chooses. All their keys are under `<name>/.saga/`.
+`states/<id>` holds a saga's state as JSON. Two index keys are updated in the same transaction as the state:
+`work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is stuck.
 """
 
 from __future__ import annotations
@@ -41,7 +42,15 @@ class SagaEntry:
     time: float
     """Unix time in seconds, by the clock of the process that wrote the entry."""
     event: str
-    """One of "started", "resumed", "done", "failed", "refused", "undone", "stuck" and "resolved"."""
+    """What happened:
+
+    - "started": the saga was created.
+    - "resumed": a worker took the saga over from one that died or stopped.
+    - "done", "undone": the step's action succeeded, or its compensation succeeded.
+    - "failed": an attempt at the step raised an error.
+    - "refused": the action reported that it had no effect and should not be retried.
+    - "stuck", "resolved": the saga needs an operator's decision, or the operator has decided.
+    """
     step: str
     detail: str
     """The error, or an operator's decision and note."""
@@ -66,7 +75,7 @@ class SagaState:
     results: dict[str, Any] = field(default_factory=dict)
     """The return values of the completed actions, by step name."""
     error: str = ""
-    """The error that triggered compensation. For a stuck saga, see the last entry of `history` instead."""
+    """The error that triggered compensation. The reason why a saga is stuck is in the last entry of `history`."""
     failures: int = 0
     """How many attempts at the current step have raised an error."""
     takeovers: int = 0
@@ -99,6 +108,7 @@ class SagaState:
 
 def initial_state(id: str, data: object, steps: tuple[str, ...]) -> SagaState:
     """Return the initial state of a new saga."""
+    # Pass `data` through JSON, so that it looks the same as after loading (for example, tuples become lists).
     normalized_data = json.loads(encode(codec=json, value=data, label="data"))
     return with_history_entry(SagaState(id, "pending", normalized_data, steps, str(uuid.uuid4())), "started")
 
@@ -124,7 +134,7 @@ def after_success(state: SagaState, result: object) -> SagaState:
     if state.undoing:
         return move_to_step(with_history_entry(state, "undone"), state.position - 1)
     # Encode the data together with the results, so that the size limit of `encode` applies to their total.
-    _, results = json.loads(encode(json, [state.data, {**state.results, state.step: result}], "data and results"))
+    _, results = json.loads(encode(json, [state.data, {**state.results, state.step: result}], label="data and results"))
     return move_to_step(replace(with_history_entry(state, "done"), results=results), state.position + 1)
 
 

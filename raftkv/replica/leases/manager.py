@@ -2,7 +2,8 @@
 
 A *session* lets a client retry a write without having it executed twice; see `raftkv.state.sessions`. Every node
 forwards lease requests to the leader. Only the leader proposes the expiry of leases and sessions. It tracks their
-deadlines in a `Lessor`, which is *promoted* (started) when the node becomes leader and *demoted* (stopped) afterwards.
+deadlines in a `Lessor`, which is *promoted* (started) when the node becomes leader. The lessor is *demoted* (stopped)
+when the node loses leadership.
 
 A *checkpoint* records a lease's remaining TTL in the log, so that a new leader does not restart the full TTL. A renewal
 makes the checkpoint obsolete and must clear it (see the `lessor` module).
@@ -34,7 +35,7 @@ from raftkv.state.results import Refusal, Result
 RETRY_TICKS = 50
 """A request that the leader has not answered for this long is sent again."""
 FORGET_TICKS = 64
-"""The interval at which abandoned requests are purged."""
+"""The interval for purging *abandoned* requests, whose callers have stopped waiting."""
 BATCH_INTERVAL_TICKS = 2
 """The minimum interval between heartbeat rounds for keepalives. Keepalives are batched between rounds. Otherwise many
 clients would cause hundreds of rounds per second, and each round involves every node.
@@ -69,7 +70,8 @@ class LeaseHost(Protocol):
         """Propose a command that is valid only in the current term, in which this node is leader.
 
         The command takes priority over client commands, and is never forwarded. Commands submitted through this method
-        are applied in submission order. The callback `then` receives the result, or None if it is unknown.
+        are applied in submission order. The callback `then` receives the result, or None if it is unknown. The result
+        is a `Refusal` if the state machine rejected the command.
         """
         ...
 
@@ -82,7 +84,7 @@ class LeaseHost(Protocol):
         ...
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
-        """Deliver `time_left` to the caller that `waiter` identifies."""
+        """Deliver `time_left` to the caller that passed the opaque object `waiter` to `LeaseManager.submit_request`."""
         ...
 
 
@@ -95,8 +97,8 @@ class LeaseManager:
         """
         Args:
             host: this node.
-            clock: monotonic, in seconds. It may stand still while the machine sleeps.
-            incarnation: a number that no earlier process of this node has used; the starting value for request ids.
+            clock: monotonic, in seconds. It may stand still while the computer is suspended.
+            incarnation: a number that no earlier process of this node has used. Request ids start from this number.
             is_abandoned: takes a waiter (see `submit_request`) and returns whether its caller has stopped waiting.
         """
         self._host = host
@@ -114,7 +116,8 @@ class LeaseManager:
     def submit_request(self, lease: int, waiter: object, *, renew: bool) -> None:
         """Renew a lease or query its remaining TTL. `LeaseHost.resolve` receives the result along with `waiter`."""
         self._requests.add(lease, waiter, renew=renew)
-        # On the leader, postpone the expiry now, because the keepalive may have to queue behind an in-flight request.
+        # The keepalive may have to wait in the queue until an earlier request is answered. If this node is the leader,
+        # keep the lease from expiring during that wait.
         if renew and self.lessor.term:
             self.lessor.postpone_expiry(lease)
 
@@ -131,7 +134,7 @@ class LeaseManager:
         if self.lessor.term and (host.leader != host.node_id or host.term != self.lessor.term):
             self.lessor.demote()
             self._batched_requests.clear()
-        if self._requests.idle:
+        if self._requests.idle:  # no caller is waiting
             return
         leader = host.leader
         request = self._requests.next_request(leader, host.term, self._ticks)
@@ -154,6 +157,7 @@ class LeaseManager:
         self.lessor.note_applied(machine.applied_term, lease_events, machine.leases)
         if self.lessor.term == host.term:
             self.lessor.update_timers(lease_events, session_events)
+        # A new leader knows all leases and sessions once it has applied an entry of its own term.
         elif host.leader == host.node_id and machine.applied_term == host.term:
             self.lessor.promote(host.term, machine.leases, machine.sessions)
 
@@ -175,7 +179,7 @@ class LeaseManager:
         if not term:
             return
         machine = host.machine
-        due_work = self.lessor.take_due(lambda lease: len(machine.lease_keys(lease)))
+        due_work = self.lessor.take_due(count_keys=lambda lease: len(machine.lease_keys(lease)))
         if due_work.expired_leases:
             leases = due_work.expired_leases
             payload = LeaseExpire(proposer_term=term, ids=leases).SerializeToString(deterministic=True)
@@ -220,6 +224,7 @@ class LeaseManager:
         """
         requests = self._batched_requests
         may_start_round = self._last_round_renewed_one_lease or self._ticks - self._round_tick >= BATCH_INTERVAL_TICKS
+        # `request.query` lists the leases whose remaining TTL is asked for.
         if not requests or not (may_start_round or any(request.query for _, request in requests)):
             return
         self._batched_requests = []
@@ -242,7 +247,7 @@ class LeaseManager:
         lessor = self.lessor
         if lessor.term != request.term or self._host.term != request.term:
             return  # leadership was lost; the sender will retry
-        answers = [lessor.time_left(lease) for lease in request.query]  # `query`: the leases whose TTL was asked for
+        answers = [lessor.time_left(lease) for lease in request.query]
         checkpoints_to_clear: dict[int, int] = {}  # lease -> sequence number of its checkpoint
         for lease in request.renew:
             time_left = lessor.renew(lease)

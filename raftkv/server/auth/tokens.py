@@ -2,9 +2,9 @@
 
 A token contains the *auth revision*, which counts changes to users and roles. There are two formats:
 
-    simple   <cluster>.<user id>.<auth revision>.<time of the login>.<signature>, signed with a per-user secret.
+    simple   <cluster id>.<user id>.<auth revision>.<login time>.<signature>, signed with the user's secret `token_key`.
              As in etcd, each use restarts the token's TTL, but only at the node that receives the token.
-    JWT      etcd's claims `username`, `revision` and `exp`, and the cluster as `aud`. It expires at `exp`.
+    JWT      etcd's claims `username`, `revision` and `exp`, and the cluster id as `aud`. It expires at `exp`.
 
 Verifying a token yields an *identity*: the user id and the auth revision at login, packed with the struct `IDENTITY`.
 This module does not check whether the identity has been revoked since the login. `AuthState.rights_of` does that.
@@ -24,8 +24,8 @@ from raftkv.server.jwt_settings import JwtSettings
 from raftkv.state.auth import IDENTITY, AuthState
 
 CACHED_TOKENS_MAX = 20_000
-"""The size of the cache of verified tokens. The cache records each simple token's last use. So if such a token is
-evicted, its TTL counts from the login again."""
+"""The size of the cache of verified tokens. Only the cache knows when a simple token was last used. After an eviction,
+the token's TTL therefore counts from the login again."""
 _SIMPLE_TOKEN = re.compile(r"([0-9a-f]{1,16}\.){4}[0-9a-f]{32}")
 
 
@@ -46,8 +46,8 @@ class Tokens:
         self, cluster_id: int, ttl_s: float, jwt: JwtSettings | None, clock: Callable[[], float] = time.time
     ) -> None:
         self._cluster_id = cluster_id
-        self._audience = f"{cluster_id:x}"
-        self._ttl_s = jwt.ttl_s if jwt and jwt.ttl_s else ttl_s
+        self._cluster_id_hex = f"{cluster_id:x}"
+        self._ttl_s = jwt.ttl_s if jwt and jwt.ttl_s else ttl_s  # a TTL in the JWT settings takes precedence
         self._jwt = jwt
         self._clock = clock
         self._cache: dict[str, _VerifiedToken] = {}
@@ -56,11 +56,16 @@ class Tokens:
         """Return a token for a user whose password was correct at this auth revision."""
         now = math.ceil(self._clock())
         if self._jwt is None:
-            body = f"{self._audience}.{user.id:x}.{revision:x}.{now:x}"
+            body = f"{self._cluster_id_hex}.{user.id:x}.{revision:x}.{now:x}"
             return f"{body}.{_signature(user, body)}"
         import jwt
 
-        claims = {"username": user.name, "revision": revision, "exp": now + int(self._ttl_s), "aud": self._audience}
+        claims = {
+            "username": user.name,
+            "revision": revision,
+            "exp": now + int(self._ttl_s),
+            "aud": self._cluster_id_hex,
+        }
         return jwt.encode(claims, self._jwt.signing_key, self._jwt.method)
 
     def identity_of(self, token: str, auth: AuthState) -> bytes | None:
@@ -84,6 +89,7 @@ class Tokens:
 
     def _add_to_cache(self, token: str, verified: _VerifiedToken) -> None:
         if len(self._cache) >= CACHED_TOKENS_MAX:
+            # Evict the half that expires first.
             by_expiry = sorted(self._cache.items(), key=lambda item: item[1].expires_at)
             self._cache = dict(by_expiry[CACHED_TOKENS_MAX // 2 :])
         self._cache[token] = verified
@@ -106,8 +112,9 @@ class Tokens:
         import jwt
 
         try:
+            # Leave `exp` to `identity_of`, which checks the expiry on every use.
             claims = jwt.decode(
-                token, settings.verifying_key, [settings.method], {"verify_exp": False}, audience=self._audience
+                token, settings.verifying_key, [settings.method], {"verify_exp": False}, audience=self._cluster_id_hex
             )
             user, revision, expires = auth.users.get(claims["username"]), int(claims["revision"]), float(claims["exp"])
         except (jwt.PyJWTError, KeyError, TypeError, ValueError):

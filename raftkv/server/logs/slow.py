@@ -15,7 +15,7 @@ from raftkv.replica.effects import Apply
 from raftkv.server.logs.repeated import RateLimitedLog
 
 APPLY_SLOW_S: Final = 0.1
-"""The default of etcd's `--warning-apply-duration`."""
+"""The same as the default of etcd's `--warning-apply-duration`."""
 DISK_SLOW_S: Final = 0.5
 
 
@@ -28,7 +28,10 @@ class SlowLog:
         self._slow_writes = RateLimitedLog(log, "disk_slow", distinct_by=())
 
     def record_apply(self, seconds: float, applies: Sequence[Apply]) -> None:
-        """Log a slow apply of entries (one per `Apply`). Call this only if `seconds` exceeds `APPLY_SLOW_S`."""
+        """Log that applying a batch of entries took `seconds`. Call this only if `seconds` exceeds `APPLY_SLOW_S`.
+
+        Each item of `applies` holds one entry of the batch.
+        """
         size = sum(len(apply.entry.data) for apply in applies)
         self._slow_applies.add(
             index=applies[-1].entry.index, entries=len(applies), bytes=size, took_ms=round(seconds * 1000)

@@ -1,6 +1,6 @@
 """Logs the state changes of the outgoing stream to one peer. Repeated events are rate-limited. The events are:
 
-peer_connected      the stream was opened; the event summarizes any failures logged before it
+peer_connected      the stream was opened; if failures to open it were logged, this event summarizes them
 peer_disconnected   the stream broke, and why
 peer_unreachable    no stream could be opened for `UNREACHABLE_GRACE_S` or longer
 peer_refused        the peer refuses the stream, for example because it belongs to another cluster
@@ -40,7 +40,7 @@ def describe_connection_error(error: OSError) -> str:
     if isinstance(error, TimeoutError) and not error.errno:
         return str(error) or "timed out"
     if error.errno:
-        return os.strerror(error.errno).lower()  # asyncio's own text repeats the address
+        return os.strerror(error.errno).lower()  # asyncio's own text includes the address, which is logged separately
     return str(error) or type(error).__name__
 
 
@@ -68,7 +68,7 @@ class LinkLog:
 
     def connected(self, address: str) -> None:
         """Log that the peer has accepted the stream."""
-        # `end` marks a problem as resolved. If the problem was logged, it returns log fields that summarize it.
+        # `end` marks a problem as resolved. It returns a summary as log fields, or {} if nothing was logged.
         refused_summary, unreachable_summary = self._refused_log.end(), self._unreachable_log.end()
         if refused_summary or unreachable_summary:
             self._log.info(

@@ -3,7 +3,8 @@
 Changes go through the Raft log and are applied by `raftkv.state.auth`. Queries and logins are linearizable reads.
 
 `node.machine` is the node's state machine. *Restriction* is the collective term for users, roles and quotas. The *auth
-revision* counts changes to users and roles. Each handler receives its serialized request as `raw`.
+revision* counts changes to users and roles. Each handler receives its serialized request as `raw`. A handler
+parses even a request without fields, in order to reject malformed bytes.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ class AuthService:
     def service(self) -> Service:
         """Return the service for registration with the gRPC server."""
         # `login` says who may call the method while authentication is enabled. By default, only root may.
+        # `inflight_limited=False` exempts the method from the node's limits on requests in flight.
         return Service(
             ("raftkv.v1.Auth", "etcdserverpb.Auth"),
             (
@@ -75,7 +77,8 @@ class AuthService:
         request = pb.AuthenticateRequest.FromString(raw)
         if self._node.machine.auth.enabled:
             password_hash = _copy_user(self._node.machine.auth, request.name).password_hash
-            # Reject or delay password guessing before the costly linearizable read below.
+            # Reject or delay password guessing before the costly linearizable read below. A `LoginAttempt` identifies
+            # the user by the stored password hash.
             await self._passwords.throttle(LoginAttempt(context.peer_address, password_hash), request.password)
         _, auth = await self._read_auth_state(context)
         if not auth.enabled:
@@ -111,7 +114,7 @@ class AuthService:
         caller.require(rights.is_root or name in auth.users_by_id[rights.user_id].roles)
         if name not in auth.roles:
             raise refusal_error(self._node, RefusalCode.ROLE_NOT_FOUND)
-        root_permissions = [pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")]
+        root_permissions = [pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")]  # all keys
         permissions = root_permissions if name == ROOT else auth.roles[name].keyPermission
         return encode_response(self._node, pb.AuthRoleGetResponse(perm=permissions))
 
@@ -175,6 +178,7 @@ class AuthService:
     ) -> StoredUser:
         if isinstance(request, pb.AuthUserAddRequest) and request.options.no_password:
             return StoredUser(name=request.name)
+        # Instead of a password, the client may send its bcrypt hash as `hashedPassword`.
         password_hash = await self._passwords.hash(request.password, request.hashedPassword)
         # `token_key` is the secret that signs this user's tokens.
         return StoredUser(name=request.name, password_hash=password_hash, token_key=secrets.token_bytes(32))

@@ -2,13 +2,13 @@
 
 As in etcd, a stream fails with `NoLeader` after three consecutive periodic checks have found no leader. This applies
 only if the client requires a leader (clientv3's `WithRequireLeader`). A stream fails with `Stopping` when the node
-shuts down. A handler that reads requests receives these errors from `Stream.read`. In a handler that only sends
-responses, the error is raised at the current await.
+shuts down. A handler that reads requests receives these errors from `Stream.read`. A handler that only sends
+responses gets them from whatever it is awaiting at that moment.
 
 etcd's clientv3 abandons a watch on the first `NoLeader`, so a normal election must not cause that error. When a leader
 dies, its clients reopen their streams on a follower. An etcd follower accepts these streams, because it needs an
 election timeout to notice that the leader is dead. A raftkv follower notices within milliseconds. To behave like etcd,
-it still accepts new streams for at least 1 s after losing its leader. That is etcd's default election timeout.
+it still accepts new streams for at least 1 s (etcd's default election timeout) after losing its leader.
 """
 
 from __future__ import annotations
@@ -116,8 +116,8 @@ class Streams:
     def __init__(self, node: NodeApi) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._interrupt_on_stop: set[Interrupt] = set()
-        self._interrupt_without_leader: set[Interrupt] = set()
+        self._interrupt_on_stop: set[Interrupt] = set()  # one for each stream that never finishes by itself
+        self._interrupt_without_leader: set[Interrupt] = set()  # one for each stream that requires a leader
         self._checks_without_leader = 0  # how many consecutive checks have found no leader
         self._check_scheduled = False
         self._stopping = False

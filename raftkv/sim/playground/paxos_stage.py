@@ -31,11 +31,13 @@ class PaxosStage(Stage):
     """One run of Paxos.
 
     The base class simulates time, messages and faults, and records the run for the web page. Its `narrate` method adds
-    a sentence to the recording; `major=True` highlights that sentence.
+    a sentence to the recording, optionally about a given node; `major=True` highlights that sentence. While `scripted`
+    is set, a predefined script controls the simulation. Scheduler time is counted in *units*, `UNITS_PER_MS` per ms.
 
     A failed safety check raises `InvariantViolation` with the id of the equivalent Raft rule in docs/invariants.md.
     """
 
+    # The safety checks in words, for display.
     check_descriptions = (
         "At most one value per proposal number",
         "A later proposal has the chosen value",
@@ -52,7 +54,7 @@ class PaxosStage(Stage):
         self.acceptors = {name: paxos.Acceptor() for name in ACCEPTORS}
         self.chosen: paxos.Proposal | None = None  # the lowest-numbered proposal that a majority has accepted
         self._proposed_values: dict[int, str] = {}  # proposal number -> proposed value
-        self._accepted_by: defaultdict[paxos.Proposal, set[str]] = defaultdict(set)
+        self._accepted_by: defaultdict[paxos.Proposal, set[str]] = defaultdict(set)  # proposal -> acceptors
         self._kill_counts: Counter[str] = Counter()  # by node; used to discard events from before a kill
         self._inboxes: defaultdict[str, list[Callable[[], None]]] = defaultdict(list)  # events queued at paused nodes
         self._disk_idle_at: Counter[str] = Counter()  # node -> completion time of its last write
@@ -64,6 +66,7 @@ class PaxosStage(Stage):
         return paxos.Proposer(PREFERRED_VALUES[name], numbers, MAJORITY, self._stored_numbers[name])
 
     def state_of(self, name: str) -> NodeState:
+        """Return a node's state for display. The Raft field `term` shows the node's proposal or promise number."""
         if name in self.acceptors:
             promised, accepted = self.acceptors[name].promised, self.acceptors[name].accepted
             caption = f"accepted {accepted.number}: {accepted.value}" if accepted else "accepted nothing"
@@ -78,12 +81,13 @@ class PaxosStage(Stage):
         return state
 
     def act_on_node(self, action: str, name: str) -> None:
+        """Perform an action on a node. The action "campaign" makes a proposer start a new proposal."""
         if action == "kill":
             self._kill_counts[name] += 1
             self._inboxes.pop(name, None)
             self._timers.pop(name, None)
             if name in self.acceptors:
-                self.acceptors[name] = replace(self._stored_acceptors[name])
+                self.acceptors[name] = replace(self._stored_acceptors[name])  # a copy
             else:
                 self.proposers[name] = self._new_proposer(name)
         elif action == "resume":
@@ -95,7 +99,7 @@ class PaxosStage(Stage):
     def conditions_changed(self) -> None:
         """Start any missing retry timers. Called after `faults`, `process_states` or `scripted` has changed."""
         for name in self.proposers:
-            # Timers do not run while a predefined script controls the simulation.
+            # A script starts proposals itself, so timers run only without a script.
             if not self.scripted and self.process_states[name] == "up" and name not in self._timers:
                 self._start_timer(name)
 
@@ -105,13 +109,13 @@ class PaxosStage(Stage):
         """Run `handle` on node `name` after `delay` scheduler time units, unless the node is killed first."""
         kill_count = self._kill_counts[name]
 
-        def post() -> None:
+        def run_or_queue() -> None:
             if kill_count == self._kill_counts[name] and self.process_states[name] == "paused":
                 self._inboxes[name].append(handle)
             elif kill_count == self._kill_counts[name]:
                 handle()
 
-        self.scheduler.after(delay, post)
+        self.scheduler.after(delay, run_or_queue)
 
     def _after_write(self, name: str, on_written: Callable[[], None]) -> None:
         """Simulate a disk write on node `name`, and call `on_written` when it is durable."""
@@ -120,6 +124,7 @@ class PaxosStage(Stage):
         self._after(self._disk_idle_at[name] - self.scheduler.now, name, on_written)
 
     def _start_timer(self, name: str) -> None:
+        # The "clock" fault makes a node's clock run fast, which shortens its timers.
         wait_ms = int(self.random.randint(*RETRY_MS) / (FAST_CLOCK_RATE if self.has_fault("clock", name) else 1))
         self._timers[name] = (self.now_ms, self.now_ms + wait_ms)
 
@@ -137,12 +142,12 @@ class PaxosStage(Stage):
             else:
                 self._on_reply(sender, receiver, message)
 
-        text = f"{message.number}: {message.value}" if isinstance(message, paxos.Accept) else str(message.number)
+        label = f"{message.number}: {message.value}" if isinstance(message, paxos.Accept) else str(message.number)
         self.send(
             (sender, receiver),
             message,
             _DISPLAY_KINDS[type(message)],
-            text,
+            label,
             deliver=lambda: self._after(0, receiver, handle),
         )
 
@@ -159,42 +164,42 @@ class PaxosStage(Stage):
 
         self._after_write(name, on_written)
 
-    def _on_request(self, proposer: str, name: str, request: paxos.Request) -> None:
-        if self._stored_acceptors[name].promised > self.acceptors[name].promised:
-            raise InvariantViolation("R11", f"{name} has forgotten a promise")
-        reply = self.acceptors[name].answer(request)
-        state = replace(self.acceptors[name])
+    def _on_request(self, proposer: str, acceptor: str, request: paxos.Request) -> None:
+        if self._stored_acceptors[acceptor].promised > self.acceptors[acceptor].promised:
+            raise InvariantViolation("R11", f"{acceptor} has forgotten a promise")
+        reply = self.acceptors[acceptor].answer(request)
+        state = replace(self.acceptors[acceptor])  # a copy, to be written to disk
 
         def on_written() -> None:
-            self._stored_acceptors[name] = state
+            self._stored_acceptors[acceptor] = state
             if isinstance(reply, paxos.Refusal):
-                self.narrate(f"{name} refuses {request.number}: it has promised {reply.number}", name)
+                self.narrate(f"{acceptor} refuses {request.number}: it has promised {reply.number}", acceptor)
             elif isinstance(request, paxos.Accept):
-                self.narrate(f"{name} accepts {request.number}: {request.value}", name)
-                self._record_accepted(name, paxos.Proposal(request.number, request.value))
+                self.narrate(f"{acceptor} accepts {request.number}: {request.value}", acceptor)
+                self._record_accepted(acceptor, paxos.Proposal(request.number, request.value))
             else:
                 accepted_suffix = f" and reports that it has accepted {state.accepted.value}" if state.accepted else ""
-                self.narrate(f"{name} promises {reply.number}{accepted_suffix}", name)
-            self._send(name, proposer, reply)
+                self.narrate(f"{acceptor} promises {reply.number}{accepted_suffix}", acceptor)
+            self._send(acceptor, proposer, reply)
 
-        self._after_write(name, on_written)
+        self._after_write(acceptor, on_written)
 
-    def _on_reply(self, acceptor: str, name: str, reply: paxos.Reply) -> None:
+    def _on_reply(self, acceptor: str, proposer_name: str, reply: paxos.Reply) -> None:
         if self._stored_acceptors[acceptor].promised < reply.number:
             raise InvariantViolation("D1", f"{acceptor} sent {reply} before its promise was durable")
-        proposer = self.proposers[name]
+        proposer = self.proposers[proposer_name]
         previously_learned = proposer.learned
         if request := proposer.receive(acceptor, reply):
             if self._proposed_values.setdefault(request.number, request.value) != request.value:
                 raise InvariantViolation("R1", f"proposal {request.number} has two values")
             self._check_later_proposals()
-            self.narrate(f"{name} has a majority of promises and proposes {request.value}", name)
+            self.narrate(f"{proposer_name} has a majority of promises and proposes {request.value}", proposer_name)
             for receiver in ACCEPTORS:
-                self._send(name, receiver, request)
+                self._send(proposer_name, receiver, request)
         if proposer.learned != previously_learned:
             if self.chosen is None or self.chosen.value != proposer.learned:
-                raise InvariantViolation("R5", f"{name} learns {proposer.learned}, which was not chosen")
-            self.narrate(f"{name} learns that {proposer.learned} is chosen", name)
+                raise InvariantViolation("R5", f"{proposer_name} learns {proposer.learned}, which was not chosen")
+            self.narrate(f"{proposer_name} learns that {proposer.learned} is chosen", proposer_name)
 
     def _record_accepted(self, acceptor: str, proposal: paxos.Proposal) -> None:
         self._accepted_by[proposal].add(acceptor)

@@ -9,8 +9,8 @@ from raftkv.testing.checkers.changes import Evidence
 from raftkv.testing.checkers.history import Operation
 from raftkv.testing.checkers.result import CheckResult, Verdict, Violation
 
-# Checker name -> (checker function, operation kinds, unit). The report counts the successful operations of those kinds,
-# as in "120 puts". Three kinds are not requests:
+# Checker name -> (checker function, operation kinds, unit). A checker's result counts the successful operations of
+# those kinds. The unit is the noun for that count, as in "120 puts". Three kinds are not requests:
 # - "hold" is a period in which a client held a lock.
 # - "lease" is a period in which a lease was certainly alive.
 # - "event" is a watch event.
@@ -27,7 +27,7 @@ CHECKERS = tuple(_CHECKERS)
 
 def check(history: Iterable[Operation]) -> Verdict:
     """Run all checkers and return their verdict. Takes O(n log n) time for n operations."""
-    evidence = Evidence(history)
+    evidence = Evidence(history)  # the operations, indexed by kind and by key
     return Verdict(
         tuple(
             CheckResult(name, len(evidence.successful(*kinds)), unit, tuple(checker(evidence)))
