@@ -22,7 +22,7 @@ _QUOTES = "\"'"
 def unquoted(text: str) -> str:
     """Strip surrounding whitespace, a byte-order mark, and one pair of enclosing quotes.
 
-    Unlike a shell, `docker --env-file` keeps the quotes around a value.
+    A value can arrive in quotes because `docker --env-file`, unlike a shell, does not remove them.
     """
     stripped = text.strip().removeprefix("\ufeff").strip()
     if (
@@ -81,7 +81,7 @@ def decode_text(data: bytes) -> str:
     Raises:
         ValueError: `data` cannot be decoded. The message gives the line number and suggests a fix.
     """
-    encoding = json.detect_encoding(data)
+    encoding = json.detect_encoding(data)  # looks only at the byte-order mark and at zero bytes, not at JSON syntax
     try:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:

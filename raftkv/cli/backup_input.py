@@ -16,12 +16,13 @@ import click
 def seekable_backup(file: Path, directory: Path | None = None) -> Iterator[Path]:
     """Yield the path of a seekable backup file: `file` itself, or a temporary copy if `file` is a pipe or stdin.
 
-    If an error from the `with` body mentions the copy's path, the message is rewritten to mention `file` instead.
+    The copy has no directory entry, so it disappears even if this process is killed. Its path is /dev/fd/<descriptor>.
+    If an error from the `with` body mentions that path, the message is rewritten to mention `file` instead.
 
     Args:
         file: the backup, or "-" for stdin.
         directory: where to create the copy; None means $TMPDIR. If the directory does not exist, its nearest existing
-            ancestor is used. The copy has no file name, so it disappears even if this process is killed.
+            ancestor is used.
     Raises:
         click.ClickException: the copy cannot be made.
     """

@@ -15,7 +15,7 @@ def argument_bytes(text: str) -> bytes:
 def parse_key_range(key: str, range_end: str | None, *, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Convert a command's arguments to the request fields `key` and `range_end`.
 
-    As in etcd's API, an empty `range_end` means one key, and b"\\0" means all keys from `key` onward.
+    As in etcd's API, an empty `range_end` means one key, and a `range_end` of b"\\0" means all keys from `key` onward.
 
     Raises:
         click.UsageError: mutually exclusive arguments were given.

@@ -1,4 +1,6 @@
-"""The RPCs that the client calls. Nearly all have the same name in raftkv and etcd.
+"""The RPCs that the client calls.
+
+Paths that begin with /etcdserverpb are etcd's API. Paths that begin with /raftkv.v1 exist only in raftkv.
 
 The messages are wire-compatible with etcd's, but are defined in the protobuf package raftkv.v1. This avoids name
 clashes with an etcd client library in the same process.
@@ -27,7 +29,7 @@ from raftkv._pb import (
 
 
 class ResponseWithHeader(Protocol):
-    """Any response to a unary call; all of them have a header."""
+    """Any response to a unary or server-streaming call; all of them have a header."""
 
     @property
     def header(self) -> common_pb2.ResponseHeader:
@@ -165,7 +167,8 @@ WATCH: Final[StreamMethod[watch_pb2.WatchRequest, watch_pb2.WatchResponse]] = St
     "/etcdserverpb.Watch/Watch", watch_pb2.WatchRequest.SerializeToString, watch_pb2.WatchResponse.FromString
 )
 LOCK: Final = Method("/raftkv.v1.Lock/Lock", lock_pb2.LockRequest.SerializeToString, lock_pb2.LockResponse.FromString)
-# Carries many requests of one client over a single stream.
+# Carries many requests of one client, such as puts, in batches over a single stream.
+# The service is named after *sessions*, in which the cluster recognizes a client's retried writes.
 SESSION_STREAM: Final[StreamMethod[session_pb2.SessionRequests, session_pb2.SessionResponses]] = StreamMethod(
     "/raftkv.v1.Session/Stream",
     session_pb2.SessionRequests.SerializeToString,

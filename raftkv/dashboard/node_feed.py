@@ -1,6 +1,7 @@
 """Receives the activity reports of one node, and reconnects whenever the stream fails.
 
 The node's Activity service streams these reports, which describe its Raft state and its recent requests.
+A report's `at` is its send time on the node's monotonic clock, `time.perf_counter`.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ SLOW_INTERVAL_S = 0.5
 SILENT_S = 0.7
 """A node counts as silent if no report has come for this long."""
 SAME_CLOCK_S = 1.0
-"""A node on loopback is assumed to share our clock if its timestamps lag by less than this.
+"""A node on loopback is assumed to share our monotonic clock if its timestamps lag that clock by less than this.
 
 A larger difference means that the loopback address is a tunnel to another machine.
 """
@@ -46,7 +47,7 @@ class NodeFeed:
     def __init__(self, address: str) -> None:
         self.address = address
         self.report = ActivityReport()
-        self.reported_at = 0.0
+        self.reported_at = 0.0  # the `dashboard_time` at which `report` arrived
         self.wants_slow_reports: Callable[[], bool] = lambda: False  # whether two reports per second are enough
         self._is_slow_stream = False
         self.error = ""  # why no reports can be received now
@@ -62,8 +63,8 @@ class NodeFeed:
     def to_dashboard_time(self, at: float) -> float:
         """Convert a time on the node's clock to the dashboard's clock.
 
-        For a node on another machine, the clock offset is estimated from the fastest recent report. The result is
-        therefore too late by that report's network delay.
+        For a node on another machine, the clock offset is estimated from the recent report with the smallest delay. The
+        result is therefore too late by that report's network delay.
         """
         delay = min(self._delays)
         same_clock = 0 <= delay < SAME_CLOCK_S and is_loopback(self.address.rpartition(":")[0])
@@ -77,7 +78,7 @@ class NodeFeed:
         self.report, self.reported_at, self.error = report, dashboard_time(), ""
 
     async def follow(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
-        """Call `on_change` after each report, and when the stream fails. `client` has only this node's address."""
+        """Call `on_change` after each report, and once per outage. `client` has only this node's address."""
         async with client:
             while True:
                 try:
@@ -96,12 +97,14 @@ class NodeFeed:
                 async for report in reports:
                     self.add_report(report)
                     on_change(self)
-                    # Closing a stream loses the request counts since its last report, so switch right after a report.
+                    # Each report counts the requests since the previous one. Closing the stream loses the counts that
+                    # are not reported yet, so switch streams right after a report.
                     if self._is_slow_stream != self.wants_slow_reports():
                         return
         except RaftkvError as error:
             if error.code != "UNIMPLEMENTED" and not isinstance(error, PermissionDenied | Unauthenticated):
                 raise
+            # The Activity service is missing or forbidden, so poll the Status call instead.
             while True:
                 self.add_report(await _report_from_status(client))
                 on_change(self)
@@ -111,6 +114,7 @@ class NodeFeed:
 
 async def _report_from_status(client: AsyncClient) -> ActivityReport:
     """Return a partial report built from etcd's Status call. Its `incarnation` is 0, which marks it as partial."""
+    # STALE_READ routes the call like a serializable read, which needs no leader.
     status = await client.with_options(retry=None).call(STATUS, StatusRequest(), RoutingPurpose.STALE_READ)
     status.header.raft_term = status.raftTerm
     return ActivityReport(
@@ -121,5 +125,5 @@ async def _report_from_status(client: AsyncClient) -> ActivityReport:
         last_index=status.raftIndex,
         commit=status.raftIndex,
         applied=status.raftAppliedIndex,
-        not_serving=status.errors,
+        not_serving=status.errors,  # the reasons why the node is not serving requests
     )

@@ -4,7 +4,7 @@
         client = raftkv.Client(cluster.endpoints)
 
 Each method delegates to an `AsyncLocalCluster`, whose event loop runs in a background thread. That thread spawns the
-nodes. It must outlive them, because Linux kills the nodes when their spawning thread exits (PR_SET_PDEATHSIG).
+nodes, and Linux kills a node when its spawning thread exits (PR_SET_PDEATHSIG). So the thread must outlive the nodes.
 """
 
 from __future__ import annotations
@@ -34,6 +34,9 @@ class LocalCluster:
     """A synchronous wrapper around `AsyncLocalCluster`, with the same constructor arguments.
 
     `nodes` is the cluster's size. Each node is started with `command`, plus the extra `arguments` and `environment`.
+    The nodes keep their logs and data in `directory`, and use consecutive ports from `base_port` on. By default, they
+    get a temporary directory and free ports. If `directory` already holds a cluster, its size and its `tls` setting are
+    the defaults. A new cluster has five nodes by default.
 
     Methods that take a `target` accept a node name, a comma-separated list of names, "leader", "followers" or "all".
     """
@@ -72,11 +75,12 @@ class LocalCluster:
 
     def start(self, *, timeout_s: float = 30.0) -> None:
         """Start all nodes and wait until they agree on a leader. See `AsyncLocalCluster.start` for the errors."""
-        was_running = self._cluster._layout is not None
+        was_running = self._cluster._layout is not None  # only a started cluster has a layout
         try:
             self._run(self._cluster.start(timeout_s=timeout_s))
         except BaseException:
-            # `start` also fails if the cluster is already running. Stopping the thread would then kill its nodes.
+            # One cause of failure is that the cluster was already running. In that case the thread must keep running,
+            # because its exit would kill the nodes.
             if not was_running:
                 self._stop_loop()
             raise
@@ -84,7 +88,7 @@ class LocalCluster:
     def close(self, *, grace_s: float | None = None) -> None:
         """Stop all nodes as `AsyncLocalCluster.close` does. Safe to call more than once.
 
-        `grace_s` is the time between SIGTERM and SIGKILL.
+        `grace_s` is the time between SIGTERM and SIGKILL. The default is 5 s, or 0 s if the directory is temporary.
 
         In a child of os.fork(), this does nothing: the nodes belong to the parent process.
         """
@@ -208,7 +212,7 @@ class LocalCluster:
         Args:
             command: the new command that starts a node.
             gate_s: the timeout for each restarted node to serve requests and catch up.
-            report: called from the background thread after each step.
+            report: called from the background thread after each step, such as the restart of one node.
         """
         self._run(self._cluster.upgrade(command, gate_s=gate_s, report=report))
 

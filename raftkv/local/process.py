@@ -21,7 +21,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from raftkv.local import lifeline
+from raftkv.local import lifeline  # makes a node exit when the supervisor dies
 from raftkv.local.errors import NodeExited
 from raftkv.local.faults.channel import FaultChannel
 from raftkv.private_files import make_private_directory, owner_only_opener
@@ -51,7 +51,7 @@ class NodeProcess:
         self.paused = False  # whether `pause` has stopped the process; see also `is_stopped`
         self._popen: subprocess.Popen[bytes] | None = None  # the most recently started process
         # The write end of a pipe to the node. If the supervisor dies, the node reads EOF and exits. Linux needs no
-        # pipe, because its kernel kills the node when the supervisor dies.
+        # pipe, because there the node asks the kernel to kill it when the supervisor dies.
         self._lifeline_pipe: int | None = None
         self._log_offset = 0  # the log's size in bytes when the process was last started
 
@@ -108,13 +108,13 @@ class NodeProcess:
     async def start_again(self) -> None:
         """Restart the process after it has exited.
 
-        On Linux, a node is killed when the thread that spawned it exits. This method is a coroutine so that it always
-        runs in the event loop's thread, which is long-lived.
+        On Linux, a node is killed when the thread that spawned it exits. Unlike `start`, this method is a coroutine,
+        so the node is always spawned by the event loop's thread, which is long-lived.
         """
         self.start()
 
     def send(self, number: int) -> bool:
-        """Send a signal. Return False if the process has already exited."""
+        """Send the signal with this number. Return False if the process has already exited."""
         if not self.alive:
             return False
         assert self._popen is not None

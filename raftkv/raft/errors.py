@@ -1,4 +1,4 @@
-"""Exceptions of the Raft core. A call that raises any of them leaves the state unchanged."""
+"""Exceptions of the Raft core (the class `Raft`). A call that raises any of them leaves the Raft state unchanged."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ class ConfChangePending(ProposalRefused):
 
     - An earlier change has not been applied.
     - The leader has not committed an entry in its term.
-    - The cluster is new, and is still establishing its initial voters.
+    - The cluster is new, and the leader has not yet settled the initial voters with an automatic membership change.
     """
 
 

@@ -24,7 +24,7 @@ StoreId = int
 NODE_ID_MAX = (1 << 64) - 1
 
 TERM_MAX = (1 << 62) - 1
-"""No real term gets this high. Nodes ignore messages with a higher term, so term + 1 fits in a uint64."""
+"""No real term gets this high. Nodes ignore a message whose term exceeds this, so that a term cannot overflow."""
 
 INDEX_MAX = (1 << 62) - 1
 """No log grows this long. A received snapshot with a greater index is ignored."""
@@ -70,9 +70,9 @@ ORIGINS_MAX = 16
 class Store(NamedTuple):
     """The identity of one data directory.
 
-    A data directory holds a node's votes and acknowledged entries. A copy of the directory may lack the latest votes
-    and entries, so the copy gets a new id. A directory that has lost entries also gets a new id. In both cases, the old
-    id is kept in `origins`.
+    A data directory holds a node's votes and acknowledged entries. A copy of the directory, such as a restored
+    backup, may lack the latest votes and entries, so the copy gets a new id. A directory that has lost entries also
+    gets a new id. In both cases, the old id is kept in `origins`.
     """
 
     id: StoreId = 0
@@ -122,14 +122,16 @@ class ConfState:
     joining: tuple[NodeId, ...] = ()
     """Learners that are promoted to voters automatically once they have caught up."""
     stores: tuple[StoreRecord, ...] = ()
-    """The store of each voter. Votes and acknowledgements from other stores are ignored. The tuple is empty while the
-    cluster is being formed, or if an older version formed the cluster. If the tuple is empty, every store counts."""
+    """The store of each voter. If a voter uses a different store, its votes and acknowledgements are ignored. The tuple
+    is empty while the cluster is being formed, or if an older version formed the cluster. If the tuple is empty, every
+    store is accepted."""
     founders: tuple[NodeId, ...] = ()
-    """While the cluster is being formed, every election and every commit needs all these members. Afterwards the tuple
-    is empty. See `raftkv.raft.automatic_changes`."""
+    """A fixed majority of the initial members. While the cluster is being formed, every election and every commit needs
+    all of them. Afterwards the tuple is empty. See `raftkv.raft.automatic_changes`."""
     copies_needed: int = 0
-    """While a new cluster has a single voter, an entry commits only when this many nodes have it, counting learners.
-    Otherwise the value is 0. See `raftkv.raft.automatic_changes`."""
+    """Usually 0. If a cluster is formed with only two of its three members present, it starts with a single voter.
+    Until the others are promoted, an entry commits only when this many nodes have it, counting learners.
+    See `raftkv.raft.automatic_changes`."""
 
     @property
     def joint(self) -> bool:
@@ -250,8 +252,9 @@ class Compacted(LookupError):
 class LogReader(Protocol):
     """Read-only access to the durable log.
 
-    Raft never reads an entry that an in-flight write is adding or replacing. It reads an entry only after the entry was
-    reported durable (`Raft.persisted`). So during a write, an implementation may return the log as it was before.
+    Raft never reads an entry that an in-flight write is adding or replacing. It reads an entry only after the node has
+    reported the entry as durable, by calling `Raft.persisted`. So while a write is in flight, an implementation may
+    return the log as it was before that write.
     """
 
     def initial_state(self) -> tuple[HardState, ConfState]:

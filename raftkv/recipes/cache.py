@@ -3,9 +3,9 @@
     users = Cache(client, "users", load_user, store=store_user)
     user = await users.get("42")
 
-The *source* is the system that holds the real data. A writer *announces* a change by putting the changed key's name
-into the cluster key `<name>/.cache/changed`, which all caches watch. A put of `<name>/.cache/cleared` invalidates all
-keys.
+The *source* is the system that holds the real data. A *key* is a key of the cache, such as "42" above, as opposed to a
+*cluster key*. A writer *announces* a change by putting the changed key as the value of the cluster key
+`<name>/.cache/changed`, which all caches watch. A put of the cluster key `<name>/.cache/cleared` invalidates all keys.
 
 A writer could die after changing the source but before announcing the change. It therefore first creates a *marker*,
 `<name>/.cache/changing/<lease id>/<key>`, attached to a lease. If the writer dies, its lease expires and the cluster
@@ -40,6 +40,8 @@ from raftkv.recipes.names import recipe_key_prefix
 
 class Cache(BaseCache[V]):
     """A cache of the results of `load`, kept coherent with all caches of the same name.
+
+    `BaseCache` provides `get`, `put` and `delete`. It calls `_read`, `_set`, `_write` and `_on_event` of this class.
 
     Args:
         client: a raftkv or etcd client.
@@ -115,7 +117,8 @@ class Cache(BaseCache[V]):
         return marker
 
     async def _announce(self, key: str, marker: bytes) -> None:
-        # Deleting the marker is not enough. If it expired while this process was paused, the Delete causes no event.
+        # The Put is needed because the marker may have expired while this process was paused. Deleting a missing marker
+        # causes no watch event.
         try:
             await self._client.txn().then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
         except RaftkvError as error:  # raising would wrongly suggest that the source was not changed
@@ -137,7 +140,7 @@ class Cache(BaseCache[V]):
             await _await_if_needed(self._store(key, value))
 
     def _on_event(self, event: Event) -> None:
-        """Handle a watch event."""
+        """Handle a watch event. An announcement invalidates a value only if it was loaded at an earlier revision."""
         if event.kind == "delete":
             if event.key.startswith(self._marker_prefix):
                 _lease_id, _, changed_key = event.key.removeprefix(self._marker_prefix).partition(b"/")
@@ -149,6 +152,7 @@ class Cache(BaseCache[V]):
 
 
 async def _await_if_needed(result: Awaitable[V]) -> V:
-    # The user's `load` or `store` may be synchronous. Awaiting its result would raise TypeError after the function had
-    # succeeded. A cache that buffers writes (`write_behind`) would then retry a successful write forever.
+    # The user's `load` or `store` may be synchronous. Awaiting the plain value that such a function returns would raise
+    # TypeError, although the function has succeeded. A cache that buffers its writes (the option `write_behind`) would
+    # then retry a successful write forever.
     return await result if hasattr(result, "__await__") else cast("V", result)

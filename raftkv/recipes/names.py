@@ -2,7 +2,8 @@
 
 Recipe keys have the form `<name>/.<kind>/...`, where the user chooses `name`, and `kind` is a word such as `queue`.
 `raftkv get --prefix NAME/` therefore lists the keys of all recipes called NAME. No path segment of a name may begin
-with a dot. A name can therefore never imitate the `.<kind>` segment, and even the names `a` and `a/b` share no keys.
+with a dot. A name can therefore never imitate the `.<kind>` segment. So recipes with different names never share a key,
+even if one name extends the other, like `a` and `a/b`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from uuid import UUID
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, OutcomeUnknown
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 
-WRITE_ATTEMPTS_MAX = 20  # maximum attempts for an idempotent call whose outcome is unknown
+WRITE_ATTEMPTS_MAX = 20  # how often an idempotent write is tried while its outcome remains unknown
 ID_BYTES_MAX = 1024
 
 
@@ -31,12 +32,12 @@ def recipe_key_prefix(name: Text, kind: str) -> bytes:
 
 
 def id_as_text(id: object, parameter: str) -> str:
-    """Return the id of a request or of a saga (a multi-step workflow) as text, for use in a key.
+    """Return an id that the user has chosen, such as an idempotency key, as text for use in a recipe's key.
 
     Raises:
         ConfigError: the id is invalid. The error uses `parameter` as the argument's name.
     """
-    # An accidental None must not become the id "None". All requests with that id would share one result.
+    # An accidental None must not become the id "None". Unrelated operations would then share one stored result.
     if not isinstance(id, (str, int, UUID)) or isinstance(id, bool):
         raise ConfigError(parameter, f"an id must be a str, an int or a UUID, not {type(id).__name__}")
     size = len(to_bytes(str(id), parameter))

@@ -5,12 +5,14 @@
 
     await ScheduledTask(client, "report", report, every=3600).run()     # in each process
 
-The processes elect a leader, which runs the job. If the leader dies, another process takes over after `ttl` seconds.
-`run.guard` makes the put above fail after such a takeover. The key `<name>/.schedule/done` holds the scheduled time of
-the last completed run. A new leader therefore neither repeats nor forgets a run, even if its clock differs from the old
-leader's.
+The processes elect a leader, which runs the job. If the leader dies or hangs, another process takes over after the
+seconds given in the argument `ttl`. If the old leader then reaches the put above, `run.guard` makes the put fail.
 
-If the leader dies during a run, the next leader cannot know how far the run got. `at_least_once` decides what happens:
+The key `<name>/.schedule/done` holds the scheduled time of the last run that was marked as done. A new leader continues
+from that time. So even if its clock differs from the old leader's, it neither repeats that run nor forgets the next.
+
+If the leader dies during a run, the next leader cannot know how far the run got. The argument `at_least_once` decides
+what happens:
 
     False: a run is marked as done before it starts, so the next leader skips it
     True:  a run is marked as done after it ends, so the next leader repeats it
@@ -37,7 +39,7 @@ from raftkv.client import (
 )
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
-from raftkv.recipes.leader_task import LeaderTask
+from raftkv.recipes.leader_task import LeaderTask  # runs a function while this process leads an election
 from raftkv.recipes.names import recipe_key_prefix
 
 T = TypeVar("T")
@@ -63,6 +65,9 @@ class Schedule:
     """Computes a task's scheduled times and records which one was done last.
 
     The thread-based version of `ScheduledTask` uses this class too.
+
+    `name`, `every_s` and `offset_s` are the task's `name`, `every` and `offset`. A `guard` argument is the leader's
+    guard, as in `ScheduledRun`.
 
     Attributes:
         election_name: the name of the election whose leader does the work.

@@ -1,8 +1,8 @@
 """Tracks each state machine command submitted on this node, such as a put, until its outcome is known.
 
-A command is QUEUED until a leader is known. Then it is SENT in that leader's term: this node proposes the command if it
-is the leader, and otherwise forwards the command to the leader. The command completes when it appears in an applied
-entry.
+A new command gets this node's next sequence number, and is QUEUED until a leader is known. Then it is SENT in that
+leader's term: this node proposes the command if it is the leader, and otherwise forwards the command to the leader. The
+command completes when it appears in an applied entry.
 
 If an entry of a *later* term is applied first, the command can never be committed, because terms never decrease along
 the log. The command is then queued again under a new sequence number. So when a leader fails, the caller waits a little
@@ -18,7 +18,7 @@ command is lost, its caller gets an unknown outcome.
 
 An *incarnation* is one run of a node's process. An incarnation never reuses a sequence number, and the leader accepts
 each incarnation's numbers only in increasing order. So if the stream to the leader breaks, commands can be resent
-without being executed twice.
+under the same numbers without being executed twice.
 
 See docs/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
 """
@@ -35,7 +35,11 @@ from raftkv.state.commands import Command, Group
 
 @dataclass(slots=True)
 class PendingCommand:
-    """A handle for a submitted command. `Replica.propose` returns it; pass it to `Replica.abandon` to cancel."""
+    """A handle for a submitted command.
+
+    `Replica`, the node's Raft logic, returns the handle from `propose`. Pass it to `Replica.abandon` to stop waiting.
+    An abandoned command may still take effect if it was already sent.
+    """
 
     kind: int
     """The type of the command, such as `CommandKind.PUT`."""
@@ -149,7 +153,7 @@ class Proposals:
         """Complete the commands in `group`, which were applied. Ignore a group from another node or incarnation.
 
         Args:
-            group: the commands of one node in an entry.
+            group: the part of a log entry that holds the commands from one incarnation of one node.
             results: the result of each command.
             out: a list to which the (waiter, result) pairs are appended.
         """

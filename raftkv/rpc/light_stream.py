@@ -19,7 +19,8 @@ from h2.stream import H2Stream, StreamInputs
 class LightStream:
     """An open stream whose request headers have arrived, and on which the server has sent nothing yet.
 
-    h2 sometimes iterates over all streams, for example to apply new settings. This class supports those loops.
+    h2 sometimes iterates over all streams, for example to apply new settings. Those loops use the attributes `open`,
+    `closed`, `max_outbound_frame_size` and `outbound_flow_control_window`, so this class has them too.
     """
 
     __slots__ = ("is_request_complete", "max_outbound_frame_size", "outbound_flow_control_window")

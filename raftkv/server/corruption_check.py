@@ -1,16 +1,20 @@
 """Detects replicas whose state has diverged, by comparing rolling hashes of the applied changes.
 
+A node's *rolling hash* is chained over the changes of all entries that the node has applied, in log order.
+
 The leader runs the comparison periodically. One *round* has three steps:
 
     1. The leader sends a StateHashRequest with its applied index to all members that are up.
     2. Once a member has applied the entry at that index, it sends a StateHashReply with its hash at the index.
     3. After the last reply or a timeout, the leader sends a StateHashVerdict to each member that has a wrong hash.
 
-A *store* is a node's data directory, which has a unique id. The Raft membership records the store id of each voter. A
-voter is *on record* while it still uses the recorded store.
+A *store* is a node's data directory. Each store has a unique id, and the Raft membership records that id for each
+voter. A voter is *on record* while it still uses the recorded store.
 
 A healthy replica is never reported as corrupt, for these reasons:
 
+- Nodes are compared only if they have the same *hash format*, a number that changes whenever a new raftkv version
+  hashes or applies commands differently.
 - Only committed entries are applied, and the rolling hash is a function of the committed entries up to its index. So if
   two hashes of the same index and format differ, the states differ. Hashes of different indexes are never compared.
 - Each reply carries the term and the round number, so late replies to earlier rounds are ignored. A process starts at a
@@ -22,10 +26,8 @@ A healthy replica is never reported as corrupt, for these reasons:
 - A hash counts as correct only if a majority of all voters reports it. With 5 voters, 3 must agree, even if the other 2
   are down. Without a majority, no verdict is sent. Every member is checked, but only voters on record count
   toward the majority.
-- Nodes are compared only if they have the same hash format. The format changes whenever a new version hashes or applies
-  commands differently.
 
-The leader is checked like any other member. A corrupt leader transfers leadership before it stops.
+The leader is checked like any other member. A corrupt leader transfers leadership before it restarts for the repair.
 
 A corrupt voter is repaired in four steps:
 
@@ -36,14 +38,16 @@ A corrupt voter is repaired in four steps:
    records a new store only when a learner is promoted.
 4. Once the node has caught up, the leader promotes the node and clears the alarm.
 
-The leader also clears an alarm in two other cases. If the member was deliberately added as a learner, its alarm is
-cleared as soon as its hash is correct, without a promotion. If the member was removed, the next round clears its alarm.
-
 A cluster created by an older raftkv version initially records no stores. Its leader raises no alarms, because a member
 with the older version would apply the alarm to the whole cluster instead of one replica.
 
-A corrupt node is not repaired if it is a learner, or if its cluster records no stores. It keeps its data and stops
-serving.
+A corrupt node does not repair itself if it is a learner, or if its cluster records no stores. It keeps its data and
+stops serving until an operator intervenes.
+
+Apart from step 4, the leader clears an alarm in two cases:
+
+- The member was deliberately added as a learner, and reports the correct hash again. Such a member is not promoted.
+- The member was removed. The next round clears its alarm.
 
 Limitation: the rolling hash covers the changes made by entries, not the data on disk. If a stored value is altered but
 its checksum stays valid, the damage is only detected once it affects the result of a later entry. Until then, the node
@@ -194,7 +198,7 @@ class CorruptionCheckHost(Protocol):
     def voters(self) -> Collection[NodeId]: ...
 
     def joining_learners(self) -> Collection[NodeId]:
-        """Return the learners that are promoted once they have caught up."""
+        """Return the learners that will be promoted automatically once they have caught up."""
         ...
 
     def voters_on_record(self) -> Collection[NodeId]:
@@ -242,7 +246,8 @@ class CorruptionCheck:
         self._clock = clock
         self._round_number = first_round  # of the last round
         self._round: Round | None = None  # the round in progress; only set on the leader
-        self._last_reported_machine: StateMachine | None = None  # prevents reporting one corrupt state twice
+        # The state machine that was last reported to the host as corrupt. This prevents a second report of it.
+        self._last_reported_machine: StateMachine | None = None
         self._round_deadline = 0.0
         self._next_round_at = 0.0
         self._was_leading = False  # at the last call of `work`
@@ -300,7 +305,8 @@ class CorruptionCheck:
         elif self._round.is_complete or now >= self._round_deadline:
             finished_round, self._round = self._round, None
             self._conclude_round(finished_round)
-            # `diverged_members` have a CORRUPT alarm; `is_diverged` means that this node knows itself to be corrupt.
+            # The state machine's `diverged_members` are the members with a CORRUPT alarm. Its `is_diverged` means that
+            # this node knows itself to be corrupt.
             has_corrupt_member = host.machine.diverged_members or host.machine.is_diverged
             self._next_round_at = now + (SHORT_PAUSE_S if has_corrupt_member else ROUND_PAUSE_S)
 
@@ -329,8 +335,8 @@ class CorruptionCheck:
         alarmed_members = host.machine.diverged_members  # members with a CORRUPT alarm from an earlier round
         for member in finding.diverged_members:
             if alarms_supported and member not in alarmed_members:
-                # The action REPLICA_DIFFERS activates the alarm for this member only. The action ACTIVATE, which
-                # operators use, affects the whole cluster.
+                # raftkv's own action REPLICA_DIFFERS activates the alarm for this member only. etcd's action ACTIVATE,
+                # which operators use, affects the whole cluster.
                 host.propose_alarm(AlarmRequest(action=REPLICA_DIFFERS, memberID=member, alarm=CORRUPT))  # type: ignore[arg-type]
         for member in alarmed_members:
             if member in host.members() and finding.hashes.get(member) != finding.majority_hash:

@@ -28,8 +28,8 @@ from raftkv.state.results import Result
 class Waiter(Protocol):
     """Receives one result: an asyncio future, or an object with the same methods.
 
-    The methods are called as soon as the result is known, and must not block. Batched client requests use custom
-    waiters, because waking a task through a future would double their cost.
+    The methods are called as soon as the result is known, and must not block. Requests that a client sends in
+    batches use custom waiters, because waking a task through a future would double the cost of such a request.
     """
 
     def done(self) -> bool:
@@ -84,7 +84,11 @@ class PendingRequests:
     def submit(
         self, kind: CommandKind, payload: bytes, deadline: float | None, *, leader_only: bool = False
     ) -> asyncio.Future[Result]:
-        """Propose a command, and return a future for its result. A `leader_only` command is never forwarded."""
+        """Propose a command, and return a future for its result.
+
+        `payload` is the serialized command. A `leader_only` command, such as a lease expiry, is valid only during this
+        node's current term as leader, and is never forwarded to another leader.
+        """
         future: asyncio.Future[Result] = self._loop.create_future()
         self.submit_with_waiter(future, kind, payload, deadline, leader_only=leader_only)
         return future
@@ -132,7 +136,8 @@ class PendingRequests:
         if answers.reads:
             self._resolve_all([(waiter, None) for waiter in answers.reads], self._measures.reads)
         waiter: Any
-        # These commands may or may not have been executed: this node caught up from a snapshot, and saw no results.
+        # These commands have an unknown outcome, which `OutcomeHidden` reports. Either this node installed a snapshot
+        # that may include the command, or the command was `leader_only` and this node lost leadership.
         for waiter in answers.unknown_outcome_waiters:
             self._measures.writes_failed += 1
             self._waiting.pop(waiter, None)
@@ -149,20 +154,20 @@ class PendingRequests:
                 waiter.set_result(result)
 
     def expire(self) -> None:
-        """Fail the requests whose deadline has passed."""
+        """Fail the requests whose deadline has passed. Call this periodically."""
         now = self._loop.time()
         expired = [(waiter, handle) for waiter, (timeout_at, handle, _) in self._waiting.items() if timeout_at <= now]
         for waiter, handle in expired:
             if self._waiting.pop(waiter, None) is None:
                 continue  # failing an earlier waiter in this loop ran a callback that abandoned this request
             self._measures.writes_failed += isinstance(handle, PendingCommand)
-            # `handle.term` is 0 until the command is sent to the leader.
-            is_unsent = not isinstance(handle, PendingCommand) or handle.term == 0
+            # Only a command that was sent to the leader can take effect. `handle.term` is 0 until then.
+            has_no_effect = not isinstance(handle, PendingCommand) or handle.term == 0
             if handle is not None:
                 self._replica.abandon(handle)
-            kind = TimeoutKind.LEADER_FAILURE if self._leader() == 0 else TimeoutKind.GENERAL
+            likely_cause = TimeoutKind.LEADER_FAILURE if self._leader() == 0 else TimeoutKind.GENERAL
             if not waiter.done():
-                waiter.set_exception(RequestTimeout(kind, executed="no" if is_unsent else "unknown"))
+                waiter.set_exception(RequestTimeout(likely_cause, executed="no" if has_no_effect else "unknown"))
 
     def effective_deadline(self, deadline: float | None) -> float:
         """Return `deadline`, capped at the configured request timeout from now."""

@@ -1,15 +1,21 @@
 """Simulated clients that use sessions with exactly-once calls, leases, locks and guarded writes.
 
-The clients follow the same protocol as real clients. A *session call* is a write with a sequence number, which the
-cluster uses to recognize retries. The call is retried on any node until it is answered. A lease's TTL is counted from
-the moment the renewal was *sent*. A client holds a lock once a linearizable read shows that its key is the oldest under
-the lock's prefix. A *guarded write* carries the lock's key and fencing token, and fails if that lock is no longer held.
+The clients follow the same protocol as real clients. A client opens a *session*, in which the cluster caches its
+answers to the client's writes. A *session call* is a write with a sequence number, which the cluster uses to recognize
+retries. The call is retried on any node until it is answered.
+
+A lease's TTL is counted from the moment the renewal was *sent*. A client holds a lock once a linearizable read shows
+that its key is the oldest under the lock's prefix. A *guarded write* carries the lock's key and fencing token, and
+fails if that lock is no longer held.
 
 The simulator adds faults. It drops answers, and resends calls that are still in flight. It also pauses a lock holder
 until its lease has expired, and then lets the holder continue to write.
 
 Each client runs two *programs*, which are generator-based coroutines. One program takes locks. The other writes the
-client's own key, its *ledger*. After the run, the ledger's version shows how many writes were executed.
+client's own key, its *ledger*. Each put increments a key's version, so after the run the ledger's version shows how
+many writes were executed.
+
+Labels such as X2 and K1 are the ids of guarantees in docs/invariants.md.
 """
 
 from __future__ import annotations
@@ -21,7 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.raft.types import NodeId
-from raftkv.sim.clock import UNITS_PER_TICK
+from raftkv.sim.clock import UNITS_PER_TICK  # the scheduler's time units per Raft tick
 from raftkv.sim.coordination import CoordinationChecker, HeldLock
 from raftkv.sim.history import Answer, InvariantViolation, OperationKind, Outcome, SimOperation, StoredItem
 from raftkv.sim.requests import (
@@ -46,8 +52,8 @@ if TYPE_CHECKING:
 CLOCK_RATE_ERROR = 0.01
 """The maximum clock drift, as a fraction, under which the lease guarantees hold."""
 MARGIN_S, MARGIN_FRACTION = 0.2, 0.05
-"""As in the SDK, a client stops relying on its lease a little before the lease expires. The safety margin is MARGIN_S
-seconds or the fraction MARGIN_FRACTION of the remaining time, whichever is longer."""
+"""Like a real client, a simulated one stops relying on its lease a little before the lease expires. The margin is
+MARGIN_S seconds or the fraction MARGIN_FRACTION of the remaining time, whichever is longer."""
 UNANSWERED_CALLS_MAX = 8
 """A client stops writing its ledger while this many of its session calls are unanswered."""
 RETRY_TICKS_MAX = 80
@@ -64,7 +70,7 @@ class CoordinationConfig:
     locks: int
     """Number of locks that they share."""
     tick_s: float
-    """Length of a tick."""
+    """The simulated seconds per Raft tick."""
     ttls_ms: tuple[int, ...]
     """The TTLs that leases may have."""
     deadline_ticks: int
@@ -99,7 +105,7 @@ class _ClientSession:
     id: int
     alive: bool = True  # as far as the client knows
     last_seq: int = 0
-    incomplete: dict[int, _PendingCall] = field(default_factory=dict)  # unanswered calls by sequence number, ascending
+    unanswered: dict[int, _PendingCall] = field(default_factory=dict)  # by sequence number, ascending
 
 
 @dataclass(slots=True, eq=False)
@@ -161,7 +167,7 @@ class CoordinatingClients:
 
     @property
     def checker(self) -> CoordinationChecker:
-        """Checks the session, lease and lock guarantees. docs/invariants.md lists them by ids such as X2."""
+        """Checks the session, lease and lock guarantees."""
         return self.cluster.coordination_checker
 
     def start(self) -> None:
@@ -193,7 +199,7 @@ class CoordinatingClients:
     ) -> None:
         """Send a request to `node`, or to a random node if `node` is 0.
 
-        `on_return` receives the completed operation. Its outcome is FAILED if the node is down.
+        `on_return` receives the completed operation. If the node is down, the operation's outcome is FAILED.
         """
         operation = self.cluster.workload.new_operation(kind, key=b"")
         operation.request, operation.on_return = request, on_return
@@ -256,7 +262,7 @@ class _Client:
         if not session.alive:
             return
         session.alive = False
-        for call in list(session.incomplete.values()):
+        for call in list(session.unanswered.values()):
             self._complete(call, None)
             self._send(call)  # resend on the dead session, to check that the cluster rejects the call
         self.connect()
@@ -271,7 +277,7 @@ class _Client:
         seq = session.last_seq
         self._shared.unanswered_calls += 1
         min_revision = self._shared.cluster.history.highest_seen_revision
-        call = session.incomplete[seq] = _PendingCall(session, seq, mutation, min_revision, on_complete)
+        call = session.unanswered[seq] = _PendingCall(session, seq, mutation, min_revision, on_complete)
         self._send(call)
         if self._shared.random.random() < self._shared.config.repeated_call_chance:
             self._shared.after(self._shared.random.uniform(0, 20), lambda: self._send(call))
@@ -279,9 +285,9 @@ class _Client:
     def _send(self, call: _PendingCall) -> None:
         """Send one attempt of a session call to a random node."""
         session = call.session
-        # The cluster may discard its cached answers to all calls before `first_incomplete`.
-        first_incomplete = min(session.incomplete, default=call.seq)
-        request = SessionCall(session.id, call.seq, min(first_incomplete, call.seq), call.mutation)
+        # The cluster may discard its cached answers to all calls before `first_unanswered_seq`.
+        first_unanswered_seq = min(session.unanswered, default=call.seq)
+        request = SessionCall(session.id, call.seq, min(first_unanswered_seq, call.seq), call.mutation)
         self._shared.send(OperationKind.COMMAND, request, lambda operation: self._on_return(call, operation))
 
     def _on_return(self, call: _PendingCall, operation: SimOperation) -> None:
@@ -291,7 +297,7 @@ class _Client:
             return
         answer = operation.answer
         if operation.outcome is not Outcome.OK or shared.random.random() < shared.config.lost_answer_chance:
-            # Back off as real clients do. Otherwise, a cluster with small flow-control windows might not keep up.
+            # Back off as real clients do. Immediate retries could overwhelm a cluster with small flow-control windows.
             call.failures += 1
             pause_ticks = min(10 << max(0, call.failures - 3), RETRY_TICKS_MAX)
             shared.after(shared.random.uniform(0, pause_ticks), lambda: None if call.complete else self._send(call))
@@ -316,7 +322,7 @@ class _Client:
         """Finish a session call. `answer` is None if the session ended before the call was answered."""
         call.complete = True
         self._shared.unanswered_calls -= 1
-        del call.session.incomplete[call.seq]
+        del call.session.unanswered[call.seq]
         call.on_complete(answer)
 
     # Programs.
@@ -361,7 +367,7 @@ class _Client:
                 self.acknowledged_writes += 1
 
         while self._should_continue(session):
-            if len(session.incomplete) < UNANSWERED_CALLS_MAX:
+            if len(session.unanswered) < UNANSWERED_CALLS_MAX:
                 self._ledger_writes += 1
                 self._mutate(session, SimPut(_LEDGER_KEY % self.number, b"%d" % self._ledger_writes), count_outcome)
             yield random.expovariate(1 / 15)
@@ -404,11 +410,11 @@ class _Client:
         """Wait until `key` is the oldest under `prefix`. Return False if the key is deleted or the client gives up."""
         while self._shared.active and lease.keeps_alive:
             items: tuple[StoredItem, ...] | None = yield _ReadAll()
-            queue = [(item.create_revision, item.key) for item in items or () if item.key.startswith(prefix)]
-            _, oldest_key = min(queue, default=(0, None))
+            contenders = [(item.create_revision, item.key) for item in items or () if item.key.startswith(prefix)]
+            _, oldest_key = min(contenders, default=(0, None))
             if oldest_key == key:
                 return True
-            if items is not None and key not in [waiter for _, waiter in queue]:
+            if items is not None and key not in [contender_key for _, contender_key in contenders]:
                 return False
             yield self._shared.random.uniform(2, 10)
         return False

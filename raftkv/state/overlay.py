@@ -1,4 +1,7 @@
-"""`Overlay`, a write buffer over the store that holds the changes of a batch of log entries.
+"""`Overlay`, a write buffer that holds the changes of a batch of log entries.
+
+The overlay lies over the *store*, the state machine's database. A *store entry* is a key-value pair of that database,
+and its key is a *store key*. One client key is represented by several store entries.
 
 Later commands of the batch read the changes of earlier commands through the overlay. At the end of the batch, the state
 machine stores all changes in one write.
@@ -6,11 +9,11 @@ machine stores all changes in one write.
 A put or delete *opens* a new revision, unless one is open already. All further changes belong to that revision until
 `close_revision` or `rollback` is called. A *change id* consists of the revision and the change's position within it.
 
-The prefix of a store key says what the entry holds (see `raftkv.state.keys`):
+The prefix of a store key says what the store entry holds (see `raftkv.state.keys`):
 
     b"c"     the current metadata of a live key
     b"h"     the history of a key: its metadata before a change
-    b"r"     the record of a change: a header, the key and the value
+    b"r"     the record of a change: its flags and metadata, the key and the value
     b"l/k"   the attachment of a key to a lease (`KEYS_BY_LEASE_PREFIX`)
 """
 
@@ -49,15 +52,15 @@ class Overlay:
 
     def __init__(self, store: KeyValueStore, revision: int, listings: ListingCache, lease_keys: LeaseKeyCache) -> None:
         self.pending: dict[bytes, bytes | None] = {}
-        """Keys of the store with their new values; None means deleted. No key is ever removed from this dict."""
+        """Store keys with their new values; None means deleted. The dict only grows, until `rollback` replaces it."""
         self.lease_store_keys: list[bytes] = []
         """The keys in `pending` that describe leases or attachments. Searching `pending` for them would be slow."""
         self.revision = revision
         """The last closed revision."""
         self._open_change_count = 0  # how many changes the open revision has; 0 if none is open
         self.hash_input: list[bytes] = []
-        """The changes in canonical bytes, for the rolling hash that replicas compare. The state machine clears the list
-        after hashing it.
+        """The changes in canonical bytes, for the running hash of all changes, which replicas compare to detect
+        corruption. The state machine clears the list after hashing it.
         """
         self.added_bytes = 0
         """The growth of the key space in bytes, including the open revision; see `raftkv.state.size`."""
@@ -67,7 +70,7 @@ class Overlay:
         """A cache of the live keys under recently listed prefixes. Every put and delete must update it."""
         self.get_from_store = store.get
         """Reads a key from the store, without the changes in this overlay."""
-        self._lease_keys = lease_keys  # every attach and detach must update this cache
+        self._lease_keys = lease_keys  # a cache of the keys attached to leases; every attach and detach must update it
         self._sorted_keys_cache: list[bytes] = []  # the last result of `_sorted_keys`
 
     def get(self, key: bytes) -> bytes | None:
@@ -130,10 +133,10 @@ class Overlay:
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Set a key in the open revision. `lease` replaces the key's previous lease; 0 means no lease."""
         pending = self.pending
-        current_key = b"c" + key
-        old_meta = pending.get(current_key, NOT_PENDING)
+        meta_store_key = b"c" + key
+        old_meta = pending.get(meta_store_key, NOT_PENDING)
         if old_meta is NOT_PENDING:
-            old_meta = self.get_from_store(current_key)
+            old_meta = self.get_from_store(meta_store_key)
         revision = self.revision + 1
         change_id = CHANGE_ID.pack(revision, self._open_change_count)
         self._open_change_count += 1
@@ -155,7 +158,7 @@ class Overlay:
             if lease != old_lease:
                 self._change_lease(key, old_lease, lease)
         # A key's metadata consists of the id of its latest change, its create revision, its version and its lease.
-        pending[current_key] = key_meta = change_id + KEY_META_WITHOUT_ID.pack(create_revision, version, lease)
+        pending[meta_store_key] = key_meta = change_id + KEY_META_WITHOUT_ID.pack(create_revision, version, lease)
         self.listings.put(key, key_meta)
         # A record starts with its flags, which are 0 for a put.
         record = RECORD_HEAD.pack(0, replaced_id, create_revision, version, lease, len(key), len(value)) + key + value
@@ -204,7 +207,7 @@ class Overlay:
         self.hash_input.append(record)
 
     def set_internal_entry(self, store_key: bytes, value: bytes | None) -> None:
-        """Set an internal store entry, such as a role, and hash the change. None deletes the entry."""
+        """Set an internal store entry, such as an access-control role, and hash the change. None deletes the entry."""
         self.pending[store_key] = value
         self.hash_input.append(store_key + (value or b""))
 

@@ -1,13 +1,15 @@
 """`Engine`, a LevelDB wrapper that enables paranoid checks, raises specific errors, and stops after a failed write.
 
-A failed write *poisons* the engine: nothing more is written, and the LevelDB handle is never closed or used again.
-The process must then exit without closing the database.
+A failed write *poisons* the engine: nothing more is written, and the LevelDB handle is never closed. The engine raises
+a `NodeFatal` error, and the process must then exit without using or closing the database.
 
 Poisoning is needed because LevelDB itself refuses further writes only after a failed sync. After a failed append to its
 log file, it continues with a wrong file offset. Later writes appear to succeed, but are lost on the next open.
 
 One thread writes. Closing while another thread still uses the handle crashes the interpreter, so call `close` only
 after joining the writing thread.
+
+In the names of errors, such as `StoreMissing`, a *store* is a database.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ _open_paths: set[Path] = set()
 class EngineOptions:
     """Settings for one LevelDB.
 
-    Memory limits are low, because a node has two databases and a developer may run five nodes on one machine.
+    Memory limits are low, because a node has two databases (the Raft log and the state machine's), and a developer may
+    run five nodes on one machine.
 
     LevelDB collects new records in an in-memory *memtable*. A full memtable is written to a sorted file, a *table*.
     """
@@ -132,7 +135,7 @@ class Engine:
         return self.handle.snapshot()
 
     def batch(self, *, sync: bool) -> leveldb.WriteBatch:
-        """Return a new write batch, to be passed to `write` with the same `sync`."""
+        """Return a new write batch. With `sync`, writing the batch also syncs it. Pass the same `sync` to `write`."""
         if self._failure is not None:
             raise self._failure
         return self.handle.write_batch(sync=sync)
@@ -201,7 +204,8 @@ class Engine:
             start, stop: the range. This method appends a zero byte to each bound and deletes the resulting keys, so
                 those two keys must be unused.
         """
-        self.compact(stop, stop + b"\0")  # write the memtable to a table
+        # Write the memtable to a table. Every compaction does that first, even for a tiny range like this one.
+        self.compact(stop, stop + b"\0")
         # LevelDB rewrites a table only if it overlaps a table that is merged down from the level above. So write a
         # tombstone at each end of the range. The two tombstones form a new table that spans the whole range. Merging
         # that table down rewrites the range on every level.

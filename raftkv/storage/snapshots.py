@@ -4,9 +4,12 @@
                 SnapshotFile.read         reads that file in chunks
 
     receiver    IncomingSnapshot.write    appends the chunks to incoming/<id>.part
-                IncomingSnapshot.finish   turns that file into the directory state-<n>/, ready for `LogStore.install`
+                IncomingSnapshot.finish   turns that file into a new state directory, state-<n>/
 
-The *state* is the state machine's database.
+The *state* is the state machine's database. A *state directory* holds one such database, and each new directory gets a
+higher number n. The node switches to the new directory afterwards, in `LogStore.install`.
+
+A snapshot's key-value pairs are grouped into *blocks* (see `snapshot_format`). A *chunk* is any range of its bytes.
 
 `IncomingSnapshot` receives a whole snapshot sequentially, which is how older versions of raftkv send it. For delta
 transfers, which fetch only what the receiver lacks, see `snapshot_assembly`.
@@ -73,7 +76,8 @@ class SnapshotFile:
         """In bytes; a multiple of 512."""
         self.digest = digest  # SHA-256 of the snapshot
         self.snapshot_id = f"{meta.index:016x}-{meta.term:016x}-{digest[:8].hex()}".encode()
-        # Open for writing: if the file has been deleted, `close_gradually` truncates it in steps to avoid disk stalls.
+        # `close_gradually` needs write access. If the file has been deleted, that function truncates it in steps before
+        # closing it, to avoid disk stalls.
         self._descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._close = weakref.finalize(self, close_gradually, self._descriptor)
         self._blocks = b""  # the cached result of `blocks`
@@ -139,7 +143,7 @@ class SnapshotFile:
         return make_recipe(self.read(offset, length).data[BLOCK_HEADER.size :], pieces)
 
     def close(self) -> None:
-        """Close the file. Otherwise, it is closed when this object is garbage-collected."""
+        """Close the file. Without this call, the file is closed when this object is garbage-collected."""
         self._close()
 
 
@@ -180,7 +184,7 @@ class SnapshotSpool:
 
         Args:
             view: a consistent view of the state.
-            meta: the applied index of that state, its term, and the conf state.
+            meta: the applied index of that state, its term, and the conf state (the cluster's membership).
         Raises:
             SnapshotFailed: the disk is full or fails. No file is left.
         """
@@ -231,7 +235,7 @@ def write_file(path: Path, view: Records, meta: SnapshotMeta) -> tuple[int, byte
 
 
 class IncomingSnapshot(ReceivedFile):
-    """A snapshot that is received sequentially. `open` deletes the files of all other transfers.
+    """A snapshot that is received sequentially. Only one is kept: `open` deletes the files of any other snapshot.
 
     The base class manages the .part file, and its `build_state_dir` method turns that file into a state directory.
     """
@@ -297,6 +301,8 @@ class IncomingSnapshot(ReceivedFile):
     def finish(self, builder: BuildStateFunction = build_state) -> str:
         """After the last chunk, verify the snapshot and build the state. Return the name of the state's directory.
 
+        Args:
+            builder: writes the state directory. It runs `build_state`, in this process or in another one.
         Raises:
             SnapshotFailed: chunks are missing, or `build_state_dir` failed.
         """
@@ -307,7 +313,7 @@ class IncomingSnapshot(ReceivedFile):
         return self.build_state_dir(builder)
 
     def close(self) -> None:
-        """Close the file, so that the transfer can be resumed later."""
+        """Sync and close the file. The transfer can be resumed later."""
         try:
             if self._close.alive and self.offset > self._synced_offset:  # `alive` means that the file is open
                 self._sync()

@@ -2,10 +2,9 @@
 
 Each class here wraps an asyncio object. All blocking clients share one background thread, the *loop thread*, which runs
 an event loop. Each method runs a coroutine in that thread and waits for the result. Any thread may call these methods.
-In constructors, `twin` is the wrapped object and `call` is the loop thread.
 
-A request takes 0.62 ms, compared with 0.51 ms for `AsyncClient`. With 16 or more calling threads the two clients are
-equally fast.
+Switching to the loop thread adds little time: in one measurement, a call took 0.62 ms, compared with 0.51 ms for
+`AsyncClient`. With 16 or more calling threads, the two clients were equally fast.
 
 An argument left at `DEFAULT` takes its value from the client's settings.
 """
@@ -72,6 +71,7 @@ class BlockingCluster:
     __slots__ = ("_loop_thread", "_wrapped")
 
     def __init__(self, twin: Cluster, call: LoopThread) -> None:
+        """`twin` is the asyncio object to wrap, and `call` is the loop thread that runs its methods."""
         self._wrapped = twin
         self._loop_thread = call
 
@@ -118,6 +118,7 @@ class BlockingMaintenance:
     __slots__ = ("_loop_thread", "_wrapped")
 
     def __init__(self, twin: Maintenance, call: LoopThread) -> None:
+        """`twin` is the asyncio object to wrap, and `call` is the loop thread that runs its methods."""
         self._wrapped = twin
         self._loop_thread = call
 
@@ -157,9 +158,9 @@ class BlockingMaintenance:
 class Client(BlockingCoordination):
     """A blocking, thread-safe client for a raftkv or etcd cluster.
 
-    Arguments, methods, results and errors are the same as for `AsyncClient`. Callbacks (`event_hooks`,
-    `state.on_change`) run in the loop thread, which all blocking clients of the process share. A callback must not use
-    a blocking client, because that would deadlock the loop thread.
+    Arguments, methods, results and errors are the same as for `AsyncClient`. Callbacks given in `event_hooks` or to
+    `client.state.on_change` run in the loop thread, which all blocking clients of the process share. A callback must
+    not use a blocking client, because that would deadlock the loop thread.
 
     The methods for leases, watches, locks and elections are inherited from `BlockingCoordination`.
     """
@@ -211,7 +212,7 @@ class Client(BlockingCoordination):
         self.maintenance = BlockingMaintenance(async_client.maintenance, thread)
         self.auth = BlockingAuth(async_client.auth, thread)
         self.quotas = BlockingQuotas(async_client.quotas, thread)
-        thread.clients.add(async_client)  # the loop thread closes these clients when the process exits
+        thread.clients.add(async_client)  # so that the loop thread closes the client when the process exits
 
     @classmethod
     def from_url(cls, url: str, **settings: Any) -> Self:
@@ -307,7 +308,7 @@ class Client(BlockingCoordination):
 
     def close(self, *, grace_s: float = 0.0) -> None:
         """See `AsyncClient.close`. In a forked child this does nothing, because the parent owns the connections."""
-        # `pid` is the process that started the loop thread, or 0 if the thread has not started.
+        # `pid` is the id of the process that started the loop thread, or 0 if the thread has not started.
         if self._loop_thread.pid in (0, os.getpid()):
             self._loop_thread.run(self._wrapped.close(grace_s=grace_s))
 

@@ -13,7 +13,7 @@ from raftkv.client.errors import ConfigError
 from raftkv.client.methods import Method, ResponseT
 
 traceparent: ContextVar[str] = ContextVar("traceparent", default="")
-"""The W3C header for the call in progress; empty for an untraced call."""
+"""The W3C trace header that is sent to the node with the call in progress; empty for an untraced call."""
 
 
 def estimate_request_delay_us(steps: Sequence[TraceStep], call_duration_us: int) -> int:
@@ -80,6 +80,7 @@ class CallTracer:
             span.end()
 
     def _add_span(self, parent: Any, step: TraceStep, arrived_ns: int) -> object:
+        """Record `step` as a child span. `step.start_us` counts from `arrived_ns`, when the node got the request."""
         start_ns = arrived_ns + 1000 * step.start_us
         context = self._api.set_span_in_context(parent)
         span = self._tracer.start_span(

@@ -3,6 +3,9 @@
     AsyncClient("https://10.0.0.1:2379", tls=TLS(ca="ca.pem", cert="client.pem", key="client-key.pem"))
 
 The files are read when `TLS` is created, so an invalid file is reported immediately.
+
+A client connects either through `raftkv.rpc`, the project's own gRPC transport, or through the `grpc` library.
+`TLS.secured` is for `raftkv.rpc`. `TLS.credentials` and `TLS.channel_options` are for the `grpc` library.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ class TLS:
     """
 
     ca: Pem | None = None
-    """The CA certificates for verifying servers. None uses the root certificates of the system or of gRPC."""
+    """The CA certificates for verifying servers. None uses the root certificates of the `grpc` library, to which
+    `raftkv.rpc` adds those of the system."""
     cert: Pem | None = None
     """The client's certificate chain, for servers that require a client certificate."""
     key: Pem | None = field(default=None, repr=False)
@@ -57,7 +61,7 @@ class TLS:
             object.__setattr__(self, name, _load_pem(f"tls.{name}", getattr(self, name), pem_label))
 
     def secured(self) -> ClientTls:
-        """Return these settings in the form used by `raftkv.rpc`, the project's own gRPC transport.
+        """Return these settings in the form used by `raftkv.rpc`.
 
         Raises:
             ConfigError: OpenSSL cannot use one of the files.
@@ -111,8 +115,9 @@ def tls_from_environment() -> TLS | None:
     return TLS(ca=path_from("CACERT"), cert=path_from("CERT"), key=path_from("KEY"))
 
 
-def _load_pem(name: str, source: Pem | None, pem_label: bytes) -> bytes | None:
+def _load_pem(field_name: str, source: Pem | None, pem_label: bytes) -> bytes | None:
+    """Return the PEM text of `source`. `pem_label` is the kind of content expected, as named in a BEGIN line."""
     try:
         return None if source is None else read_pem(source, pem_label)
     except ValueError as error:
-        raise ConfigError(name, str(error)) from None
+        raise ConfigError(field_name, str(error)) from None

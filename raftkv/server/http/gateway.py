@@ -3,7 +3,8 @@
 Both protocols therefore share the same checks, limits, errors and metrics. In a stream, each message is one JSON value.
 Each response message is sent as a separate HTTP chunk, because some clients parse chunk by chunk.
 
-A `Call` holds the state of one gRPC call. Its `final_status` is a `CallStatus` exception.
+A `Call` holds the state of one gRPC call. Once the call has ended, its `final_status` is a `CallStatus`: an exception
+that holds the gRPC status code, the error text and the trailers.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ SMALL_MESSAGE_BYTES: Final = 16 << 10
 """Messages above this size are converted to or from JSON in a thread. A message with many keys can take seconds to
 convert, which would block the event loop."""
 BULK_RESPONSE_BYTES: Final = 256 << 10
-"""Responses above this size use a second thread, so that they do not delay the conversion of smaller responses."""
+"""Responses above this size are converted in a separate thread, so that they do not delay smaller responses."""
 JSON_VALUES_MAX: Final = 20_000
 """The maximum number of JSON values in a request. `Gateway` allows more if the largest permitted transaction needs it.
 
@@ -117,7 +118,7 @@ class Gateway:
             transport.end_with_status(error_status)
         else:
             transport.call.remote_closed = True  # the client will send no more requests
-            transport.call.wake()
+            transport.call.wake()  # the handler may be waiting for another request
 
     async def _read_unary_request(self, connection: HttpConnection, route: GatewayRoute) -> bytes:
         body = bytearray()
@@ -180,7 +181,7 @@ class Gateway:
             raise CallStatus(StatusCode.RESOURCE_EXHAUSTED, text)
 
     def _reserve_buffer(self, reserved_bytes: int, additional_bytes: int) -> None:
-        """Reserve more of the buffer budget for a request, or raise CallStatus. Small requests always succeed."""
+        """Reserve more buffer bytes for a request, or raise CallStatus. Small requests may exceed the budget."""
         self._check_size(reserved_bytes + additional_bytes)
         if additional_bytes > self._free_buffer_bytes and reserved_bytes + additional_bytes > SMALL_MESSAGE_BYTES:
             text = "etcdserver: too many requests"
@@ -213,7 +214,9 @@ def _metadata(route: GatewayRoute, headers: Mapping[str, str]) -> dict[str, str]
 class _HttpCallTransport:
     """Transports one gRPC `Call` over an HTTP/1.1 connection.
 
-    This class is both the call's `CallTransport` and the connection's `ResponseListener`.
+    This class implements two interfaces. The call sends its output through `CallTransport`. The connection reports
+    through `ResponseListener` that its socket is writable again (`on_writable`) or that the client is gone (`on_gone`).
+
     `call.unsent` buffers the handler's responses as length-prefixed protobuf messages.
     """
 
@@ -237,6 +240,7 @@ class _HttpCallTransport:
     ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
         self.socket_read_count = 0  # a counter that `CallTransport` requires; unused for HTTP/1.1
+        # `common_name` comes from the client's TLS certificate, if there is one.
         self.peer_address, self.common_name = connection.peer_address, connection.common_name
         self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)  # HTTP/1.1 has no streams or windows
         self._gateway = gateway
@@ -251,7 +255,7 @@ class _HttpCallTransport:
 
     def deliver_request(self, message: bytes) -> None:
         """Deliver a serialized request to the call. Raise CallStatus if it is too large."""
-        # Add gRPC's length prefix.
+        # Add gRPC's length prefix. The call adds `window_bytes` to `unacked_bytes`, which `wait_until_consumed` checks.
         self.call.on_data(len(message).to_bytes(PREFIX_BYTES) + message, window_bytes=PREFIX_BYTES + len(message))
 
     async def wait_until_consumed(self) -> None:
@@ -291,10 +295,10 @@ class _HttpCallTransport:
         """Send as many buffered responses as possible, followed by the final status if the call has finished."""
         # Writing is paused while the connection's write buffer is full.
         while call.unsent and not (self._response_finished or self._connection.is_writing_paused):
-            message_end = PREFIX_BYTES + int.from_bytes(call.unsent[:PREFIX_BYTES])
-            if (text := self._render_next_message(message_end)) is None:
+            prefixed_length = PREFIX_BYTES + int.from_bytes(call.unsent[:PREFIX_BYTES])
+            if (text := self._render_next_message(prefixed_length)) is None:
                 return
-            del call.unsent[:message_end]
+            del call.unsent[:prefixed_length]
             self._write(text)
         if call.final_status is not None and not call.unsent and not self._response_finished:
             self._write_end(call.final_status)
@@ -303,11 +307,11 @@ class _HttpCallTransport:
         self.send_pending(self.call)
         self.call.wake()
 
-    def _render_next_message(self, message_end: int) -> bytes | None:
+    def _render_next_message(self, prefixed_length: int) -> bytes | None:
         """Return the first message in `call.unsent` as JSON, or None while a thread is still converting it."""
         if self._render_future is None:
-            message = bytes(self.call.unsent[PREFIX_BYTES:message_end])
-            if message_end <= SMALL_MESSAGE_BYTES:
+            message = bytes(self.call.unsent[PREFIX_BYTES:prefixed_length])
+            if prefixed_length <= SMALL_MESSAGE_BYTES:
                 return json_codec.render(message, self._route.response)
             self._render_future = self._gateway.render_in_thread(message, self._route)
             self._render_future.add_done_callback(lambda _: self.on_writable())
@@ -364,8 +368,8 @@ def respond_with_status(connection: HttpConnection, call_status: CallStatus, *, 
     if call_status.code is StatusCode.OK:
         connection.respond(HTTPStatus.OK, b"", JSON)
         return
-    # An error without trailers is a parse error. As in etcd, such an error has the JSON format of a unary call's error,
-    # even if the method is streaming.
+    # A handler's errors carry trailers, so an error without them means that the request could not be read or parsed.
+    # As in etcd, such an error has the JSON format of a unary call's error, even if the method is streaming.
     if is_stream and call_status.trailers:
         body = _stream_error(call_status)
     else:

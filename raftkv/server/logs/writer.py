@@ -8,7 +8,8 @@ counted, and the count is logged when writing resumes. Blocking is a real risk: 
 hang.
 
 These fields have the same meaning in every line: ts, level, event, node, term, index, peer, name, address, reason,
-since and count. Event names are short and in snake_case.
+since and count (see "The log" in docs/operating.md). Event names are short and in snake_case. An unexpected exception
+is logged as the event `internal_error`.
 
 Logs never contain clients' keys or values, because that data may be confidential. The `exceptions` module removes such
 data from exceptions, and `log_loop_errors` removes it from asyncio's error reports.
@@ -37,13 +38,14 @@ from raftkv.server.logs import exceptions
 from raftkv.server.tracing import add_trace_id
 
 LINE_BYTES_MAX = 16_000
-"""Docker splits lines at 16 KiB, and other log collectors drop such long lines."""
+"""Docker splits lines at 16 KiB, and some other log collectors drop lines of that length."""
 TRUNCATION_LENGTHS = (1_000, 100)
 """If a line is too long, each field is truncated to 1,000 characters and, if that is not enough, to 100."""
 QUEUE_LINES_MAX = 10_000
 FLUSH_S = 1.0
 """`flush` gives up after this long, because stderr may be blocked."""
 _FIRST_FIELDS = ("ts", "level", "event", "node", "term", "index", "peer", "name", "address", "reason")
+"""The fields that begin a line, in this order. If a line is too long even after truncation, only these are kept."""
 # Matches the reprs at the end of asyncio's messages, such as "<Task ...>", which may contain client data.
 _QUOTED_OBJECTS = re.compile(r"\s*[(<].*", re.DOTALL)
 
@@ -93,6 +95,7 @@ class LogWriter:
                     continue
                 self._write(event)
                 dropped = self.dropped
+                # Report the drops only once the queue is half empty, so that one overflow causes few warnings.
                 if dropped > self._reported_drops and len(self._queue) < self._lines_max // 2:
                     self._write(
                         {"level": "warning", "event": "log_lines_dropped", "count": dropped - self._reported_drops}
@@ -124,10 +127,10 @@ class LogWriter:
             if len(line) > LINE_BYTES_MAX:
                 line = self._encode({name: _truncate(value, length_max) for name, value in event.items()})
         if len(line) > LINE_BYTES_MAX:
-            common_fields = {
+            first_fields = {
                 name: _truncate(event[name], TRUNCATION_LENGTHS[-1]) for name in _FIRST_FIELDS if name in event
             }
-            line = self._encode({**common_fields, "fields_left_out": len(event) - len(common_fields)})
+            line = self._encode({**first_fields, "fields_left_out": len(event) - len(first_fields)})
         return line
 
     def _encode(self, event: EventDict) -> bytes:
@@ -216,7 +219,7 @@ def _on_thread_exception(hook_args: threading.ExceptHookArgs) -> None:
 
 
 def log_loop_errors(loop: asyncio.AbstractEventLoop) -> None:
-    """Log errors from the loop's callbacks and unawaited tasks, in the same form as other internal errors."""
+    """Log errors from the loop's callbacks and unawaited tasks, as `internal_error` events."""
 
     def on_exception(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         task = context.get("task") or context.get("future")
@@ -237,7 +240,7 @@ def flush() -> None:
 
 
 def render_json(event: EventDict) -> str:
-    """Return the event as a JSON object, with the common fields first."""
+    """Return the event as a JSON object, beginning with `_FIRST_FIELDS`."""
     ordered = _ordered(event)
     try:
         import orjson
@@ -277,4 +280,4 @@ def _as_text(value: object) -> str:
     return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else repr(value)
 
 
-_writer: LogWriter | None = None
+_writer: LogWriter | None = None  # set by `setup`, for `flush`

@@ -26,7 +26,10 @@ from raftkv.storage.set_aside import close_evidence, open_evidence
 
 
 class OnReceived(Protocol):
-    """Called when a snapshot is complete and verified. `state_name` is the name of the new state directory."""
+    """Called when a snapshot is complete and verified.
+
+    `term` is the sender's term, or this node's if that is higher. `state_name` is the name of the new state directory.
+    """
 
     def __call__(self, sender: NodeId, term: Term, meta: SnapshotMeta, state_name: str) -> None: ...
 
@@ -39,7 +42,7 @@ class SnapshotReceiver:
     ) -> None:
         """
         Args:
-            check_caller: returns the caller's id, or raises `CallStatus` if the caller is not a member.
+            check_caller: returns the caller's id, or raises a gRPC error if the caller is not a member.
             storage: this node's state and data directory.
             raft: provides this node's current term.
             on_received: called for each complete snapshot.
@@ -59,7 +62,8 @@ class SnapshotReceiver:
         if message is None:
             return
         header = raft_pb2.SnapshotChunk.FromString(message)  # the first chunk describes the snapshot and has no data
-        # Only raftkv's first release omits the flag `lists_blocks`. That release would misinterpret keepalives.
+        # `lists_blocks` says that the sender can send single blocks. Only raftkv's first release omits this flag. That
+        # release would also misinterpret keepalives, the acknowledgements that only say that this node is still busy.
         async with sending_keepalives(call) if header.lists_blocks else contextlib.nullcontext():
             if self._cancellable_transfer is not None:
                 self._cancellable_transfer.cancel()  # its sender has disconnected or is no longer the leader
@@ -74,8 +78,9 @@ class SnapshotReceiver:
 
     async def _receive(self, sender: NodeId, header: raft_pb2.SnapshotChunk, call: Call) -> None:
         storage = self._storage
-        # A corrupt node restarts with an empty state. It keeps the corrupt state as *evidence* for investigation. Most
-        # blocks of that state are still correct, so reuse them. `open_evidence` returns None if there is no evidence.
+        # A corrupt node restarts with an empty state, whose applied index is 0. It keeps the corrupt state as
+        # *evidence* for investigation. Most blocks of the corrupt state are still correct, so reuse them.
+        # `open_evidence` returns None if there is no evidence.
         corrupt_state = (
             None if storage.machine.applied_index else await to_thread_uncancellable(open_evidence, storage.directory)
         )
@@ -96,7 +101,7 @@ class SnapshotReceiver:
         # If this task is cancelled, `worker.cancel` kills that process.
         state_name = await in_stoppable_thread(worker.cancel, snapshot.finish, worker.build)
         # Our term may have advanced during the transfer. The snapshot is still valid, since it holds only committed
-        # state.
+        # state. So report it with the higher term, because Raft would ignore a message from an older term.
         term = max(header.term, self._raft.term)
         self._on_received(sender, term, codec.meta_from_wire(header.meta), state_name)
         acknowledge(call, raft_pb2.SnapshotAck(offset=header.total_bytes, done=True))

@@ -1,7 +1,9 @@
 """The playground's Raft simulation. It runs the real Raft code on simulated nodes, with all invariant checks.
 
 The playground is the interactive simulator behind `raftkv sim`. A `Stage` is one simulation run, and
-`Stage.process_states` tells whether each node is "up", "paused" or "down".
+`Stage.process_states` tells whether each node is "up", "paused" or "down". A web page shows the run.
+
+While `Stage.scripted` is true, a lesson's script starts all campaigns and writes, and the nodes' timers are stopped.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from raftkv.sim.playground.stage import FAST_CLOCK_RATE, SLOW_WRITE_MS, UNITS_PE
 DISPLAYED_ENTRIES = 16  # how many of a node's latest entries are displayed
 WRITE_EVERY_MS = 250
 WRITE_DEADLINE_TICKS = 60
-TICK_MS = UNITS_PER_TICK / UNITS_PER_MS
+TICK_MS = UNITS_PER_TICK / UNITS_PER_MS  # a *unit* is the scheduler's unit of time
 
 RAFTKV_CONFIG = RaftConfig(election_ticks=15)
 """The settings of a real node, but with a shorter election timeout so that the viewer waits less."""
@@ -40,8 +42,12 @@ def _node_name(node: NodeId) -> str:
 
 
 class RaftStage(Stage):
-    """A simulated cluster whose nodes start in `term`. `logs` gives each node's initial log as a list of terms."""
+    """A simulated cluster whose nodes start in `term`, with the commit index `commit`.
 
+    `logs` gives each node's initial log as a list of terms.
+    """
+
+    # The checked invariants, in words for the viewer.
     check_descriptions = (
         "At most one leader in a term",
         "A leader has every committed entry",
@@ -58,8 +64,8 @@ class RaftStage(Stage):
         super().__init__(seed, list(self.nodes), self.cluster.scheduler)
         self._timers: dict[str, tuple[float, float]] = {}  # node name -> last result of `_election_timer`
         for node, terms in zip(self.nodes.values(), logs, strict=True):
-            # Remove the node's disk id (its *store*). Otherwise the leader would record the id in an extra entry, and
-            # the logs would not match the Raft paper's figures.
+            # `store` is the id of the node's disk. Remove the id. Otherwise the leader would record it in an extra
+            # entry, and the logs would not match the Raft paper's figures.
             node.store = UNKNOWN_STORE
             entries = [Entry(index, entry_term, EntryKind.NORMAL, b"") for index, entry_term in enumerate(terms, 1)]
             for log in (node.disk.visible, node.disk.durable):  # the log as readers see it, and its synced part
@@ -76,7 +82,7 @@ class RaftStage(Stage):
         return self.raft(name).role is Role.LEADER
 
     def log_terms(self, name: str) -> list[int]:
-        """Return the terms of the last entries on a node's disk."""
+        """Return the terms of the last `DISPLAYED_ENTRIES` entries on a node's disk."""
         log = self.nodes[name].disk.visible
         return [log.term(index + 1) for index in range(max(0, log.last_index() - DISPLAYED_ENTRIES), log.last_index())]
 
@@ -90,7 +96,6 @@ class RaftStage(Stage):
             lag=max(0, self.cluster.invariants.highest_commit_index - node.machine.applied_index),
             log=self.log_terms(name),
         )
-        # Timers do not run during a scripted lesson.
         if self.process_states[name] == "up" and not self.scripted and not self.leads(name):
             state["timer"] = self._election_timer(name)
         return state
@@ -98,7 +103,7 @@ class RaftStage(Stage):
     def _election_timer(self, name: str) -> tuple[float, float]:
         """Return the start and expiry time of a node's election timer, in milliseconds."""
         raft, tick_ms = self.raft(name), TICK_MS / self.nodes[name].clock.rate
-        # While a node has a leader, it uses an adaptive timeout, once it has learned one from past heartbeats.
+        # A node that has a leader uses the timeout that it has learned from past heartbeats, if there is one yet.
         timeout = (raft.leader and raft.learned_timeout.ticks) or raft.election_timeout
         start_ms = self.now_ms - raft.election_elapsed * tick_ms
         expiry_ms = start_ms + timeout * tick_ms
@@ -127,7 +132,7 @@ class RaftStage(Stage):
 
     def conditions_changed(self) -> None:
         """Update the links, disks and clocks after the faults, `process_states` or `scripted` have changed."""
-        cut_links = self.links_with("partition", "cut")
+        cut_links = self.links_with("partition", "cut")  # the fault "cut" drops messages in one direction only
         self.cluster.network.set_cut((self.nodes[sender].id, self.nodes[receiver].id) for sender, receiver in cut_links)
         for name, node in self.nodes.items():
             node.disk.delay_ticks = (SLOW_WRITE_MS if self.has_fault("slow-disk", name) else WRITE_MS) / TICK_MS
@@ -170,10 +175,9 @@ def _config(nodes: int, raft_config: RaftConfig) -> SimConfig:
     return SimConfig(
         nodes,
         options,
-        spares=0,
-        faults=FaultMix(
-            crash_detection_chance=0.0
-        ),  # a refused connection never counts as proof that the leader is dead
+        spares=0,  # no extra nodes that could join later
+        # A refused connection never counts as proof that the leader is dead.
+        faults=FaultMix(crash_detection_chance=0.0),
         call_interval_ticks=1.0,
         keys=1,
         has_founders=False,  # skip the bootstrap entry that records each voter's disk
@@ -188,18 +192,20 @@ class _StageCluster(SimCluster):
         self._stage = stage
 
     def transmit(self, node: SimNode, receiver: NodeId, message: NodeMessage) -> None:
-        kind, text = MESSAGE_KINDS.get(type(message).__name__, ""), ""
+        # The page draws the message in `style`, with `label` beside it. An empty style hides the message.
+        style, label = MESSAGE_KINDS.get(type(message).__name__, ""), ""
         sender_name, receiver_name = _node_name(node.id), _node_name(receiver)
         link = (sender_name, receiver_name)
         if isinstance(message, VoteReply | PreVoteReply) and not message.granted:
-            kind = "refusal"
+            style = "refusal"
+            # `at` is the event's time, which the description does not use.
             refusal_event = NodeEvent(at=0, node=receiver_name, kind="vote_refused", peer=sender_name)
             self._stage.narrate(describe_event(refusal_event), sender_name)
         elif isinstance(message, AppendReply) and message.rejected:
-            kind = "refusal"
+            style = "refusal"
         elif isinstance(message, Append) and message.entries:
-            text = f"#{message.entries[-1].index}"
-        self._stage.send(link, message, kind, text, lambda: self.on_message(node.id, receiver, message, node.store))
+            label = f"#{message.entries[-1].index}"
+        self._stage.send(link, message, style, label, lambda: self.on_message(node.id, receiver, message, node.store))
 
     def before_persist(self, node: SimNode, persist: Persist) -> None:
         super().before_persist(node, persist)
